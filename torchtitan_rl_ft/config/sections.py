@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
+from torchtitan_rl_ft.config.data import DataSection
+from torchtitan_rl_ft.config.export import ExportSection
 from torchtitan_rl_ft.config.observing import ObservabilitySection, OtelSection
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.weights import WeightsSection
@@ -36,14 +38,19 @@ class JobSection:
 @dataclass(kw_only=True, slots=True)
 class ModelSection:
     name: str = "qwen3"
-    """Model family, as TorchTitan names it."""
+    """Family of a flavor from TorchTitan's registry. A model with a config.json needs none."""
 
     flavor: str = "tiny"
     """"tiny": made by this package in the run folder; "hf": derived from config.json in
     hf_assets_path; else a flavor of TorchTitan's registry."""
 
     hf_assets_path: str = ""
-    """Directory with config.json, tokenizer and safetensors. Empty with flavor "tiny"."""
+    """A Hugging Face model: a folder with config.json, tokenizer and safetensors, or a hub name
+    (docs/models.md). Empty with flavor "tiny"."""
+
+    revision: str = ""
+    """Branch, tag or commit of a hub model. Empty: main. A run records the commit that it got and
+    resumes with it."""
 
     init_seed: int = 0
     """Seed of the random weights of flavor "tiny"."""
@@ -434,6 +441,8 @@ class Sections:
 
     job: JobSection = field(default_factory=JobSection)
     model: ModelSection = field(default_factory=ModelSection)
+    data: DataSection = field(default_factory=DataSection)
+    export: ExportSection = field(default_factory=ExportSection)
     fault_tolerance: FaultToleranceSection = field(default_factory=FaultToleranceSection)
     rl: RLSection = field(default_factory=RLSection)
     rollout: RolloutSection = field(default_factory=RolloutSection)

@@ -25,6 +25,7 @@ MUTABLE_SECTIONS = frozenset(
         "chaos",
         "comm",
         "compile",
+        "export",
         "job",
         "metrics",
         "observability",

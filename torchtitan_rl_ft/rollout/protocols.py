@@ -9,6 +9,8 @@ from typing import Any, Protocol, runtime_checkable
 
 from tokenizers import Tokenizer
 
+_OPTIONAL = ("columns", "raw", "origin")  # stored only when a source sets them
+
 
 @dataclass(frozen=True)
 class Prompt:
@@ -26,12 +28,21 @@ class Prompt:
     index: int = 0
     """Which prompt of the source this is. (epoch, index) names the visit and seeds it."""
 
+    columns: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Every column of the data row that the prompt came from."""
+
+    raw: str | list[dict[str, Any]] | None = field(default=None, hash=False)
+    """The prompt before the chat template: text, or chat messages."""
+
+    origin: str = ""
+    """Where the row is, for messages: "train.jsonl, line 13"."""
+
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        return {k: v for k, v in asdict(self).items() if v or k not in _OPTIONAL}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Prompt:
-        return cls(**{k: data[k] for k in cls.__dataclass_fields__})
+        return cls(**{k: data[k] for k in cls.__dataclass_fields__ if k in data})
 
 
 @dataclass(frozen=True)

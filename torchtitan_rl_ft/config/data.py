@@ -1,0 +1,31 @@
+"""The `[data]` section. The text under each field is its help."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(kw_only=True, slots=True)
+class DataSection:
+    path: str = ""
+    """Training prompts: a file, a folder, a glob or a Hugging Face data set (docs/data.md).
+    Empty: prompts come from rl.data_source."""
+
+    eval_path: str = ""
+    """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
+
+    eval_fraction: float = 0.1
+    """Share of data.path to hold out when there is no eval_path; at most rl.eval_prompts rows."""
+
+    prompt_key: str = ""
+    """Column with the prompt, as text or chat messages. Empty: detect it."""
+
+    answer_key: str = ""
+    """Column with the reference answer; "a.b" names a nested field. Empty: detect it."""
+
+    system_prompt: str = ""
+    """System message for prompts that have none."""
+
+    chat_template_kwargs: dict[str, Any] = field(default_factory=dict)
+    """Arguments for the model's chat template, such as {enable_thinking = false}."""
