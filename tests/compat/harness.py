@@ -1,0 +1,149 @@
+"""Drives the `torchtitan` command as a user does. Imports nothing of the package."""
+
+import contextlib
+import json
+import os
+import sqlite3
+import subprocess
+import sys
+import tarfile
+import time
+from pathlib import Path
+
+import psutil
+
+RELEASE = Path(__file__).with_name("release")
+PLUGIN = Path(__file__).with_name("plugin")
+COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
+TOKEN = "token-of-the-compatibility-tests"
+TIMEOUT_S = 240
+PLACEHOLDER = "/WORKSPACE"
+
+# The job that wrote release/killed_run.tar.xz.
+JOB = (
+    *("run", "job.toml", "--job.dump_folder", "run"),
+    *("--training.steps", "100000", "--checkpoint.interval", "4"),
+    *("--rl.data_source", "released_plugin:Questions"),
+    *("--rl.reward", "released_plugin:Score?offset=10"),
+    *("--rl.filter", "released_plugin:every_fifth"),
+    *("--rollout.engines", "1", "--rollout.session_id", "released"),
+    *("--rollout.weight_transport", "disk"),
+    *("--rollout.save_debug_rollout_data", "rollouts/{rollout_id}.safetensors"),
+    *("--rollout.save_debug_train_data", "trained/{rollout_id}.safetensors"),
+    "--recovery.auto_continue_train",
+    "--recovery.exit_signal_handler",
+    "--recovery.run_workload_inspector_server",
+)
+
+
+def unpack(folder):
+    """Extract run/, job.toml and session/ of the killed job. Returns the run folder."""
+    with tarfile.open(RELEASE / "killed_run.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+    relocate(folder, PLACEHOLDER, str(folder.resolve()))
+    return folder / "run"
+
+
+def relocate(folder, old, new):
+    """Rewrite the absolute paths that a job in `old` stored, as if it had run in `new`."""
+    for file in folder.glob("*/**/*.json*"):
+        file.write_text(file.read_text().replace(old, new))
+    edit_journal(folder, "UPDATE checkpoints SET path = replace(path, ?, ?)", old, new)
+
+
+def edit_journal(folder, statement, *values):
+    journal = sqlite3.connect(folder / "run/journal/journal.sqlite", isolation_level=None)
+    with contextlib.closing(journal):
+        journal.execute(statement, values)
+
+
+def read_lines(path):
+    """The complete lines of a JSONL file that may still grow."""
+    return [json.loads(x) for x in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+class Workspace:
+    """A working folder with its own serving sessions. Ends its processes on exit."""
+
+    def __init__(self, path):
+        self.path, self.run = path, path / "run"
+        self.sessions = path / "state" / "torchtitan_rl_ft" / "sessions"
+        self.env = {k: v for k, v in os.environ.items() if not k.startswith("TORCHTITAN_RL_FT_")}
+        imports = [str(PLUGIN), str(path), *filter(None, [self.env.get("PYTHONPATH")])]
+        self.env |= {
+            "XDG_STATE_HOME": str(path / "state"),
+            "TORCHTITAN_RL_FT_TOKEN": TOKEN,
+            "PYTHONPATH": os.pathsep.join(imports),
+        }
+        self.job = None
+        self.processes = set()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        if self.job is None:
+            return
+        try:
+            self.command("stop", "run")
+        finally:
+            for process in self.processes:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.kill()
+            self.job.wait()
+
+    def command(self, *words):
+        return subprocess.run(
+            [*COMMAND, *map(str, words)],
+            env=self.env,
+            cwd=self.path,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
+
+    def output(self, *words):
+        done = self.command(*words)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def json(self, *words):
+        return json.loads(self.output(*words, "--json"))
+
+    def start(self, *words):
+        with open(self.path / "job.log", "ab") as log:
+            self.job = subprocess.Popen(
+                [*COMMAND, *map(str, words)],
+                env=self.env,
+                cwd=self.path,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self.processes.add(psutil.Process(self.job.pid))
+
+    def wait_for(self, condition):
+        """Poll `condition` while the job runs."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not condition():
+            assert time.monotonic() < deadline, self.log()
+            if self.job.poll() is not None:
+                assert condition(), self.log()
+                return
+            self.processes.update(psutil.Process(self.job.pid).children(recursive=True))
+            time.sleep(0.05)
+
+    def exit_code(self):
+        self.wait_for(lambda: self.job.poll() is not None)
+        return self.job.returncode
+
+    def log(self):
+        return (self.path / "job.log").read_text()[-4000:]
+
+    def metrics(self):
+        return read_lines(self.run / "metrics.jsonl")
+
+    def step(self):
+        return max((row["step"] for row in self.metrics()), default=0)
