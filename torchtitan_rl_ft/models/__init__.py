@@ -1,1 +1,1 @@
-"""Model directories that this package makes itself."""
+"""Hugging Face models: their folders, their families, and the TorchTitan model of each."""

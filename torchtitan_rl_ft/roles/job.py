@@ -12,16 +12,25 @@ from dataclasses import replace
 from torchtitan_rl_ft.config import start_state
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.model_folder import (
+    has_trainers,
+    metadata_folder,
+    model_errors,
+    model_folder,
+    provide_model,
+)
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.host.atomic_folder import atomic_folder
+from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.roles import transport
 from torchtitan_rl_ft.roles.lifecycle import Duty
 from torchtitan_rl_ft.roles.role_spec import RoleSpec
 from torchtitan_rl_ft.roles.session import SERVING, Session
 from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
+from torchtitan_rl_ft.weights.initial import check_tied_head
 
 
 @contextmanager
@@ -69,7 +78,8 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
     for role in folder.roles():
         if role.name != SERVING or session.serving is None:
             folder.unregister(role.name)
-    _make_model(resolved)
+    prepare_model(resolved)
+    _keep_metadata(resolved, fresh=decision.start is start_state.Start.FRESH)
     folder.remove_scratch()
     _check_dumps(resolved)
     resolved.write(folder)
@@ -81,12 +91,13 @@ def join(resolved: Resolved) -> Resolved:
     and the choice of the transport too, the others find. Returns the job with that. Raises
     ConfigError, OSError."""
     folder = resolved.run_folder
+    prepare_model(resolved)  # the choice of the transport depends on its size
     if folder.resolved_config.exists():
         resolved = transport.as_written(resolved)
     else:
         resolved, _ = transport.decide(resolved, Session(resolved))
     folder.token(create=True)
-    _make_model(resolved)
+    _keep_metadata(resolved, fresh=False)
     _check_dumps(resolved)
     if not folder.resolved_config.exists():
         resolved.write(folder)
@@ -100,20 +111,28 @@ def _check_dumps(resolved: Resolved) -> None:
     from torchtitan_rl_ft.journal.dump_files import DumpInvalid
     from torchtitan_rl_ft.roles import rollout  # here: no other start needs a tokenizer
 
-    tokenizer = rollout.load_tokenizer(rollout.model_directory(resolved))
+    tokenizer = rollout.load_tokenizer(model_folder(resolved))
     try:
         rollout.dump_source(resolved).check(rollout.model_identity(resolved, tokenizer))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
 
 
-def _make_model(resolved: Resolved) -> None:
-    model = resolved.sections.model
-    if model.flavor == "tiny" and not model.hf_assets_path:
-        try:
-            make_tiny_model(resolved.run_folder.model, model.init_seed)
-        except FileExistsError as e:  # of another seed
-            raise ConfigError(str(e)) from None
+def prepare_model(resolved: Resolved) -> None:
+    """Put the job's model where its roles read it. Raises ConfigError, OSError."""
+    provide_model(resolved)
+    folder = model_folder(resolved)
+    if has_trainers(resolved) and (folder / "config.json").exists():
+        with model_errors(resolved):
+            check_tied_head(folder)
+
+
+def _keep_metadata(resolved: Resolved, *, fresh: bool) -> None:
+    """Copy config and tokenizer into the run, so that exports outlive the user's model folder."""
+    source, target = model_folder(resolved), metadata_folder(resolved)
+    if source != resolved.run_folder.model and (fresh or not target.exists()):
+        with atomic_folder(target) as copy:
+            copy_metadata(source, copy)
 
 
 def _refuse_stranger(folder: RunFolder, session: Session) -> None:

@@ -11,12 +11,12 @@ import socket
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
 
 from torchtitan_rl_ft.config.groups import engine_groups
+from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -74,7 +74,7 @@ def main(resolved: Resolved) -> int:
     """Serve until /v1/shutdown, SIGTERM, SIGINT or the end of the retention. The caller's exit
     code."""
     sections, folder = resolved.sections, resolved.run_folder
-    model_path = Path(sections.model.hf_assets_path or folder.model)
+    model_path = model_folder(resolved)
     launcher = SGLangLauncher(sections.rollout, model_path, folder, on_cpu=not has_accelerator())
     problem = _problem(sections.rollout, launcher)
     if problem is not None:

@@ -2,98 +2,24 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
-from torchtitan.models.common import CosSinRoPE, Embedding, Linear
-from torchtitan.models.qwen3 import (
-    _EMBEDDING_INIT,
-    _EMBEDDING_SKIP_INIT,
-    _LINEAR_INIT,
-    Qwen3Model,
-    _build_qwen3_layers,
-    _qwen3_norm,
-    parallelize_qwen3,
-)
+from torchtitan.models.qwen3 import Qwen3Model, parallelize_qwen3
 from torchtitan.models.qwen3 import model_registry as qwen3_registry
-from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
 from torchtitan.protocols.model_spec import ModelSpec
 
-from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.models.families import FAMILIES, architecture_of
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
+from torchtitan_rl_ft.models.rope import rope_theta
+from torchtitan_rl_ft.models.titan import DecoderAdapter, model_config
 
-
-class ModelConfigError(ValueError):
-    """The model directory or flavor cannot be trained."""
-
-
-def read_hf_config(hf_assets_path: str | Path) -> dict[str, Any]:
-    """Raises ModelConfigError."""
-    path = Path(hf_assets_path) / "config.json"
-    try:
-        return json.loads(path.read_text())
-    except FileNotFoundError:
-        raise ModelConfigError(
-            f"{path} does not exist: not a Hugging Face model directory"
-        ) from None
-    except ValueError as e:
-        raise ModelConfigError(f"{path} is not JSON: {e}") from None
-
-
-def rope_theta(hf: dict[str, Any]) -> float:
-    """transformers 5 has it in `rope_parameters`. A wrong theta loads silently: it is required."""
-    theta = hf.get("rope_theta") or hf.get("rope_parameters", {}).get("rope_theta")
-    if theta is None:
-        raise ModelConfigError("config.json names no rope_theta")
-    return float(theta)
+__all__ = ["ModelConfigError", "build_model_spec", "qwen3_from_hf", "read_hf_config", "rope_theta"]
 
 
 def qwen3_from_hf(hf: dict[str, Any]) -> Qwen3Model.Config:
-    """Dense Qwen3 as its HF config describes it. Raises ModelConfigError."""
-    if hf.get("model_type") != "qwen3":
-        raise ModelConfigError(
-            f"model_type {hf.get('model_type')!r} is not supported, only 'qwen3'"
-        )
-    try:
-        dim, layers, heads = hf["hidden_size"], hf["num_hidden_layers"], hf["num_attention_heads"]
-        vocab, hidden = hf["vocab_size"], hf["intermediate_size"]
-    except KeyError as e:
-        raise ModelConfigError(f"config.json lacks {e}") from None
-    if abs(hf.get("rms_norm_eps", 1e-6) - 1e-6) > 1e-12:
-        raise ModelConfigError(f"rms_norm_eps {hf['rms_norm_eps']} differs from TorchTitan's 1e-6")
-    head_dim = hf.get("head_dim") or dim // heads
-    tied = bool(hf.get("tie_word_embeddings", False))
-    config = Qwen3Model.Config(
-        vocab_size=vocab,
-        dim=dim,
-        norm=_qwen3_norm(dim),
-        enable_weight_tying=tied,
-        tok_embeddings=Embedding.Config(
-            num_embeddings=vocab,
-            embedding_dim=dim,
-            param_init=_EMBEDDING_SKIP_INIT if tied else _EMBEDDING_INIT,
-        ),
-        lm_head=Linear.Config(in_features=dim, out_features=vocab, param_init=_LINEAR_INIT),
-        layers=_build_qwen3_layers(
-            n_layers=layers,
-            dim=dim,
-            n_heads=heads,
-            n_kv_heads=hf.get("num_key_value_heads", heads),
-            head_dim=head_dim,
-            hidden_dim=hidden,
-            # Fused QKV deadlocks the first sync of a sharded replica group.
-            fuse_qkv=False,
-            attn_backend="flex",
-            rope=CosSinRoPE.Config(
-                dim=head_dim,
-                max_seq_len=hf.get("max_position_embeddings", 4096),
-                theta=rope_theta(hf),
-            ),
-        ),
-    )
-    for layer in config.layers:
-        layer.attention.inner_attention = torchtitan_cpu.attention_config()
-    return config
+    """TorchTitan's Qwen3 decoder, set up for any supported family. Raises ModelConfigError."""
+    return model_config(architecture_of(hf))
 
 
 def build_model_spec(name: str, flavor: str, hf_assets_path: str) -> ModelSpec:
@@ -103,28 +29,30 @@ def build_model_spec(name: str, flavor: str, hf_assets_path: str) -> ModelSpec:
     when there is no directory (a check before the weights are there); where there is one, the
     directory describes the model, and must agree with the flavor in size.
     """
-    if name != "qwen3":
-        raise ModelConfigError(f"model.name {name!r} is not supported, only 'qwen3'")
+    if name not in (*FAMILIES, "llama3") or (name != "qwen3" and flavor not in ("tiny", "hf")):
+        raise ModelConfigError(
+            f"model.name {name!r} with model.flavor {flavor!r} is not supported: leave both out, "
+            f"config.json selects the family ({', '.join(FAMILIES)})"
+        )
     directory = Path(hf_assets_path) if hf_assets_path else None
     if directory is not None and (directory / "config.json").exists():
-        model = qwen3_from_hf(read_hf_config(directory))
+        hf = read_hf_config(directory)
+        model, name = qwen3_from_hf(hf), hf["model_type"]
         if flavor not in ("tiny", "hf"):
             _require_same_size(model, _registry_model(flavor), flavor, directory)
     elif flavor in ("tiny", "hf"):
-        raise ModelConfigError(
-            f"model.flavor {flavor!r} is read from model.hf_assets_path, and "
-            f"{hf_assets_path or '(empty)'!r} holds no config.json"
-        )
+        problem = "holds no config.json" if directory and directory.exists() else "does not exist"
+        raise ModelConfigError(f"model.hf_assets_path {hf_assets_path!r} {problem}")
     else:
         model = _registry_model(flavor)
     return ModelSpec(
-        name="qwen3",
+        name=name,
         flavor=flavor,
         model=model,
         parallelize_fn=parallelize_qwen3,
         pipelining_fn=None,
         post_optimizer_build_fn=None,
-        state_dict_adapter=Qwen3StateDictAdapter,
+        state_dict_adapter=DecoderAdapter,
     )
 
 

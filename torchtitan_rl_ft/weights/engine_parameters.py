@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_rl_ft.models.architecture import is_redundant
+
 FAMILIES = frozenset({"llama", "mistral", "qwen2", "qwen3"})
 VOCABULARY_PADDING = 64
 VOCABULARY = ("model.embed_tokens.weight", "lm_head.weight")
@@ -48,8 +50,8 @@ def engine_parameters(
     """Parameters of an unsharded engine, by name, from the HF tensors' shapes."""
     parts: dict[str, dict[int, str]] = {}
     for name in shapes:
-        if name == "lm_head.weight" and config.get("tie_word_embeddings"):
-            continue  # the same parameter as the embedding
+        if is_redundant(name, bool(config.get("tie_word_embeddings"))):
+            continue
         fused, place = _engine_name(name)
         parts.setdefault(fused, {})[place] = name
     found = {}

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import tempfile
 from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 
+from xxhash import xxh3_128_digest
+
+from torchtitan_rl_ft.host.atomic_folder import link_or_copy
+from torchtitan_rl_ft.models import files
+from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.run_folder import fsync_dir
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import (
     Manifest,
     TensorEntry,
@@ -21,7 +26,7 @@ from torchtitan_rl_ft.weights.manifest import (
 )
 from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
 
-INDEX_FILE = "model.safetensors.index.json"
+INDEX_FILE = files.INDEX_FILE
 
 
 def release_directory(source: Path, target: Path, *, step: int, token: str) -> str:
@@ -38,7 +43,7 @@ def release_directory(source: Path, target: Path, *, step: int, token: str) -> s
         weights = _weight_files(source)
         others = [f.name for f in source.iterdir() if f.is_file() and f.suffix != ".safetensors"]
         for name in [*weights, *others]:
-            _link(source / name, temp / name)
+            link_or_copy(source / name, temp / name)
         tensors: dict[str, TensorEntry] = {}
         for name in weights:
             tensors |= _entries(temp, name)
@@ -64,20 +69,28 @@ def _known(target: Path, step: int, token: str) -> str | None:
 
 def _weight_files(source: Path) -> Sequence[str]:
     """Raises WeightsInvalid."""
-    index = source / INDEX_FILE
-    if not index.exists():
-        return [WEIGHTS_FILE]
     try:
-        return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
-    except (ValueError, KeyError, AttributeError) as e:
-        raise WeightsInvalid(f"{index} is no index of weights: {e}") from e
+        return files.weight_files(source)
+    except ModelConfigError as e:
+        raise WeightsInvalid(str(e)) from e
 
 
-def _link(source: Path, target: Path) -> None:
-    try:
-        os.link(source.resolve(), target)
-    except OSError:  # another file system, or one without links
-        shutil.copy2(source, target)
+def check_tied_head(folder: Path) -> None:
+    """A head that is stored although it is tied is ignored, so it must equal the embedding.
+
+    Raises ModelConfigError, OSError.
+    """
+    if not read_hf_config(folder).get("tie_word_embeddings"):
+        return
+    with ExitStack() as stack:
+        names = files.weight_files(folder)
+        opened = [stack.enter_context(closing(TensorFile(folder / name))) for name in names]
+        both = [file.raw(n) for file in opened for n in (EMBEDDING, HEAD) if n in file.tensors]
+        if len(both) == 2 and xxh3_128_digest(both[0]) != xxh3_128_digest(both[1]):
+            raise ModelConfigError(
+                f"config.json sets tie_word_embeddings, but the stored {HEAD} differs from "
+                f"{EMBEDDING}: set it to false"
+            )
 
 
 def _entries(folder: Path, name: str) -> dict[str, TensorEntry]:

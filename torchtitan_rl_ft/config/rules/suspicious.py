@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.rules.journaling import LOAD, SUBSAMPLE, idle_dumps
 from torchtitan_rl_ft.config.rules.routing import idle_keys
 from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.models.hub import is_hub_name
 
 SEMI_SYNC_KEYS = (
     "sync_steps",
@@ -142,7 +143,7 @@ def suspicious(job: Job) -> list[str]:
     )
     path = job.resolved.sections.model.hf_assets_path
     warn(
-        bool(path) and not job.starting and not job.machine.exists(path),
+        bool(path) and not (job.starting or job.machine.exists(path) or is_hub_name(path)),
         "the model directory is not there yet",
         "model.hf_assets_path",
     )

@@ -9,6 +9,7 @@ import socket
 from pathlib import Path
 
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of
@@ -44,10 +45,7 @@ def gather(resolved: Resolved, tried: Probe | None = None) -> Facts:
         problem,
         policies_travel,
         external,
-        image_bytes(
-            Path(sections.model.hf_assets_path or resolved.run_folder.model),
-            str(resolved.get("training.dtype")),
-        ),
+        image_bytes(model_folder(resolved), str(resolved.get("training.dtype"))),
         copies_held(weights.holders, groups.replica_groups),
         room(weights.memory_folder),
         weights.memory_folder,

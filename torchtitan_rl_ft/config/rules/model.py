@@ -1,0 +1,74 @@
+"""Rules of the `[model]` section. They read local files only."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.config.model_folder import KEY, check_model
+from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.models.files import CONVERT_HINT, INDEX_FILE, WEIGHTS_FILE
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.hub import is_hub_name
+
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
+WEIGHT_FILES = (WEIGHTS_FILE, INDEX_FILE)
+
+
+def model_directory(job: Job) -> Iterator[str]:
+    """A missing directory is only a warning (`suspicious.py`) until the job starts. A hub model
+    is checked when it is fetched."""
+    model = job.resolved.sections.model
+    path = model.hf_assets_path
+    if is_hub_name(path):
+        return
+    if model.revision:
+        yield job.broken("only a hub model has a revision", "model.revision", KEY)
+    if not path:
+        if model.flavor != "tiny":
+            rule = "this model is read from a directory, and none is named"
+            yield job.broken(rule, KEY, "model.flavor")
+    elif not job.machine.exists(path):
+        if job.starting:
+            yield job.broken("the model directory does not exist", KEY) + _hint(Path(path))
+    elif os.path.isfile(path):
+        yield job.broken("this is a file; name the model's directory", KEY)
+    elif missing := list(_missing_files(job, path)):
+        yield from (job.broken(f"the model directory holds no {what}", KEY) for what in missing)
+    elif os.path.isdir(path):
+        try:
+            check_model(job.resolved, Path(path))
+        except (ModelConfigError, OSError) as e:
+            yield f"{job.resolved.where(KEY)}: {e}"
+
+
+def _missing_files(job: Job, path: str) -> Iterator[str]:
+    def has(*names: str) -> bool:
+        return any(job.machine.exists(f"{path}/{name}") for name in names)
+
+    if not has("config.json"):
+        yield f"config.json{_instead_of_config(Path(path))}"
+        return
+    if not has(*TOKENIZER_FILES):
+        yield f"tokenizer (none of {', '.join(TOKENIZER_FILES)})"
+    if not has(*WEIGHT_FILES):
+        yield f"weights (none of {', '.join(WEIGHT_FILES)}; {CONVERT_HINT})"
+
+
+def _instead_of_config(folder: Path) -> str:
+    if (folder / "config.json").is_symlink():
+        return " (it is a broken link; copy a folder out of the hub cache with `cp -rL`)"
+    if (folder / "adapter_config.json").exists():
+        return " (it holds a LoRA adapter; merge that into its base model first)"
+    below = sorted([*folder.glob("*/config.json"), *folder.glob("snapshots/*/config.json")])
+    return f" ({below[0].parent} does)" if below else ""
+
+
+def _hint(path: Path) -> str:
+    with contextlib.suppress(OSError):
+        if similar := near_miss(path.name, os.listdir(path.parent)):
+            return similar
+    return "; a hub model is named OWNER/NAME"

@@ -1,0 +1,129 @@
+"""The dense decoder that all supported families are variants of."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from torchtitan_rl_ft.models.hf_config import HFConfig, integer, number, unsupported
+from torchtitan_rl_ft.models.rope import Rope, read_rope
+
+EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+
+# Fields that change the mathematics and that the trainer or the engines do not implement, with
+# the values (besides null) at which they have no effect.
+_FIXED: dict[str, tuple[Any, ...]] = {
+    "hidden_act": ("silu",),
+    "mlp_bias": (False,),
+    "bias": (False,),
+    "partial_rotary_factor": (1,),
+    "rope_interleaved": (False,),
+    "rope_is_neox_style": (True,),
+    "use_mrope": (False,),
+    "is_causal": (True,),
+    "quantization_config": (),
+    "compression_config": (),
+    "dual_chunk_attention_config": (),
+    "attention_chunk_size": (),
+    "attn_logit_softcapping": (),
+    "final_logit_softcapping": (),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Architecture:
+    vocab_size: int
+    dim: int
+    hidden_dim: int
+    layers: int
+    heads: int
+    kv_heads: int
+    head_dim: int
+    norm_eps: float
+    max_positions: int
+    rope: Rope
+    tied_embeddings: bool
+    qkv_bias: bool = False
+    output_bias: bool = False
+    qk_norm: bool = False
+
+    def tensor_shapes(self) -> dict[str, list[int]]:
+        """The shape of every parameter, by Hugging Face name."""
+        shapes = {EMBEDDING: [self.vocab_size, self.dim], "model.norm.weight": [self.dim]}
+        if not self.tied_embeddings:
+            shapes[HEAD] = shapes[EMBEDDING]
+        for i in range(self.layers):
+            shapes |= {f"model.layers.{i}.{n}": s for n, s in self._layer_shapes().items()}
+        return shapes
+
+    def _layer_shapes(self) -> dict[str, list[int]]:
+        q, kv = self.heads * self.head_dim, self.kv_heads * self.head_dim
+        shapes = {f"{at}_layernorm.weight": [self.dim] for at in ("input", "post_attention")}
+        if self.qk_norm:
+            shapes |= {f"self_attn.{x}_norm.weight": [self.head_dim] for x in "qk"}
+        for name, rows, columns, bias in (
+            ("self_attn.q_proj", q, self.dim, self.qkv_bias),
+            ("self_attn.k_proj", kv, self.dim, self.qkv_bias),
+            ("self_attn.v_proj", kv, self.dim, self.qkv_bias),
+            ("self_attn.o_proj", self.dim, q, self.output_bias),
+            ("mlp.gate_proj", self.hidden_dim, self.dim, False),
+            ("mlp.up_proj", self.hidden_dim, self.dim, False),
+            ("mlp.down_proj", self.dim, self.hidden_dim, False),
+        ):
+            shapes[f"{name}.weight"] = [rows, columns]
+            if bias:
+                shapes[f"{name}.bias"] = [rows]
+        return shapes
+
+
+def is_redundant(tensor: str, tied_embeddings: bool) -> bool:
+    """Whether a stored tensor is one that loaders skip: a rotary buffer or a tied head."""
+    return ".rotary_emb." in tensor or (tied_embeddings and tensor == HEAD)
+
+
+def dense_decoder(
+    hf: HFConfig,
+    model_class: str,
+    *,
+    max_positions: int,
+    theta: float | None = None,
+    head_dim: int | None = None,
+) -> Architecture:
+    """Read the fields that all families share. The keyword arguments are the family's defaults.
+
+    Raises ModelConfigError.
+    """
+    _refuse_other_mathematics(hf, model_class)
+    dim, heads = integer(hf, "hidden_size"), integer(hf, "num_attention_heads")
+    kv_heads = integer(hf, "num_key_value_heads", heads)
+    if heads % kv_heads:
+        raise unsupported("num_key_value_heads", kv_heads, f"it must divide the {heads} heads")
+    return Architecture(
+        vocab_size=integer(hf, "vocab_size"),
+        dim=dim,
+        hidden_dim=integer(hf, "intermediate_size"),
+        layers=integer(hf, "num_hidden_layers"),
+        heads=heads,
+        kv_heads=kv_heads,
+        head_dim=integer(hf, "head_dim", head_dim or dim // heads),
+        norm_eps=number(hf, "rms_norm_eps", 1e-6),
+        max_positions=integer(hf, "max_position_embeddings", max_positions),
+        rope=read_rope(hf, theta),
+        tied_embeddings=bool(hf.get("tie_word_embeddings")),
+    )
+
+
+def _refuse_other_mathematics(hf: HFConfig, model_class: str) -> None:
+    for field, allowed in (_FIXED | {"architectures": ([model_class],)}).items():
+        if hf.get(field) not in (None, *allowed):
+            hint = f"only {allowed[0]!r}" if allowed else "use a model without it"
+            raise unsupported(field, hf[field], hint)
+    if "AutoModelForCausalLM" in str(hf.get("auto_map")):
+        raise unsupported("auto_map", hf["auto_map"], "a model's own code is not run")
+    layers = integer(hf, "num_hidden_layers")
+    # Qwen applies its window from layer `max_window_layers` on, which may be to no layer.
+    first = hf.get("max_window_layers")
+    if hf.get("use_sliding_window") and not (isinstance(first, int) and first >= layers):
+        raise unsupported("use_sliding_window", True, "only full attention")
+    if hf.get("layer_types") not in (None, ["full_attention"] * layers):
+        raise unsupported("layer_types", hf["layer_types"], f"only {layers} x full_attention")

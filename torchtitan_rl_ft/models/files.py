@@ -1,0 +1,114 @@
+"""Which files of a Hugging Face folder make up the model, and whether they fit its config."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
+
+from torchtitan_rl_ft.models.architecture import is_redundant
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json, refuse_lfs_pointer
+
+WEIGHTS_FILE = "model.safetensors"
+INDEX_FILE = "model.safetensors.index.json"
+METADATA_PATTERNS = (
+    "config.json",
+    "generation_config.json",
+    "tokenizer.json",
+    "tokenizer.model",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.json",
+    "merges.txt",
+    "chat_template.jinja",
+    "chat_template.json",
+    "additional_chat_templates/*.jinja",
+    "LICENSE",
+    "LICENSE.txt",
+    "NOTICE",
+)
+"""Everything that belongs to a model except its weights."""
+
+CONVERT_HINT = (
+    "only safetensors are read; to convert .bin weights, load the model with transformers and "
+    "call save_pretrained"
+)
+
+
+def copy_metadata(source: Path, target: Path) -> None:
+    """Copy config, tokenizer, chat templates and license. Raises OSError."""
+    for pattern in METADATA_PATTERNS:
+        for file in source.glob(pattern):
+            copy = target / file.relative_to(source)
+            copy.parent.mkdir(exist_ok=True)
+            shutil.copyfile(file, copy)
+
+
+def weight_files(folder: Path) -> list[str]:
+    """Names of the files that should hold the weights. Raises ModelConfigError."""
+    index = folder / INDEX_FILE
+    if not index.exists():
+        return [WEIGHTS_FILE]
+    files = read_json(index).get("weight_map")
+    if not isinstance(files, dict) or not files:
+        raise ModelConfigError(f"{index} is no index of weights: it has no weight_map")
+    for name in files.values():
+        if not isinstance(name, str) or "/" in name or not name.endswith(".safetensors"):
+            raise ModelConfigError(f"{index} names {name!r}, not a safetensors file beside it")
+    return sorted(set(files.values()))
+
+
+def check_tokenizer(folder: Path) -> None:
+    """Raises ModelConfigError, OSError."""
+    if not (folder / "tokenizer.json").exists():
+        raise ModelConfigError(
+            f"{folder} has no tokenizer.json: load the tokenizer with transformers and call "
+            "save_pretrained"
+        )
+    refuse_lfs_pointer(folder / "tokenizer.json")
+
+
+def check_weights(folder: Path) -> None:
+    """Compare the file headers with config.json. Raises ModelConfigError, OSError."""
+    architecture = read_architecture(folder)
+    expected, stored = architecture.tensor_shapes(), _stored_tensors(folder)
+    for name, shape in expected.items():
+        if name not in stored:
+            raise ModelConfigError(f"the weights lack {name}, which config.json implies")
+        dtype, found = stored[name]
+        if found != shape:
+            raise ModelConfigError(f"{name} has shape {found}, but config.json implies {shape}")
+        if dtype not in ("F64", "F32", "BF16", "F16"):
+            raise ModelConfigError(f"{name} is stored as {dtype}: use unquantized weights")
+    for name in sorted(stored.keys() - expected.keys()):
+        if not is_redundant(name, architecture.tied_embeddings):
+            raise ModelConfigError(f"the weights hold {name}, which config.json does not imply")
+
+
+def _stored_tensors(folder: Path) -> dict[str, tuple[str, list[int]]]:
+    names = weight_files(folder)
+    stored = {tensor: info for name in names for tensor, info in _header(folder / name).items()}
+    # The trainer reads every safetensors file of a folder. So does SGLang if there is no index.
+    for other in sorted(folder.glob("*.safetensors")):
+        if other.name in names:
+            continue
+        if not (folder / INDEX_FILE).exists() or _header(other).keys() & stored.keys():
+            raise ModelConfigError(
+                f"{other} would be loaded together with {names[0]}: move it out of the folder"
+            )
+    return stored
+
+
+def _header(path: Path) -> dict[str, tuple[str, list[int]]]:
+    if not path.exists():
+        raise ModelConfigError(f"{path} is missing: download the model again")
+    refuse_lfs_pointer(path)
+    try:
+        with safe_open(path, framework="numpy") as file:
+            slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118
+            return {name: (s.get_dtype(), s.get_shape()) for name, s in slices.items()}
+    except SafetensorError as e:
+        raise ModelConfigError(f"{path} is truncated or damaged ({e}): download it again") from None

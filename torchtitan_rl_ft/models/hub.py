@@ -1,0 +1,103 @@
+"""Download models from the Hugging Face Hub, pinned to one commit."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from torchtitan_rl_ft.host.atomic_folder import atomic_folder, link_or_copy
+from torchtitan_rl_ft.models import files
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
+
+RECORD_FILE = "hub.json"
+
+
+def is_hub_name(path: str) -> bool:
+    """Whether `path` has the form OWNER/NAME and does not exist locally."""
+    return bool(re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path, re.ASCII)) and not os.path.lexists(path)
+
+
+@dataclass(frozen=True)
+class HubModel:
+    """Methods raise ModelConfigError or OSError."""
+
+    name: str
+    revision: str
+    commit: str = ""
+    """What `revision` resolved to. Empty until it has been looked up."""
+
+    @classmethod
+    def installed_in(cls, folder: Path) -> HubModel | None:
+        path = folder / RECORD_FILE
+        try:
+            return cls(**read_json(path)) if path.exists() else None
+        except TypeError:
+            raise ModelConfigError(f"{path} must hold name, revision and commit") from None
+
+    def satisfies(self, wanted: HubModel) -> bool:
+        same = wanted.revision == self.revision or self.commit.startswith(wanted.revision)
+        return self.name == wanted.name and same
+
+    def fetch_metadata(self) -> Path:
+        """Download config and tokenizer into the hub cache; return the snapshot folder."""
+        return self._download([*files.METADATA_PATTERNS, files.INDEX_FILE], progress=False)
+
+    def install(self, snapshot: Path, target: Path) -> None:
+        """Download the weights of `snapshot`, and make `target` a model folder that no longer
+        depends on the hub or its cache."""
+        pinned = replace(self, commit=snapshot.name)
+        names = files.weight_files(snapshot)
+        if not has_weights(snapshot):
+            pinned._download(names, progress=True)
+        if missing := [name for name in names if not (snapshot / name).exists()]:
+            raise ModelConfigError(f"{self.name} has no {missing[0]}: {files.CONVERT_HINT}")
+        with atomic_folder(target) as folder:
+            files.copy_metadata(snapshot, folder)
+            for name in (*names, files.INDEX_FILE):
+                if (snapshot / name).exists():
+                    link_or_copy(snapshot / name, folder / name)
+            (folder / RECORD_FILE).write_text(json.dumps(asdict(pinned), indent=2) + "\n")
+
+    def _download(self, patterns: Sequence[str], *, progress: bool) -> Path:
+        import httpx
+        from huggingface_hub import errors, snapshot_download
+        from huggingface_hub.utils.tqdm import tqdm
+
+        class Silent(tqdm):
+            def __init__(self, *args: object, **kwargs: object) -> None:
+                super().__init__(*args, **{**kwargs, "disable": True})
+
+        revision = self.commit or self.revision
+        try:
+            snapshot = snapshot_download(
+                self.name,
+                revision=revision,
+                allow_patterns=list(patterns),
+                tqdm_class=None if progress else Silent,
+            )
+        except errors.GatedRepoError:
+            problem = "the model is gated: accept its terms on the hub, then run `hf auth login`"
+        except errors.RevisionNotFoundError:
+            problem = f"the model has no revision {revision!r}: correct model.revision"
+        except (errors.RepositoryNotFoundError, errors.HFValidationError):
+            problem = (
+                "the model directory does not exist, and the hub has no public model of this "
+                "name: check the spelling, or run `hf auth login` for a private model"
+            )
+        except (OSError, RuntimeError, httpx.HTTPError) as e:
+            cause = " ".join(str(e.__cause__ or e).split())[:200]
+            problem = (
+                "the model directory does not exist, and a hub model of this name could not be "
+                f"downloaded ({cause}): check the spelling, the connection and the disk"
+            )
+        else:
+            return Path(snapshot)
+        raise ModelConfigError(problem)
+
+
+def has_weights(folder: Path) -> bool:
+    return all((folder / name).exists() for name in files.weight_files(folder))

@@ -1,0 +1,86 @@
+"""The TorchTitan model of an architecture, and its tensor names in Hugging Face format.
+
+Every family is built from TorchTitan's Qwen3 decoder. Its rotary embedding pairs dimensions as
+transformers does, so converting weights only renames them. TorchTitan's Llama permutes the query
+and key weights instead, which fails when FSDP shards them in the middle of a head.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torchtitan.models.common import Embedding, Linear, TransformerBlock
+from torchtitan.models.common.attention import QKVLinear
+from torchtitan.models.common.config_utils import make_ffn_config, make_gqa_config
+from torchtitan.models.common.nn_modules import RMSNorm
+from torchtitan.models.qwen3 import _EMBEDDING_INIT, _EMBEDDING_SKIP_INIT, _LINEAR_INIT, _NORM_INIT
+from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
+from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
+
+from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.titan_rope import rope_config
+from torchtitan_rl_ft.platform import torchtitan_cpu
+
+
+def model_config(arch: Architecture) -> Qwen3Model.Config:
+    return Qwen3Model.Config(
+        vocab_size=arch.vocab_size,
+        dim=arch.dim,
+        norm=_norm(arch, arch.dim),
+        enable_weight_tying=arch.tied_embeddings,
+        tok_embeddings=Embedding.Config(
+            num_embeddings=arch.vocab_size,
+            embedding_dim=arch.dim,
+            param_init=_EMBEDDING_SKIP_INIT if arch.tied_embeddings else _EMBEDDING_INIT,
+        ),
+        lm_head=Linear.Config(
+            in_features=arch.dim, out_features=arch.vocab_size, param_init=_LINEAR_INIT
+        ),
+        layers=[_layer(arch) for _ in range(arch.layers)],
+    )
+
+
+def _layer(arch: Architecture) -> TransformerBlock.Config:
+    attention = make_gqa_config(
+        dim=arch.dim,
+        n_heads=arch.heads,
+        n_kv_heads=arch.kv_heads,
+        head_dim=arch.head_dim,
+        wqkv_param_init=_LINEAR_INIT,
+        wo_param_init=_LINEAR_INIT,
+        inner_attention=torchtitan_cpu.attention_config(),
+        # Fused QKV deadlocks the first sync of a sharded replica group.
+        fuse_qkv=False,
+        rope=rope_config(arch),
+        qk_norm=_norm(arch, arch.head_dim) if arch.qk_norm else None,
+    )
+    assert isinstance(attention.qkv_linear, QKVLinear.Config)
+    attention.qkv_linear.wq.bias = attention.qkv_linear.wkv.bias = arch.qkv_bias
+    attention.wo.bias = arch.output_bias
+    return Qwen3TransformerBlock.Config(
+        attention_norm=_norm(arch, arch.dim),
+        ffn_norm=_norm(arch, arch.dim),
+        attention=attention,
+        feed_forward=make_ffn_config(
+            dim=arch.dim,
+            hidden_dim=arch.hidden_dim,
+            w1_param_init=_LINEAR_INIT,
+            w2w3_param_init=_LINEAR_INIT,
+        ),
+    )
+
+
+def _norm(arch: Architecture, size: int) -> RMSNorm.Config:
+    return RMSNorm.Config(normalized_shape=size, eps=arch.norm_eps, param_init=_NORM_INIT)
+
+
+class DecoderAdapter(Qwen3StateDictAdapter):
+    """TorchTitan's adapter plus the attention biases, which it would drop silently."""
+
+    def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
+        # Given a path, the base class parses shard numbers that only its own HF saver needs.
+        super().__init__(model_config, None)
+        self.hf_assets_path = hf_assets_path
+        for theirs, ours in list(self.from_hf_map.items()):
+            if ours and ".self_attn." in theirs and theirs.endswith("_proj.weight"):
+                self.from_hf_map[theirs.replace("weight", "bias")] = ours.replace("weight", "bias")
