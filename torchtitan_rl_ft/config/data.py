@@ -22,10 +22,33 @@ class DataSection:
     """Column with the prompt, as text or chat messages. Empty: detect it."""
 
     answer_key: str = ""
-    """Column with the reference answer; "a.b" names a nested field. Empty: detect it."""
+    """Column with the reference answer; "a.b" names a nested field. Empty: detect it.
+    "none": the rows have no answer."""
 
     system_prompt: str = ""
     """System message for prompts that have none."""
 
     chat_template_kwargs: dict[str, Any] = field(default_factory=dict)
     """Arguments for the model's chat template, such as {enable_thinking = false}."""
+
+    split: str = ""
+    """Split of a folder or a Hugging Face data set to train on. Empty: train, or the only one."""
+
+    subset: str = ""
+    """Subset of data.path: a Hugging Face data set's config, or a subfolder."""
+
+    eval_split: str = ""
+    """Split to evaluate on, of eval_path or else of path. Empty: eval_path's validation, test or
+    only split."""
+
+    eval_subset: str = ""
+    """Subset of the evaluation data. Empty: data.subset if both come from the same path."""
+
+    encoding: str = ""
+    """Encoding of text files, such as "gbk". Empty: detect UTF-8, UTF-16 or Windows-1252."""
+
+    skip_bad_rows: bool = False
+    """Leave out unusable rows with a warning instead of refusing the data."""
+
+    max_row_bytes: int = 1_048_576
+    """Size limit of one row with all its columns, as JSON."""

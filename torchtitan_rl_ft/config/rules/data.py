@@ -1,0 +1,33 @@
+"""Rules of the `[data]` section that need no look at the files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from torchtitan_rl_ft.config.data import DataSection
+from torchtitan_rl_ft.config.rules.job import Job
+
+MAX_ROW_BYTES = 1 << 30
+
+
+def data_section(job: Job) -> Iterator[str]:
+    data = job.resolved.sections.data
+    if not 0 <= data.eval_fraction < 1:
+        yield job.broken("the held-out share must be at least 0 and below 1", "data.eval_fraction")
+    if not 0 < data.max_row_bytes <= MAX_ROW_BYTES:
+        yield job.broken("the row size limit must be from 1 byte to 1 GiB", "data.max_row_bytes")
+    if data.prompt_key and data.prompt_key == data.answer_key:
+        yield job.broken(
+            "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"
+        )
+    try:
+        "a".encode(data.encoding or "utf-8")
+    except (LookupError, ValueError):
+        yield job.broken('unknown text encoding (examples: "cp1251", "gbk")', "data.encoding")
+    if data.eval_subset and not (data.eval_path or data.eval_split):
+        yield job.broken("set data.eval_path or data.eval_split too", "data.eval_subset")
+    if not data.path:
+        default = DataSection()
+        for key in DataSection.__dataclass_fields__:
+            if getattr(data, key) != getattr(default, key):
+                yield job.broken("this key has no effect without data.path", f"data.{key}")

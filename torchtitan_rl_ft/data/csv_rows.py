@@ -1,0 +1,142 @@
+"""Rows of CSV and TSV files as spreadsheets save them. Every cell stays text.
+
+The standard library's reader is used because Arrow's counts rows, not lines, and a cell may
+span lines.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import IO, Any, NamedTuple
+
+from torchtitan_rl_ft.data.layout import is_prompt_column
+from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, excerpt
+from torchtitan_rl_ft.data.text import bounded_lines
+
+DELIMITERS = ",\t;|"
+HEADER_WITHIN = 50  # lines
+_SPREADSHEET_PADDING = " \t\n\xa0\x1a"
+
+
+class _Header(NamedTuple):
+    line: int
+    delimiter: str
+    cells: list[str]
+
+
+def read_csv(
+    file: DataFile, text: IO[str], head: str, options: ReadOptions, warnings: list[str]
+) -> Iterator[Record]:
+    csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
+    header = _find_header(file, head, options)
+    names = _column_names(file, header)
+    lines = islice(bounded_lines(text, options), header.line, None)
+    last_named = max((i for i, cell in enumerate(header.cells, 1) if cell.strip()), default=0)
+    short: list[int] = []
+    for number, cells in _cells(lines, header.line, _dialect(head, header), options):
+        if isinstance(cells, BadRow):
+            yield Record(number, cells)
+        elif cells == header.cells or not "".join(cells).strip(_SPREADSHEET_PADDING):
+            continue
+        elif any(cell.strip() for cell in cells[len(names) :]):
+            problem = (
+                f"{len(cells)} cells, but the header has {len(names)}; "
+                f"put double quotes around cells that contain {header.delimiter!r}"
+            )
+            yield Record(number, BadRow(problem))
+        else:
+            if len(cells) < last_named:
+                short.append(number)
+                cells += [""] * (last_named - len(cells))
+            width = len(names) if any(cells[last_named:]) else last_named
+            yield Record(number, dict(zip(names, cells[:width], strict=False)))
+    if short:
+        warnings.append(
+            f"{file.name}, line {short[0]}: fewer cells than the header, so the last columns are "
+            f"empty (rows like this: {len(short):,})"
+        )
+
+
+def _find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:
+    """The first line of the table's width that names a prompt column. Titles may precede it."""
+    lines = head.split("\n", HEADER_WITHIN)[:HEADER_WITHIN]
+    delimiters = "\t" + DELIMITERS if ".tsv" in file.path.suffixes else DELIMITERS
+    if declared := re.fullmatch(r'"?sep=(.)"?', lines[0]):
+        delimiters, lines[0] = declared[1], ""
+    candidates = [
+        _Header(number, d, next(csv.reader([line], delimiter=d)))
+        for number, line in enumerate(lines, 1)
+        for d in delimiters
+    ]
+
+    def width(header: _Header) -> int:
+        return sum(bool(cell.strip()) for cell in header.cells)
+
+    if named := [h for h in candidates if any(is_prompt_column(c, options) for c in h.cells)]:
+        # A lone "Questions" is a title if a wider header follows; "a, question, b" is prose.
+        wide = (h for h in named if width(h) > 1)
+        return next((h for h in wide if h.line == named[0].line or _plain(h)), named[0])
+    shapes = Counter((h.delimiter, width(h)) for h in candidates if width(h) > 1)
+    usual = max(shapes, key=shapes.__getitem__, default=None)
+    return next((h for h in candidates if (h.delimiter, width(h)) == usual), candidates[0])
+
+
+def _plain(header: _Header) -> bool:
+    return all(re.fullmatch(r"(\w+( \w+)?)?", cell) for cell in header.cells)
+
+
+def _column_names(file: DataFile, header: _Header) -> list[str]:
+    names = [cell.strip().strip('"') or f"column_{i}" for i, cell in enumerate(header.cells, 1)]
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
+        raise DataError(
+            f"{file.name}, line {header.line}: two columns are named {excerpt(twice[0])}; "
+            "the header must give each column its own name"
+        )
+    return names
+
+
+def _dialect(head: str, header: _Header) -> dict[str, Any]:
+    padded = len(header.cells) > 1 and all(cell.startswith(" ") for cell in header.cells[1:])
+    dialect = {"delimiter": header.delimiter, "skipinitialspace": padded, "strict": True}
+    if header.delimiter != "\t":
+        return dialect
+    try:
+        list(csv.reader(islice(io.StringIO(head), header.line, None), delimiter="\t", strict=True))
+    except csv.Error as e:
+        if "expected after" in str(e):  # "Bonjour" means...: this TSV does not quote its cells
+            return {**dialect, "quoting": csv.QUOTE_NONE}
+    return dialect
+
+
+def _cells(
+    lines: Iterable[str | BadRow], offset: int, dialect: dict[str, Any], options: ReadOptions
+) -> Iterator[tuple[int, list[str] | BadRow]]:
+    """Each row with the line on which it starts."""
+    last = offset
+
+    def count(line: str | BadRow) -> str:
+        nonlocal last
+        last += 1
+        if isinstance(line, BadRow):
+            raise line
+        return line
+
+    reader = csv.reader(map(count, lines), **dialect)
+    while True:
+        first = last + 1
+        try:
+            yield first, next(reader)
+        except StopIteration:
+            return
+        except BadRow as e:
+            yield first, e
+        except csv.Error as e:
+            problem = f'unbalanced quotes up to line {last}; write a quote inside a cell as ""'
+            if "field limit" in str(e):
+                problem = f"{options.too_large()}, or a closing quote is missing"
+            yield first, BadRow(problem)

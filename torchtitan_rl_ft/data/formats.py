@@ -1,0 +1,67 @@
+"""Choose the reader for a file, by its content first and its name second."""
+
+from __future__ import annotations
+
+import lzma
+import re
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pyarrow as pa
+
+from torchtitan_rl_ft.data.arrow_rows import MAGIC, read_arrow
+from torchtitan_rl_ft.data.csv_rows import read_csv
+from torchtitan_rl_ft.data.json_rows import looks_like_json, read_json
+from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions, Record
+from torchtitan_rl_ft.data.text import detect_encoding, open_bytes, open_text
+
+HEAD_BYTES = 1 << 20
+FORMATS = {
+    **dict.fromkeys((".parquet", ".pq"), "Parquet"),
+    **dict.fromkeys((".arrow", ".feather"), "Arrow"),
+    **dict.fromkeys((".jsonl", ".ndjson", ".json"), "JSON"),
+    **dict.fromkeys((".csv", ".tsv"), "CSV"),
+}
+_NOT_DATA = {
+    rb"version https://git-lfs": "a Git LFS pointer, not the data; run `git lfs pull`",
+    rb"(?i)\s*<(!doctype|html)": "an HTML page, not the data; download the raw file",
+    rb"PK\x03\x04|\xd0\xcf\x11\xe0": "an Excel workbook or zip archive; save as CSV, or unpack it",
+    rb"(?s).{257}ustar[ ]*\0": "a tar archive; unpack it",
+}
+
+
+def data_suffix(path: Path) -> str:
+    """`.jsonl` for `a.JSONL.gz`; empty if the name is not that of a data file."""
+    suffix = Path(re.sub(r"\.(gz|gzip|bz2|xz|zst)$", "", path.name.lower())).suffix
+    return suffix if suffix in FORMATS else ""
+
+
+def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
+    """Every row of a file, good or bad. Raises DataError if the file as a whole is unreadable."""
+    try:
+        yield from _read(file, options, warnings)
+    except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError, pa.ArrowException) as e:
+        reason = getattr(e, "strerror", None) or f"it is damaged or cut off ({str(e).strip()})"
+        raise DataError(f"{file.name} cannot be read: {reason}") from e
+
+
+def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
+    with open_bytes(file.path) as f:
+        start = f.read(HEAD_BYTES)
+    if start.startswith(MAGIC):
+        yield from read_arrow(file, start)
+        return
+    for pattern, what in _NOT_DATA.items():
+        if re.match(pattern, start):
+            raise DataError(f"{file.name} is {what}")
+    encoding = detect_encoding(file, start, options.encoding, warnings)
+    head = re.sub(r"\r\n?", "\n", start.decode(encoding, "replace")).lstrip("\ufeff")
+    named = FORMATS.get(data_suffix(file.path), "CSV")
+    with open_text(file.path, encoding) as text:
+        if named == "JSON" or looks_like_json(head):
+            yield from read_json(file, text, head, options)
+        elif named == "CSV":
+            yield from read_csv(file, text, head, options, warnings)
+        else:
+            raise DataError(f"{file.name} is {f'not in {named} format' if start else 'empty'}")

@@ -1,0 +1,164 @@
+"""The files behind a `data.path`: a file, a folder, a glob or a hub data set."""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.data.formats import FORMATS, data_suffix
+from torchtitan_rl_ft.data.hub import HUB_PREFIX, hub_files
+from torchtitan_rl_ft.data.records import DataError, DataFile, DataNotFound
+from torchtitan_rl_ft.data.splits import SplitChoice, split_of
+
+_METADATA = re.compile(r"(dataset_infos?|dataset_dict|state|(dataset-)?metadata|config)\.json")
+_FILE_ENDING = re.compile(r"\.[A-Za-z]{1,8}$")
+_USUAL_FOLDERS = ("data", "dataset", "datasets", "input", "inputs", "outputs")
+
+
+class Located(NamedTuple):
+    name: str
+    files: list[DataFile]
+    warnings: Sequence[str] = ()
+
+
+def locate(spec: str, split: SplitChoice, subset: str = "") -> Located:
+    """Raises DataError."""
+    path = Path(os.path.expanduser(spec))
+    try:
+        if path.is_dir():
+            return _folder(path / subset, split)
+        if path.exists():
+            paths = [path]
+        elif is_hub_name(spec):
+            return Located(spec, hub_files(spec, split, subset))
+        else:
+            paths = _matches(path)
+    except OSError as e:
+        raise DataError(f"{e.filename or spec} cannot be read: {e.strerror or e}") from e
+    if not paths:
+        raise DataNotFound(_not_found(spec, path))
+    if subset:
+        raise DataError(f"{spec} has no subsets: data.subset needs a folder or a hub data set")
+    if split.name:
+        root = Path(os.path.commonpath([p.parent for p in paths]))
+        _, paths = _select_split(spec, paths, root, split)
+    return Located(spec, _files(paths))
+
+
+def is_hub_name(spec: str) -> bool:
+    """Whether a path that does not exist is `owner/name[@revision]`, not a mistyped file."""
+    if spec.startswith(HUB_PREFIX):
+        return True
+    match = re.fullmatch(r"(\w[\w.-]*)/([\w.-]+)(@[\w./-]+)?", spec, re.ASCII)
+    if not match or _FILE_ENDING.search(match[2]) or data_suffix(Path(match[2])):
+        return False
+    return match[1] not in _USUAL_FOLDERS and not os.path.exists(match[1])
+
+
+def _not_found(spec: str, path: Path) -> str:
+    if "://" in spec:
+        return f"{spec}: URLs are not read; download the file, or name a data set as owner/name"
+    where = "" if path.is_absolute() else f" in {Path.cwd()}"
+    if re.search(r"[*?]", spec):
+        return f"{spec}: no data file matches this pattern{where}"
+    siblings = glob.glob("*", root_dir=path.parent)
+    return f"{spec}: no such file or folder{where}{near_miss(path.name, siblings)}"
+
+
+def _matches(pattern: Path) -> list[Path]:
+    found = [Path(p) for p in glob.glob(str(pattern), recursive=True)]
+    inside = {p for match in found for p in (_walk(match) if match.is_dir() else [match])}
+    return [p for p in inside if _is_data(p)] or [p for p in inside if pattern.suffix]
+
+
+def _is_data(path: Path) -> bool:
+    hidden = path.name.startswith((".", "_", "~$"))
+    return bool(data_suffix(path)) and not hidden and not _METADATA.fullmatch(path.name)
+
+
+def _walk(folder: Path, above: frozenset[Path] = frozenset()) -> Iterator[Path]:
+    if (real := folder.resolve()) in above:  # a link to a parent
+        return
+    if (folder / "state.json").is_file() and (folder / "dataset_info.json").is_file():
+        yield from _saved_files(folder / "state.json")
+        return
+    for path in folder.iterdir():
+        if path.is_dir():
+            if not path.name.startswith((".", "_")):
+                yield from _walk(path, above | {real})
+        elif _is_data(path):
+            yield path
+
+
+def _saved_files(state: Path) -> list[Path]:
+    """The files of `Dataset.save_to_disk`, without the caches that `map` leaves beside them."""
+    try:
+        return [state.parent / f["filename"] for f in json.loads(state.read_bytes())["_data_files"]]
+    except (ValueError, KeyError, TypeError) as e:
+        raise DataError(f"{state} is damaged ({e}); save the data set again") from e
+
+
+def _folder(folder: Path, split: SplitChoice) -> Located:
+    if not (found := list(_walk(folder))):
+        raise DataError(f"{folder} has no data files ({', '.join(FORMATS)})")
+    chosen, paths = _select_split(str(folder), found, folder, split)
+    subsets = sorted({p.relative_to(folder).parts[0] for p in paths if p.parent != folder})
+    if chosen and len(subsets) > 1:
+        raise DataError(f"{folder} has the subsets {', '.join(subsets)}; set data.subset to one")
+    ignored = [p for p in found if chosen and not split_of(p.relative_to(folder), split.name)]
+    paths, copies = _without_copies(paths)
+    warnings = []
+    if names := sorted(str(p.relative_to(folder)) for p in ignored + copies):
+        listed = ", ".join(names[:5]) + ", ..." * (len(names) > 5)
+        warnings.append(f"{folder}: not reading {listed}; use a glob to choose the files")
+    warnings += _missing_shards(paths)
+    return Located(f"{folder}[{chosen}]" if chosen else str(folder), _files(paths), warnings)
+
+
+def _select_split(
+    name: str, paths: list[Path], root: Path, split: SplitChoice
+) -> tuple[str, list[Path]]:
+    by_split: dict[str, list[Path]] = {}
+    for path in paths:
+        by_split.setdefault(split_of(path.relative_to(root), split.name), []).append(path)
+    chosen = split.choose(name, list(by_split))
+    return chosen, by_split[chosen]
+
+
+def _without_copies(paths: list[Path]) -> tuple[list[Path], list[Path]]:
+    """(files to read, others). The others are the same name in another format, and JSON notes
+    beside Parquet or Arrow files."""
+    suffixes = list(FORMATS)
+    columnar = any(FORMATS[data_suffix(p)] in ("Parquet", "Arrow") for p in paths)
+    by_stem: dict[tuple[Path, str], Path] = {}
+    for path in sorted(paths, key=lambda p: (suffixes.index(data_suffix(p)), p)):
+        suffix = data_suffix(path)
+        if not (columnar and suffix == ".json"):
+            by_stem.setdefault((path.parent, path.name[: path.name.lower().rindex(suffix)]), path)
+    return list(by_stem.values()), list(set(paths) - set(by_stem.values()))
+
+
+def _missing_shards(paths: list[Path]) -> Iterator[str]:
+    matches = (re.match(r"(.*-)\d+-of-(\d+)[^/]*$", str(p)) for p in paths)
+    for (prefix, total), count in Counter((m[1], m[2]) for m in matches if m).items():
+        if count < int(total):
+            yield f"{prefix}*-of-{total}: shards are missing, found {count} of {int(total)}"
+
+
+def _files(paths: Iterable[Path]) -> list[DataFile]:
+    """In order of name, with part-2 before part-10."""
+    ordered = sorted(paths, key=lambda p: (re.sub(r"\d+", lambda m: m[0].zfill(20), str(p)), p))
+    for path in ordered:
+        if not path.is_file():
+            problem = (
+                "not a regular file; save the data to one" if path.exists() else "no such file"
+            )
+            raise DataError(f"{path}: {problem}")
+    return [DataFile(path, str(path)) for path in ordered]

@@ -1,0 +1,74 @@
+"""Chat messages in the forms that data sets store, as role/content dictionaries."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import json
+import re
+from typing import Any
+
+from torchtitan_rl_ft.data.records import BadRow, excerpt
+
+Messages = list[dict[str, Any]]
+
+_ROLES = {
+    **{role: role for role in ("system", "developer", "user", "assistant", "tool", "ipython")},
+    **dict.fromkeys(("human", "prompter"), "user"),
+    **dict.fromkeys(("gpt", "chatgpt", "bot", "model", "ai"), "assistant"),
+    **dict.fromkeys(("observation", "function"), "tool"),
+}
+_SERIALIZED = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
+_SPEAKER = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human|system)["']""", re.IGNORECASE)
+
+
+def parse_cell(text: str) -> Any:
+    """A structure stored as JSON text or in Python's notation (pandas' to_csv); else None."""
+    with contextlib.suppress(ValueError, RecursionError):
+        return json.loads(text, strict=False)
+    with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        value = ast.literal_eval(text.strip().replace("}\n {", "}, {"))  # NumPy omits the commas
+        return json.loads(json.dumps(value))
+    return None
+
+
+def as_prompt(value: Any, column: str) -> str | Messages:
+    """Text or normalized messages. Raises BadRow."""
+    if isinstance(value, str):
+        if not (_SERIALIZED.match(value) and _SPEAKER.search(value)):
+            return value
+        if (value := parse_cell(value)) is None:
+            raise BadRow(f"'{column}' starts like a list of messages but is not valid JSON")
+    if isinstance(value, dict):
+        value = value.get("messages", [value])
+    if not isinstance(value, list) or not all(isinstance(m, dict) for m in value):
+        raise BadRow(
+            f"'{column}' must be text or a list of messages, "
+            f"not the {type(value).__name__} {excerpt(value)}"
+        )
+    return [_message(m, f"message {i} of '{column}'") for i, m in enumerate(value, 1)]
+
+
+def _message(stored: dict[str, Any], where: str) -> dict[str, Any]:
+    # Arrow pads each message with the fields of all others, and templates test for presence.
+    rest = {k: v for k, v in stored.items() if v is not None}
+    speaker = rest.pop("role", None) or rest.pop("from", None)
+    if speaker is None:
+        raise BadRow(f"{where} has no role; its fields are {', '.join(stored)}")
+    if (role := _ROLES.get(str(speaker).strip().lower())) is None:
+        raise BadRow(f"{where} has the role {excerpt(speaker)}; use system, user or assistant")
+    content = rest.pop("content") if "content" in rest else rest.pop("value", "")
+    if isinstance(content, list):
+        content = "".join(_text_part(part, where) for part in content)
+    if not isinstance(content, str):
+        raise BadRow(f"the content of {where} must be text, not {excerpt(content)}")
+    if role == "user" and not content.strip():
+        raise BadRow(f"{where} has no content")
+    return {"role": role, "content": content, **rest}
+
+
+def _text_part(part: Any, where: str) -> str:
+    text = part.get("text") if isinstance(part, dict) else part
+    if not isinstance(text, str):
+        raise BadRow(f"{where} has a part that is not text: {excerpt(part)}")
+    return text

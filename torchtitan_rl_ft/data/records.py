@@ -1,0 +1,61 @@
+"""What the readers of all formats take and return."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+
+class DataError(ValueError):
+    """The data cannot be used. The message has one problem per line."""
+
+
+class DataNotFound(DataError, FileNotFoundError):
+    """Nothing exists at the path."""
+
+
+class BadRow(ValueError):
+    """One row cannot be used. The caller adds the file and the line."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReadOptions:
+    """The keys of `[data]` that decide which rows a file gives."""
+
+    max_row_bytes: int
+    prompt_key: str = ""
+    answer_key: str = ""
+    encoding: str = ""
+    skip_bad_rows: bool = False
+
+    def too_large(self) -> BadRow:
+        return BadRow(
+            f"the row is too large: the size limit is {self.max_row_bytes:,} bytes "
+            "(data.max_row_bytes)"
+        )
+
+
+class DataFile(NamedTuple):
+    path: Path
+    name: str
+    """What messages call the file."""
+
+
+class Record(NamedTuple):
+    number: int
+    """Where the row starts, from 1."""
+
+    row: dict[str, Any] | BadRow
+    unit: str = "line"
+    """What `number` counts: "row" where lines do not tell rows apart."""
+
+
+def origin(file: DataFile, unit: str, number: int) -> str:
+    return f"{file.name}, {unit} {number}"
+
+
+def excerpt(value: Any, length: int = 60) -> str:
+    """The start of a value, on one line, for a message."""
+    text = value.strip() if isinstance(value, str) else str(value)
+    return repr(text[:length]) + ("..." if len(text) > length else "")

@@ -1,0 +1,34 @@
+"""Rows as plain JSON, which is what the journal and the reward workers carry."""
+
+from __future__ import annotations
+
+import datetime
+from typing import Any
+
+import msgspec
+
+from torchtitan_rl_ft.data.records import BadRow, ReadOptions
+from torchtitan_rl_ft.data.text import UNDECODABLE
+
+
+def _other(value: Any) -> str:
+    return value.isoformat() if isinstance(value, datetime.date) else str(value)
+
+
+encode = msgspec.json.Encoder(enc_hook=_other).encode
+decode = msgspec.json.decode
+
+
+def row_json(row: dict[str, Any] | BadRow, options: ReadOptions) -> bytes:
+    """NaN and infinity become null, times ISO 8601, decimals text, bytes Base64. Raises BadRow."""
+    if isinstance(row, BadRow):
+        raise row
+    try:
+        data = encode(row)
+    except UnicodeError:
+        raise BadRow(UNDECODABLE) from None
+    except (TypeError, ValueError, RecursionError) as e:
+        raise BadRow(f"a value cannot be stored as JSON: {e}") from None
+    if len(data) > options.max_row_bytes:
+        raise options.too_large()
+    return data
