@@ -258,7 +258,7 @@ NOT_RESUMABLE = [
         "--checkpoint.last_save_model_only",
         ["checkpoint.last_save_model_only = True", "lack the optimizer"],
     ),
-    ("--checkpoint.last_save_in_hf", ["checkpoint.last_save_in_hf = True", "without state"]),
+
     *(
         (
             f"--checkpoint.exclude_from_loading {names}",

@@ -8,14 +8,17 @@ Nothing else is trusted: no tracker file, no folder name.
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import hashlib
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.run_folder import fsync_dir, write_atomic
 
@@ -111,6 +114,17 @@ def read_marker(path: Path) -> Marker:
         return Marker(files=files, **told)
     except (KeyError, TypeError, AttributeError) as e:
         raise _Damaged(f"{MARKER} is damaged: {e}") from e
+
+
+@contextlib.contextmanager
+def reading(checkpoint: Path) -> Generator[None]:
+    """Keep trainers from removing the checkpoint, if its file system has locks.
+
+    Raises FileNotFoundError when it has no marker.
+    """
+    with open(checkpoint / MARKER, "rb") as marker:
+        flock(marker.fileno(), fcntl.LOCK_SH)
+        yield
 
 
 def flaw(path: Path, step: int, token: str) -> str | None:

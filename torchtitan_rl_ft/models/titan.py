@@ -84,3 +84,10 @@ class DecoderAdapter(Qwen3StateDictAdapter):
         for theirs, ours in list(self.from_hf_map.items()):
             if ours and ".self_attn." in theirs and theirs.endswith("_proj.weight"):
                 self.from_hf_map[theirs.replace("weight", "bias")] = ours.replace("weight", "bias")
+
+
+def titan_names(arch: Architecture) -> dict[str, str]:
+    """Hugging Face name -> TorchTitan name, for every parameter."""
+    adapter = DecoderAdapter(model_config(arch), None)
+    keys = adapter.from_hf(dict.fromkeys(arch.tensor_shapes()))
+    return adapter.to_hf({key: key for key in keys})

@@ -140,6 +140,21 @@ class Releases:
         found = {Key(r.step, r.token) for r in releases if r is not None and not r.path}
         return found | {key for key, readers in self._reading.items() if readers}
 
+    def folder_of(self, step: int, token: str) -> Path | None:
+        """Where the weights of a state are on this node; None while no relay holds them.
+
+        Raises WeightsLost if the state is not among the kept versions.
+        """
+        release = self._book.versions.find(step, token)
+        if release is not None and release.path:
+            return Path(release.path)
+        if self._relays is not None:
+            for fetched in self._relays.holding(Key(step, token)).values():
+                return Path(fetched.path)
+        if release is None or release != self._book.versions.newest:
+            raise WeightsLost(f"serving no longer has the weights of step {step}")
+        return None
+
     async def number_above(self, held: int) -> None:
         """No version is given out twice, also when the file of versions was lost."""
         if held >= self._book.versions.next:

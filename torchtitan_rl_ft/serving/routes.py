@@ -10,6 +10,7 @@ from typing import Any
 
 from aiohttp import web
 
+from torchtitan_rl_ft.weights.transports.base import WeightsLost
 from torchtitan_rl_ft.config.groups import POLICY
 from torchtitan_rl_ft.rpc.server import RequestError, json_body
 from torchtitan_rl_ft.serving.answers import Answer, Told
@@ -45,6 +46,7 @@ class Routes:
         return [
             web.post("/v1/publish", self.publish),
             web.get("/v1/version", self.version),
+            web.get("/v1/weights", self.weights),
             web.post("/v1/generate", self.generate),
             web.get("/v1/status", self.status),
             web.post("/v1/check", self.check),
@@ -124,6 +126,19 @@ class Routes:
             answer = await self._service.wait_version(after, min(timeout_s, CLOSED_POLL_S))
             return web.json_response({**answer, "awaits_publish": awaits})
         return web.json_response(await self._service.wait_version(after, timeout_s))
+
+    async def weights(self, request: web.Request) -> web.Response:
+        try:
+            step, token = int(request.query["step"]), request.query["token"]
+        except (KeyError, ValueError) as e:
+            raise RequestError(400, "an integer step and a token are required") from e
+        try:
+            path = self._service.weights_folder(step, token)
+        except WeightsLost as e:
+            raise RequestError(410, str(e)) from e
+        if path is None:
+            raise RequestError(503, f"no relay holds step {step} at the moment")
+        return web.json_response({"path": str(path)})
 
     async def generate(self, request: web.Request) -> web.StreamResponse:
         """A repeated request joins the first one, or gets its samples while their version is the

@@ -293,6 +293,10 @@ class ServingService:
             return f"lost version {lost}"
         return None
 
+    def weights_folder(self, step: int, token: str) -> Path | None:
+        """See `Releases.folder_of`."""
+        return self._releases.folder_of(step, token)
+
     async def publish_image(
         self,
         asked: Announcement,

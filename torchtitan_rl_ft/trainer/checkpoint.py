@@ -28,6 +28,11 @@ from torchtitan.components.checkpoint import (
     CheckpointManager,
 )
 
+from torchtitan_rl_ft.journal.checkpoints import reading
+from torchtitan_rl_ft.export.dcp import checkpoint_weights
+from torchtitan_rl_ft.export.writer import ExportError, write_export
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.journal.checkpoints import (
     MARKER,
     CheckpointDamaged,
@@ -41,7 +46,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     read_marker,
     write_marker,
 )
-from torchtitan_rl_ft.trainer.checkpoint_folder import Remover, reading, require_same_folder
+from torchtitan_rl_ft.trainer.checkpoint_folder import Remover, require_same_folder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.random_state import RandomState
 
@@ -84,7 +89,11 @@ class RLCheckpointManager(CheckpointManager):
 
     @dataclass(kw_only=True, slots=True)
     class Config(CheckpointManager.Config):
-        pass
+        def __post_init__(self) -> None:
+            # TorchTitan demands last_save_model_only with last_save_in_hf; we do not.
+            in_hf, self.last_save_in_hf = self.last_save_in_hf, False
+            CheckpointManager.Config.__post_init__(self)
+            self.last_save_in_hf = in_hf
 
     def __init__(self, config: Config, *, ft_manager: Any = None, **kwargs: Any) -> None:
         """Raises CheckpointUnusable when the machine cannot save in this mode."""
@@ -93,6 +102,9 @@ class RLCheckpointManager(CheckpointManager):
         self._hashing = ThreadPoolExecutor(1, "checkpoint-hash")
         self._remover = Remover()
         _require_pinnable(config)
+        self._hf_dtype = config.export_dtype if config.last_save_in_hf else None
+        if config.last_save_in_hf:  # converted from a full checkpoint, so the run can resume
+            config = dataclasses.replace(config, last_save_in_hf=False, last_save_model_only=False)
         super().__init__(config, **kwargs)
         self.leave_out(DATALOADER)  # the cursor is the journal's
         self._duty: SaveDuty | None = None
@@ -258,7 +270,23 @@ class RLCheckpointManager(CheckpointManager):
             return False
         self._in_flight = _Save(marker, path, self._hashing.submit(self._mark, path))
         self.finish(wait=self.async_mode == AsyncMode.DISABLED or last_step)
+        if last_step and self._hf_dtype and self._link.is_speaker and (path / MARKER).exists():
+            self._save_in_hf(marker, path)
         return True
+
+    def _save_in_hf(self, marker: Marker, path: Path) -> None:
+        assert self._duty is not None and self.sd_adapter and self.sd_adapter.hf_assets_path
+        model = Path(self.sd_adapter.hf_assets_path)
+        try:
+            write_export(
+                path.with_name(f"hf-step-{marker.step}"),
+                checkpoint_weights(path, read_architecture(model)),
+                metadata=model,
+                dtype=self._hf_dtype,
+                record={"step": marker.step, "token": marker.token},
+            )
+        except (ExportError, ModelConfigError, OSError) as e:
+            self._duty.save_failed(marker.step, f"only its Hugging Face copy failed: {e}")
 
     def _mark(self, path: Path) -> dict[str, FileMark]:
         """What this rank wrote, once it is on disk; the first rank also takes what is shared."""

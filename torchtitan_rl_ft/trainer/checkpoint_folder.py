@@ -13,6 +13,8 @@ import threading
 from collections.abc import Generator, Sequence
 from pathlib import Path
 
+from torchtitan_rl_ft.host.atomic_folder import flock
+from torchtitan_rl_ft.journal.checkpoints import reading as reading
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -51,17 +53,6 @@ def _folder_id(folder: Path) -> str:
     return path.read_text()
 
 
-@contextlib.contextmanager
-def reading(checkpoint: Path) -> Generator[None]:
-    """Nobody removes the checkpoint meanwhile. Raises FileNotFoundError when it has no marker."""
-    fd = os.open(checkpoint / MARKER, os.O_RDONLY)
-    try:
-        _lock(fd, fcntl.LOCK_SH)
-        yield
-    finally:
-        os.close(fd)
-
-
 class Remover:
     """Removes checkpoint folders from a side thread, the marker first: what is half removed does
     not look complete. A folder that is being read stays until the next time."""
@@ -88,24 +79,13 @@ def _withdraw(folder: Path) -> bool:
     except FileNotFoundError:
         return True
     try:
-        _lock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         (folder / MARKER).unlink(missing_ok=True)
     except BlockingIOError:
         return False
     finally:
         os.close(fd)
     return True
-
-
-def _lock(fd: int, operation: int) -> None:
-    """Raises BlockingIOError when another holds it. Does nothing on a file system without locks
-    (Lustre by default): there a checkpoint may go while it is read; its reader then ends and is
-    started again."""
-    try:
-        fcntl.flock(fd, operation)
-    except OSError as e:
-        if e.errno not in (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK):
-            raise
 
 
 def _remove(folders: Sequence[Path]) -> None:

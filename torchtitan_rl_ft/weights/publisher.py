@@ -81,7 +81,7 @@ def gathered(
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Whole tensors, sorted by name, so in the same order on all ranks. Those that share a buffer
     are requested together, so that their all-gathers overlap."""
-    for names in _chunks(tensors, buffer_bytes):
+    for names in chunks(tensors, buffer_bytes):
         wholes = [
             t.full_tensor() if isinstance(t, DTensor) else t
             for t in (tensors[name].detach() for name in names)
@@ -89,7 +89,8 @@ def gathered(
         yield from zip(names, wholes, strict=True)
 
 
-def _chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[list[str]]:
+def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[list[str]]:
+    """Sorted names, in groups that fit the buffer or hold a single tensor."""
     names: list[str] = []
     size = 0
     for name in sorted(tensors):

@@ -57,11 +57,14 @@ def resumable(job: Job) -> Iterator[str]:
         ("enable", True, "a journal needs checkpoints to go back to"),
         ("load_only", False, "a journal needs checkpoints to go back to"),
         ("create_seed_checkpoint", False, "a seed checkpoint is made by a job of its own"),
-        ("last_save_model_only", False, "the last checkpoint would lack the optimizer's state"),
-        ("last_save_in_hf", False, "the last checkpoint would be in a format without state"),
     ):
         if job.resolved.get(f"checkpoint.{key}") is not wanted:
             yield job.broken(why, f"checkpoint.{key}", "rollout.journal")
+    model_only = "checkpoint.last_save_model_only"
+    # With last_save_in_hf, the model is written beside a full checkpoint.
+    if job.resolved.get(model_only) and not job.resolved.get("checkpoint.last_save_in_hf"):
+        why = "the last checkpoint would lack the optimizer's state"
+        yield job.broken(why, model_only, "rollout.journal")
     stateless = {"optimizer"} if _stateless_optimizer(job) else set()
     for name in CHECKPOINT_STATES:
         if name in excluded and name not in stateless:

@@ -23,6 +23,11 @@ def model_directory(job: Job) -> Iterator[str]:
     is checked when it is fetched."""
     model = job.resolved.sections.model
     path = model.hf_assets_path
+    if model.flavor not in ("tiny", "hf") and (
+        hint := near_miss(model.flavor.lower(), ("tiny", "hf"))
+    ):
+        yield job.broken("there is no such flavor", "model.flavor") + hint
+        return
     if is_hub_name(path):
         return
     if model.revision:

@@ -1,0 +1,154 @@
+"""`torchtitan export`: choose one of a run's checkpoints and export it."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.model_folder import metadata_folder, model_folder
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.export.writer import (
+    ExportError,
+    check_target,
+    configured_dtype,
+    read_record,
+    write_export,
+)
+from torchtitan_rl_ft.journal.audit import snapshot
+from torchtitan_rl_ft.journal.checkpoints import (
+    MARKER,
+    CheckpointDamaged,
+    CheckpointUnusable,
+    Found,
+    Marker,
+    damage,
+    finder,
+    read_marker,
+    reading,
+)
+from torchtitan_rl_ft.journal.errors import JournalError
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, config_digest, read_hf_config
+from torchtitan_rl_ft.run_folder import RunFolder
+
+logger = logging.getLogger(__name__)
+
+
+def export_checkpoint(
+    run: Path,
+    out: Path,
+    *,
+    step: int | None = None,
+    dtype: str | None = None,
+    model: Path | None = None,
+) -> int:
+    """Export the checkpoint of `step`, by default the newest intact one, and return its step.
+
+    `model` is the initial model's folder, for a run that cannot find it. Raises ExportError.
+    """
+    try:
+        job = _read_job(run)
+        _check_out(out, job.run_folder)
+        *newer, oldest = _candidates(job, step)
+        for found in newer:
+            try:
+                return _export(job, Path(found.path), out, dtype, model)
+            except CheckpointDamaged as e:
+                logger.warning("%s; trying an earlier checkpoint", e)
+        return _export(job, Path(oldest.path), out, dtype, model)
+    except (ConfigError, CheckpointDamaged, CheckpointUnusable, ModelConfigError, OSError) as e:
+        raise ExportError(str(e)) from e
+
+
+def _read_job(run: Path) -> Resolved:
+    config = RunFolder(run).resolved_config
+    if not config.is_file():
+        raise ExportError(
+            f"{run} is not a run folder (it has no {config.name}): name the job's job.dump_folder"
+        )
+    return Resolved.read(config, only_to_look=True)
+
+
+def _check_out(out: Path, run: RunFolder) -> None:
+    check_target(out)
+    record = read_record(out)
+    if record and record.get("run") != str(run.path) and run.path not in out.resolve().parents:
+        raise ExportError(f"{out} holds the export of another run: remove it or name a new folder")
+
+
+def _candidates(job: Resolved, step: int | None) -> list[Found]:
+    """Committed checkpoints, newest first. Those of a history that a rewind replaced are used
+    only if `step` asks for one and the current history has none."""
+    folder = job.run_folder.path / job.get("checkpoint.folder")
+    kept = [found for found in finder(folder)() if found.token is not None]
+    if not kept:
+        raise ExportError(
+            f"{folder} holds no complete checkpoint: see checkpoint.enable and checkpoint.interval"
+        )
+    matching = [found for found in kept if step in (None, found.step)]
+    if not matching:
+        steps = ", ".join(map(str, sorted({found.step for found in kept})))
+        raise ExportError(f"step {step} has no complete checkpoint; kept steps: {steps}")
+    replaced = _replaced_states(job.run_folder)
+    current = [found for found in matching if (found.step, found.token) not in replaced]
+    if not current:
+        logger.warning("the run was rewound past this checkpoint")
+    return sorted(current or matching, key=_age, reverse=True)
+
+
+def _age(found: Found) -> tuple[int, float]:
+    try:
+        return found.step, Path(found.path, MARKER).stat().st_mtime
+    except FileNotFoundError:  # a running job has just removed it
+        return found.step, 0.0
+
+
+def _replaced_states(run: RunFolder) -> set[tuple[object, ...]]:
+    try:
+        with snapshot(run.journal) as rows:
+            query = "SELECT step, token FROM commits"
+            return set(rows(f"{query} EXCEPT {query} WHERE superseded_by IS NULL"))
+    except JournalError:  # a lost journal must not keep the weights from being recovered
+        return set()
+
+
+def _export(job: Resolved, path: Path, out: Path, dtype: str | None, model: Path | None) -> int:
+    with reading(path):
+        marker = _verify(path)
+        metadata = _find_metadata(job, marker, model)
+        from torchtitan_rl_ft.export.dcp import checkpoint_weights  # imports torch
+
+        write_export(
+            out,
+            checkpoint_weights(path, read_architecture(metadata)),
+            metadata=metadata,
+            dtype=dtype or configured_dtype(job),
+            record={"run": str(job.run_folder.path), "step": marker.step, "token": marker.token},
+        )
+    return marker.step
+
+
+def _verify(path: Path) -> Marker:
+    try:
+        marker = read_marker(path)
+    except ValueError as e:
+        raise CheckpointDamaged(f"checkpoint {path}: {e}") from e
+    if problem := damage(path, marker.files):
+        raise CheckpointDamaged(f"checkpoint {path} is damaged: {problem}")
+    return marker
+
+
+def _find_metadata(job: Resolved, marker: Marker, given: Path | None) -> Path:
+    """A folder with a tokenizer and the config.json that the checkpoint was trained with."""
+    folders = [given] if given else [metadata_folder(job), job.run_folder.model, model_folder(job)]
+    for folder in folders:
+        if all((folder / name).is_file() for name in ("config.json", "tokenizer.json")):
+            hf = read_hf_config(folder)
+            if config_digest(hf, job.sections.model.flavor) == marker.model:
+                return folder
+    named = given or job.sections.model.hf_assets_path or job.run_folder.model
+    raise ExportError(
+        f"{named} does not hold the config.json and tokenizer.json that step {marker.step} was "
+        "trained with: name the initial model's folder with --model"
+    )

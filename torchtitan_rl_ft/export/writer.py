@@ -1,0 +1,135 @@
+"""Write an export: a Hugging Face model folder, and a record of where its weights came from."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.atomic_folder import atomic_folder
+from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, end_token_ids, read_hf_config, read_json
+from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
+from torchtitan_rl_ft.weights.image import Image
+from torchtitan_rl_ft.weights.tensor_files import has_non_finite
+
+RECORD_FILE = "export.json"
+DTYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}
+_WRITER = "torchtitan_rl_ft"
+
+
+class ExportError(Exception):
+    """No export was written. An earlier one at the same place is unchanged."""
+
+
+@dataclass(frozen=True)
+class Weights:
+    specs: Mapping[str, tuple[str, Sequence[int]]]
+    """Hugging Face name -> (safetensors dtype, shape)."""
+
+    data: Iterable[Any]
+    """The raw bytes of each tensor, in the order of the sorted names."""
+
+
+def configured_dtype(resolved: Resolved) -> str | None:
+    """`checkpoint.export_dtype` if the user set it."""
+    key = "checkpoint.export_dtype"
+    return resolved.get(key) if resolved.given(key) else None
+
+
+def write_export(
+    target: Path, weights: Weights, *, metadata: Path, dtype: str | None, record: Mapping[str, Any]
+) -> None:
+    """Write `weights`, with the config and tokenizer of the folder `metadata`, atomically.
+
+    Without a `dtype` the weights keep theirs. Raises ExportError and what `weights.data` raises.
+    """
+    stored = {kind for kind, _ in weights.specs.values()}
+    dtype = dtype or next((name for name, kind in DTYPES.items() if stored == {kind}), "float32")
+    if dtype not in DTYPES:
+        raise ExportError(f"cannot export as {dtype!r}: choose from {', '.join(DTYPES)}")
+    try:
+        check_target(target)
+        with atomic_folder(target) as folder:
+            _write_metadata(folder, metadata, dtype)
+            _write_weights(folder / WEIGHTS_FILE, weights, dtype)
+            own = {"dtype": dtype, "written_by": _WRITER, "files": sorted(os.listdir(folder))}
+            _write_json(folder / RECORD_FILE, {**record, **own})
+            check_target(target)  # writing can take minutes
+            _keep_added_files(target, folder)
+    except (OSError, ModelConfigError, CastUnknown) as e:
+        raise ExportError(f"cannot export to {target}: {e}") from e
+
+
+def read_record(folder: Path) -> dict[str, Any] | None:
+    """The record of the export in `folder`, or None if it holds no export."""
+    try:
+        record = json.loads((folder / RECORD_FILE).read_bytes())
+    except (OSError, ValueError):
+        return None
+    return record if isinstance(record, dict) and record.get("written_by") == _WRITER else None
+
+
+def check_target(target: Path) -> None:
+    """Only an empty folder or an earlier export may be replaced. Raises ExportError, OSError."""
+    if not target.exists():
+        return
+    if not target.is_dir() or (os.listdir(target) and read_record(target) is None):
+        raise ExportError(f"{target} exists and is not an export: name a new folder")
+    if target.samefile(".") or target.resolve().is_mount():
+        raise ExportError(
+            f"{target} is the working directory or a mount point, so it cannot be replaced: name "
+            "a new folder inside it"
+        )
+
+
+def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
+    config = read_hf_config(source)
+    copy_metadata(source, folder)
+    # transformers 5 reads "dtype"; transformers 4 reads "torch_dtype".
+    _write_json(folder / "config.json", {**config, "dtype": dtype, "torch_dtype": dtype})
+    path = folder / "generation_config.json"
+    tokens = {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
+    generation = read_json(path) if path.exists() else tokens
+    # Training ends an answer at any end token, so the trained model may use any of them.
+    listed = generation.get("eos_token_id")
+    listed = listed if isinstance(listed, list) else [] if listed is None else [listed]
+    if missing := [token for token in end_token_ids(source) if token not in listed]:
+        generation["eos_token_id"] = [*listed, *missing]
+    _write_json(path, generation)
+
+
+def _write_weights(path: Path, weights: Weights, dtype: str) -> None:
+    """Stream the file: safetensors' own writer needs all tensors in memory at once."""
+    kind = DTYPES[dtype]
+    image = Image({name: (kind, shape) for name, (_, shape) in weights.specs.items()})
+    with open(path, "wb") as file:
+        file.write(image.header)
+        for name, raw in zip(image.tensors, weights.data, strict=True):
+            converted = cast(raw, weights.specs[name][0], kind)
+            if has_non_finite(converted, kind):
+                raise ExportError(f"{name} is not finite in {dtype}: export another dtype or step")
+            file.write(converted)
+
+
+def _keep_added_files(old: Path, new: Path) -> None:
+    """Carry over what the user added to an earlier export, such as a model card."""
+    if (record := read_record(old)) is None:
+        return
+    ours = [*record.get("files", []), *os.listdir(new)]
+    shutil.copytree(
+        old,
+        new,
+        symlinks=True,
+        dirs_exist_ok=True,
+        ignore=lambda folder, _: ours if Path(folder) == old else [],
+    )
+
+
+def _write_json(path: Path, data: Mapping[str, Any]) -> None:
+    path.write_text(json.dumps(data, indent=2) + "\n")

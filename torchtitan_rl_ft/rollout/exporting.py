@@ -1,0 +1,86 @@
+"""Export the policy that the engines serve. This needs neither torch nor a checkpoint."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.model_folder import model_folder
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.export.writer import ExportError, Weights, configured_dtype, write_export
+from torchtitan_rl_ft.rollout.generation import ServedPolicy, pause
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, open_tensors, read_manifest
+
+REQUEST_TIMEOUT_S = 5.0
+
+
+@dataclass(frozen=True)
+class PolicyExporter:
+    run: RunFolder
+    model: Path
+    """The folder with the config and tokenizer."""
+
+    dtype: str | None
+    timeout_s: float
+    """How long to wait for a serving role or relay that is restarting."""
+
+    @classmethod
+    def of(cls, resolved: Resolved) -> PolicyExporter:
+        timeout_s = resolved.sections.rollout.install_timeout_s
+        return cls(
+            resolved.run_folder, model_folder(resolved), configured_dtype(resolved), timeout_s
+        )
+
+    async def export(
+        self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any] | None = None
+    ) -> None:
+        """Write `policy` to `target`, with `extra` in its record. Serving keeps only the newest
+        versions, so training must not advance meanwhile. Raises ExportError."""
+        record = {**(extra or {}), "run": str(self.run.path), **asdict(policy)}
+        deadline, failures = time.monotonic() + self.timeout_s, 0
+        while True:
+            try:
+                return await asyncio.to_thread(self._copy, policy, target, record)
+            except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
+                final = isinstance(e, RoleRefused) and e.status != 503
+                if final or time.monotonic() >= deadline:
+                    raise ExportError(
+                        f"cannot export step {policy.step}: {e}; `torchtitan export` can export a "
+                        "checkpoint instead"
+                    ) from e
+            await pause(failures, longest_s=REQUEST_TIMEOUT_S)
+            failures += 1
+
+    def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> None:
+        with closing(RoleClient("serving", self._serving_url, self.run.token())) as serving:
+            answer = serving.get(
+                "/v1/weights", deadline_s=REQUEST_TIMEOUT_S, step=policy.step, token=policy.token
+            )
+        source = Path(answer["path"])
+        manifest = read_manifest(source)
+        if (manifest.step, manifest.token) != (policy.step, policy.token):
+            raise WeightsInvalid(f"{source} holds another policy")
+        specs = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
+        weights = Weights(specs, _verified_tensors(source, manifest))
+        write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
+
+    def _serving_url(self) -> str | None:
+        address = self.run.role("serving")
+        return address.url if address is not None else None
+
+
+def _verified_tensors(source: Path, manifest: Manifest) -> Iterator[bytes]:
+    with open_tensors(source, manifest) as tensors:
+        for name, entry in sorted(manifest.tensors.items()):
+            raw = bytes(tensors.raw(name))  # check a copy: a relay may reuse its memory
+            if hashlib.sha256(raw).hexdigest() != entry.sha256:
+                raise WeightsInvalid(f"{source}: tensor {name} differs from its sha256")
+            yield raw
