@@ -258,7 +258,6 @@ NOT_RESUMABLE = [
         "--checkpoint.last_save_model_only",
         ["checkpoint.last_save_model_only = True", "lack the optimizer"],
     ),
-
     *(
         (
             f"--checkpoint.exclude_from_loading {names}",

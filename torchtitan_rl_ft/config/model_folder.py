@@ -6,14 +6,17 @@ import contextlib
 import sys
 from collections.abc import Generator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import check_tokenizer, check_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 KEY = "model.hf_assets_path"
 

@@ -8,15 +8,22 @@ import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
-from torchtitan_rl_ft.models.hf_config import ModelConfigError, end_token_ids, read_hf_config, read_json
+from torchtitan_rl_ft.models.hf_config import (
+    ModelConfigError,
+    end_token_ids,
+    read_hf_config,
+    read_json,
+)
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.tensor_files import has_non_finite
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 RECORD_FILE = "export.json"
 DTYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}

@@ -9,15 +9,17 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.model_folder import model_folder
-from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.writer import ExportError, Weights, configured_dtype, write_export
 from torchtitan_rl_ft.rollout.generation import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, open_tensors, read_manifest
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 REQUEST_TIMEOUT_S = 5.0
 

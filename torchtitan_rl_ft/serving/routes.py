@@ -10,7 +10,6 @@ from typing import Any
 
 from aiohttp import web
 
-from torchtitan_rl_ft.weights.transports.base import WeightsLost
 from torchtitan_rl_ft.config.groups import POLICY
 from torchtitan_rl_ft.rpc.server import RequestError, json_body
 from torchtitan_rl_ft.serving.answers import Answer, Told
@@ -20,6 +19,7 @@ from torchtitan_rl_ft.serving.progress import Account, Progress
 from torchtitan_rl_ft.serving.releases import Announcement, PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.requests import GenerateRequest, Held
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
+from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0
 MAX_SAMPLES = 4096

@@ -28,11 +28,8 @@ from torchtitan.components.checkpoint import (
     CheckpointManager,
 )
 
-from torchtitan_rl_ft.journal.checkpoints import reading
 from torchtitan_rl_ft.export.dcp import checkpoint_weights
 from torchtitan_rl_ft.export.writer import ExportError, write_export
-from torchtitan_rl_ft.models.families import read_architecture
-from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.journal.checkpoints import (
     MARKER,
     CheckpointDamaged,
@@ -44,8 +41,11 @@ from torchtitan_rl_ft.journal.checkpoints import (
     folder_name,
     mark_files,
     read_marker,
+    reading,
     write_marker,
 )
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.trainer.checkpoint_folder import Remover, require_same_folder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.random_state import RandomState

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import os
 import secrets
 import shutil
 import socket
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft.host.atomic_folder import flock
-from torchtitan_rl_ft.journal.checkpoints import reading as reading
 from torchtitan_rl_ft.journal.checkpoints import MARKER
+from torchtitan_rl_ft.journal.checkpoints import reading as reading
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
