@@ -26,6 +26,7 @@ from torchtitan_rl_ft.trainer.addresses import RunNotUp, find_run, require_roles
 from torchtitan_rl_ft.trainer.checkpoint import RLCheckpointManager  # noqa: E402
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec  # noqa: E402
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers  # noqa: E402
+from torchtitan_rl_ft.trainer.policy_loss import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
 
 
@@ -57,7 +58,7 @@ def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTol
     if replica := os.environ.get(REPLICA_ENV):
         group = dataclasses.replace(config.fault_tolerance, replica_id=int(replica))
         config = dataclasses.replace(config, fault_tolerance=group)
-    rl, model = job.sections.rl, job.sections.model
+    rl, model, rollout = job.sections.rl, job.sections.model, job.sections.rollout
     assets = model.hf_assets_path or str(job.run_folder.model)
     return dataclasses.replace(
         config,
@@ -71,7 +72,8 @@ def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTol
             clip_ratio_high=rl.clip_ratio_high,
             ratio_cap=rl.ratio_cap,
             kl_coef=rl.kl_coef,
-            record=bool(job.sections.rollout.save_debug_train_data),
+            temperature=logprob_temperature(rollout.temperature, rollout.top_k),
+            record=bool(rollout.save_debug_train_data),
         ),
     )
 
@@ -94,6 +96,11 @@ def rl_ft_semi_sync() -> RLFaultTolerantTrainer.Config:
 def qwen3_8b_math() -> RLFaultTolerantTrainer.Config:
     """A trainer of the Qwen3-8B math workload."""
     return _shipped("qwen3_8b_math.toml")
+
+
+def smollm2_135m() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the SmolLM2-135M-Instruct example."""
+    return _shipped("smollm2_135m.toml")
 
 
 def from_run() -> RLFaultTolerantTrainer.Config:

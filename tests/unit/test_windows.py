@@ -130,6 +130,7 @@ class Trainer:
             seq_len=32,
             fixed_rows=False,
             guards=Guards(),
+            packed=True,
         )
         self.attempt = WindowAttempt(
             parts,
@@ -145,7 +146,7 @@ class Trainer:
         )
 
     def forward_backward(self, rows):
-        logits = self.model(rows.input_BS)
+        logits = self.model(rows.input_BS)[:, rows.predictors_A]
         loss, _ = self.loss(logits, rows.labels_BSC)
         if self.poisoned & set(rows.samples.tolist()):
             loss = loss * float("nan")
@@ -474,11 +475,12 @@ def test_a_window_that_is_long_for_the_quorum_is_told_once():
 def test_inner_gradients_are_means_over_the_inner_step():
     """As long as a step of sync mode, whatever part of the window they hold."""
     (a,) = (Trainer(),)
-    seen = []
-    a.attempt._forward_backward = lambda rows: (seen.append(rows), a.forward_backward(rows))[1]
+    weights = np.zeros(SYNC_STEPS)
+
+    def counting(rows):
+        weights[len(a.steps_done)] += float(rows.labels_BSC[..., 1].sum())
+        return a.forward_backward(rows)
+
+    a.attempt._forward_backward = counting
     together(a)
-    per_step = SYNC_STEPS
-    micro = len(seen) // per_step
-    for i in range(per_step):
-        weights = [float(m.labels_BSC[..., 1].sum()) for m in seen[i * micro : (i + 1) * micro]]
-        assert np.sum(weights) == pytest.approx(1.0, rel=1e-5)
+    assert weights == pytest.approx(1.0, rel=1e-5)

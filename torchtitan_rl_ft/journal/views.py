@@ -6,6 +6,24 @@ import heapq
 
 import numpy as np
 
+from torchtitan_rl_ft.journal.records import SealedBatch
+
+
+def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[np.ndarray]:
+    """Split `samples` into `shards` disjoint views that keep common prefixes together.
+
+    The samples are sorted by their tokens and cut into consecutive runs, so at most `shards - 1`
+    prompt groups are split. A view's token count is within one sample's length of the mean.
+    """
+    tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
+    by_tokens = sorted(
+        samples.tolist(), key=lambda i: tokens[offsets[i] : offsets[i + 1]].tobytes()
+    )
+    order = np.array(by_tokens, dtype=np.int64)
+    lengths = batch.lengths()[order]
+    middles = np.cumsum(lengths) - lengths / 2
+    return np.split(order, np.searchsorted(middles, np.arange(1, shards) * lengths.sum() / shards))
+
 
 def view(lengths: np.ndarray, shard: int, shards: int) -> np.ndarray:
     """Sample indices of one shard, ascending; `lengths` [N] are tokens per sample.

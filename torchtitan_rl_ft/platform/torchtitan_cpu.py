@@ -79,10 +79,9 @@ def prepare_model(model_parts: list[torch.nn.Module]) -> None:
 
 
 def attention_config() -> Any:
-    """Inner attention of a training model: dense causal on a CPU, FlexAttention elsewhere.
+    """Inner attention of a training model: SDPA on a CPU, FlexAttention elsewhere."""
+    from torchtitan.models.common.attention import FlexAttention
 
-    Rows hold one sample each, padded on the right, so causal attention needs no mask.
-    """
-    from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention
+    from torchtitan_rl_ft.platform.packed_attention import BlockwiseAttention
 
-    return ScaledDotProductAttention.Config() if needed() else FlexAttention.Config()
+    return BlockwiseAttention.Config() if needed() else FlexAttention.Config()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -11,11 +11,12 @@ import torch
 import torch.distributed as dist
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.journal.views import view
+from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer import coverage
 from torchtitan_rl_ft.trainer.coverage import Claim, CoverageError
 from torchtitan_rl_ft.trainer.gradients import local_gradients, sum_over_groups
+from torchtitan_rl_ft.trainer.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.rerun import Disputed, Finding, Rerun, Share, Verdict
 from torchtitan_rl_ft.trainer.rows import MicroBatch, micro_batches, row_length, unpack
@@ -108,6 +109,8 @@ class Parts:
     seq_len: int
     fixed_rows: bool
     guards: Guards
+    packed: bool = False
+    """Whether `forward_backward` gets packed rows, or one sample per row."""
 
 
 class Attempt:
@@ -120,7 +123,7 @@ class Attempt:
         self._forward_backward = parts.forward_backward
         self._clip, self._enter = parts.clip, parts.enter
         self._rows, self._seq_len, self._fixed_rows = parts.rows, parts.seq_len, parts.fixed_rows
-        self._reseed, self._guards = reseed, parts.guards
+        self._reseed, self._guards, self._packed = reseed, parts.guards, parts.packed
 
     def run(self, work: Work) -> Result:
         """Gradients are left in the parameters, clipped, when the result is committed."""
@@ -207,28 +210,37 @@ class Attempt:
     def _compute(self, work: Work, group: int) -> tuple[np.ndarray, float, np.ndarray | None]:
         """The samples that this rank has in the share of `group` (a place in the quorum), its part
         of their loss, and the policy's log-probs [T] of the samples when they are recorded."""
-        lengths = work.batch.lengths()
-        shards = work.quorum.participants * self._placement.degree
-        first = group * self._placement.degree
-        views = [view(lengths, first + d, shards) for d in range(self._placement.degree)]
-        samples = views[self._placement.rank]
-        # FSDP's collectives run in every backward: ranks of one group take equally many.
-        count = max(1, *(-(-len(v) // self._rows) for v in views))
+        batch, degree = work.batch, self._placement.degree
+        views = prefix_views(batch, np.arange(batch.n_samples), work.quorum.participants * degree)
+        views = views[group * degree : (group + 1) * degree]
+        return views[self._placement.rank], *self._accumulate(batch, views)
+
+    def _accumulate(
+        self, batch: SealedBatch, views: list[np.ndarray]
+    ) -> tuple[float, np.ndarray | None]:
+        """Accumulate gradients over this rank's view; `views` has one for each data-parallel rank
+        of the group. Returns the loss and, if they are recorded, the policy's log-probs [T]."""
         total = 0.0
-        record = self._loss.config.record
-        logprobs = np.zeros(work.batch.n_tokens) if record else None
-        for micro_batch in micro_batches(
-            work.batch,
-            samples,
-            rows=self._rows,
-            length=row_length(work.batch, self._seq_len, self._fixed_rows),
-            count=count,
-        ):
+        logprobs = np.zeros(batch.n_tokens) if self._loss.config.record else None
+        for micro_batch in self._micro_batches(batch, views):
             total += float(self._forward_backward(micro_batch).detach())
-            self._enter("forward_backward")  # it comes forward
+            self._enter("forward_backward")  # reports progress
             if logprobs is not None:
-                unpack(work.batch, micro_batch, self._loss.take_logprobs(), logprobs)
-        return samples, total, logprobs
+                unpack(batch, micro_batch, self._loss.take_logprobs(), logprobs)
+        return total, logprobs
+
+    def _micro_batches(self, batch: SealedBatch, views: list[np.ndarray]) -> Iterator[MicroBatch]:
+        """Every rank of a group gets the same number, because FSDP's collectives run in each."""
+        rank, rows = self._placement.rank, self._rows
+        length = row_length(batch, self._seq_len, self._fixed_rows)
+        if not self._packed:
+            count = max(1, *(-(-len(v) // rows) for v in views))
+            return micro_batches(batch, views[rank], rows=rows, length=length, count=count)
+        # At most rows x seq_len. Short samples do not make a micro-batch grow to that bound.
+        capacity = max(self._seq_len, rows * length)
+        plans = [plan_rows(batch, v, capacity) for v in views]
+        plan = plans[rank] + [[]] * (max(1, *map(len, plans)) - len(plans[rank]))
+        return (pack(batch, branches, capacity, fixed=self._fixed_rows) for branches in plan)
 
     def _sum(self, vector: torch.Tensor) -> None:
         self._placement.sum(vector)

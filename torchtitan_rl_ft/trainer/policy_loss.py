@@ -19,6 +19,16 @@ from torchtitan_rl_ft.trainer.rows import (
 )
 
 MAX_LOG_RATIO = 20.0  # exp(20) is far outside every clip range and far inside float32
+GREEDY_BELOW = 1e-6  # SGLang decodes greedily below this temperature
+
+
+def logprob_temperature(temperature: float, top_k: int) -> float:
+    """The temperature of the log-probs that SGLang reports under these sampling parameters.
+
+    It reports log softmax(logits / temperature) over the whole vocabulary, before top-k and top-p
+    truncate it. For greedy decoding it reports the log-softmax of the unscaled logits.
+    """
+    return 1.0 if temperature < GREEDY_BELOW or top_k == 1 else temperature
 
 
 class Stat(IntEnum):
@@ -67,6 +77,9 @@ class PolicyLoss(BaseLoss):
         kl_coef: float = 0.0
         """Weight of the KL term to the reference policy."""
 
+        temperature: float = 1.0
+        """Logits are divided by it, as they were for the engine's log-probs."""
+
         record: bool = False
         """Keep the policy's log-probs of each call, for `take_logprobs`."""
 
@@ -108,6 +121,8 @@ class PolicyLoss(BaseLoss):
         c = self.config
         targets = labels[..., TARGET].long()
         weight, advantage = labels[..., WEIGHT], labels[..., ADVANTAGE]
+        if c.temperature != 1.0:
+            pred = pred.float() / c.temperature
         logprob, entropy = compute_logprobs(pred, targets, return_entropy=True)
         trained = weight > 0
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.

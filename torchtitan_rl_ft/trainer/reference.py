@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpoint import ModelWrapper
-from torchtitan.components.loss import compute_logprobs
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import SpmdContext
+from torchtitan.models.common.attention import FlexAttention
 from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 from torchtitan.trainer import Trainer
 
 from torchtitan_rl_ft.platform import torchtitan_cpu
-from torchtitan_rl_ft.trainer.rows import REFERENCE_LOGPROB, TARGET, MicroBatch
+from torchtitan_rl_ft.trainer.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.packing import PackedRow
+from torchtitan_rl_ft.trainer.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.rows import REFERENCE_LOGPROB, MicroBatch
 
 
 def load_hf_weights(
@@ -56,9 +61,13 @@ def build_reference(
 class ReferencePolicy:
     """Fills in the log-probs of a frozen model, one micro-batch at a time."""
 
-    def __init__(self, model: torch.nn.Module, context: SpmdContext) -> None:
-        self._model = model.eval().requires_grad_(False)
+    def __init__(
+        self, model: torch.nn.Module, context: SpmdContext, temperature: float = 1.0
+    ) -> None:
+        self._model: Any = model.eval().requires_grad_(False)
         self._context = context
+        # The policy's own arithmetic, so that equal weights give a KL of exactly 0.
+        self._recorder = PolicyLoss(PolicyLoss.Config(temperature=temperature, record=True))
 
     @torch.no_grad()
     def fill(self, rows: MicroBatch) -> torch.Tensor:
@@ -66,8 +75,16 @@ class ReferencePolicy:
         device = next(self._model.parameters()).device
         labels = rows.labels_BSC.to(device)
         with self._context():
-            logits = self._model(rows.input_BS.to(device), positions=rows.positions_BS.to(device))
-            logprobs = compute_logprobs(logits, labels[..., TARGET].long())
-        assert isinstance(logprobs, torch.Tensor)
-        labels[..., REFERENCE_LOGPROB] = logprobs
+            if isinstance(rows, PackedRow):
+                packed_loss(self._model, self._recorder, rows, labels)
+            else:
+                self._recorder(self._padded_logits(rows, device), labels)
+        logprobs = self._recorder.take_logprobs().view(len(labels), -1)
+        labels[..., REFERENCE_LOGPROB] = logprobs[:, : labels.shape[1]]
         return labels
+
+    def _padded_logits(self, rows: MicroBatch, device: torch.device) -> torch.Tensor:
+        inputs = {"positions": rows.positions_BS.to(device)}
+        if any(isinstance(m, FlexAttention) for m in self._model.modules()):
+            inputs["attention_masks"] = self._model.get_attention_masks(inputs["positions"])
+        return self._model(rows.input_BS.to(device), **inputs)

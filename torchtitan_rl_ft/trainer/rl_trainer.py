@@ -48,6 +48,8 @@ from torchtitan_rl_ft.trainer.layout import group_layout, model_identity
 from torchtitan_rl_ft.trainer.lineage import Lineage
 from torchtitan_rl_ft.trainer.numeric_guards import guards_of, watch_of
 from torchtitan_rl_ft.trainer.outer_optimizer import outer_optimizer
+from torchtitan_rl_ft.trainer.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.packing import PackedRow
 from torchtitan_rl_ft.trainer.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.presence import (
     PhaseClock,
@@ -258,6 +260,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             # Graph capture and compiled code want one shape; eager code is faster on short rows.
             fixed_rows=config.compile.enable or not config.training.disable_cuda_graphs,
             guards=self._guards,
+            packed=self._can_pack(),
         )
         if self._outer is None:
             return Attempt(parts, reseed=self.seed_step)
@@ -274,6 +277,16 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             events=self.events,
         )
         return self._window
+
+    def _can_pack(self) -> bool:
+        """Selecting answer positions needs a whole row in a plain tensor, and dynamic shapes."""
+        config = self.config
+        return (
+            config.parallelism.spmd_backend == "spmd_types"
+            and not config.debug.spmd_typechecking
+            and not self.parallel_dims.cp_enabled
+            and config.training.disable_cuda_graphs
+        )
 
     def _equal_tensors(self) -> dict[str, torch.Tensor]:
         return self.state.tensors() if self._window is None else self._window.equal_tensors()
@@ -300,7 +313,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         model = build_reference(self.config, self.model_config, self.parallel_dims, self.device)
         directory = self.config.rl.kl_reference or self.config.hf_assets_path
         load_hf_weights([model], self._adapter, directory)
-        return ReferencePolicy(model, self.train_context)
+        return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
 
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [p for part in self.model_parts for p in part.parameters() if p.requires_grad]
@@ -427,8 +440,13 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     # Computation ------------------------------------------------------------------------
 
     def _forward_backward(self, rows: MicroBatch) -> torch.Tensor:
-        positions = rows.positions_BS.to(self.device)
         labels = self._reference.fill(rows) if self._reference else rows.labels_BSC
+        if isinstance(rows, PackedRow):
+            with self.train_context():
+                loss = packed_loss(self.model_parts[0], self.loss_fn, rows, labels.to(self.device))
+                loss.backward()
+            return loss
+        positions = rows.positions_BS.to(self.device)
         return self.forward_backward_step(
             input_dict={"input": rows.input_BS.to(self.device), "positions": positions},
             labels=labels.to(self.device),

@@ -1,6 +1,7 @@
-"""Rows of a micro-batch from a sealed batch: what one rank feeds to the model.
+"""Micro-batches and their labels, and the padded layout: one sample per row.
 
-One sample per row, padded on the right. Dimension key: B rows, S positions, C channels.
+The trainer packs rows where it can (trainer/packing.py). Dimension key: B rows, S positions,
+C channels.
 """
 
 from __future__ import annotations
@@ -29,6 +30,13 @@ class MicroBatch:
     labels_BSC: torch.Tensor
     positions_BS: torch.Tensor
     samples: np.ndarray
+
+    def scatter(self, batch: SealedBatch, values: torch.Tensor, target: np.ndarray) -> None:
+        """Write `values`, one per label, to the places of the labels' tokens in `target` [T]."""
+        values_BS, offsets = values.cpu().numpy(), batch.arrays["sample_offsets"]
+        for row, sample in enumerate(self.samples):
+            start, end = offsets[sample], offsets[sample + 1]
+            target[start + 1 : end] = values_BS[row, : end - start - 1]
 
 
 def row_length(batch: SealedBatch, seq_len: int, fixed: bool, multiple: int = 8) -> int:
@@ -66,10 +74,22 @@ def unpack(
     batch: SealedBatch, rows: MicroBatch, values_BS: torch.Tensor, target: np.ndarray
 ) -> None:
     """Put the values of the rows' targets where these tokens are in `target` [T]."""
-    values, offsets = values_BS.cpu().numpy(), batch.arrays["sample_offsets"]
-    for row, sample in enumerate(rows.samples):
-        start, end = offsets[sample], offsets[sample + 1]
-        target[start + 1 : end] = values[row, : end - start - 1]
+    rows.scatter(batch, values_BS, target)
+
+
+def token_labels(batch: SealedBatch, tokens: np.ndarray) -> np.ndarray:
+    """Labels [len(tokens), C] of the batch's tokens with these indices."""
+    a = batch.arrays
+    mask = a["loss_mask"][tokens].astype(bool)
+    samples = np.searchsorted(a["sample_offsets"], tokens, side="right") - 1
+    # Non-finite log-probs carry weight 0 (sealing), and must not reach the arithmetic.
+    logprobs = np.nan_to_num(a["logprobs"][tokens], nan=0.0, posinf=0.0, neginf=0.0)
+    labels = np.zeros((len(tokens), CHANNELS), dtype=np.float32)
+    labels[:, TARGET] = np.where(mask, a["tokens"][tokens], IGNORE_INDEX)
+    labels[:, WEIGHT] = np.where(mask, a["weights"][tokens], 0.0)
+    labels[:, ADVANTAGE] = a["advantages"][samples]
+    labels[:, BEHAVIOUR_LOGPROB] = np.where(mask, logprobs, 0.0)
+    return labels
 
 
 def _micro_batch(batch: SealedBatch, samples: np.ndarray, rows: int, length: int) -> MicroBatch:
@@ -83,14 +103,7 @@ def _micro_batch(batch: SealedBatch, samples: np.ndarray, rows: int, length: int
         if n < 1:
             continue
         inputs[row, :n] = a["tokens"][start : end - 1]
-        shifted = slice(start + 1, end)
-        mask = a["loss_mask"][shifted].astype(bool)
-        # Non-finite log-probs carry weight 0 (sealing), and must not reach the arithmetic.
-        logprobs = np.nan_to_num(a["logprobs"][shifted], nan=0.0, posinf=0.0, neginf=0.0)
-        labels[row, :n, TARGET] = np.where(mask, a["tokens"][shifted], IGNORE_INDEX)
-        labels[row, :n, WEIGHT] = np.where(mask, a["weights"][shifted], 0.0)
-        labels[row, :n, ADVANTAGE] = a["advantages"][sample]
-        labels[row, :n, BEHAVIOUR_LOGPROB] = np.where(mask, logprobs, 0.0)
+        labels[row, :n] = token_labels(batch, np.arange(start + 1, end))
     positions = np.broadcast_to(np.arange(length, dtype=np.int64), (rows, length)).copy()
     return MicroBatch(
         torch.from_numpy(inputs), torch.from_numpy(labels), torch.from_numpy(positions), samples

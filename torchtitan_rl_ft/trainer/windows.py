@@ -20,7 +20,7 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.journal.views import view
+from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.replica.group import Quorum
 from torchtitan_rl_ft.replica.shards import local_shard
@@ -37,7 +37,6 @@ from torchtitan_rl_ft.trainer.coverage import CoverageError
 from torchtitan_rl_ft.trainer.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.outer_optimizer import OuterOptimizer
-from torchtitan_rl_ft.trainer.rows import micro_batches, row_length, unpack
 from torchtitan_rl_ft.trainer.window_plan import Opening, Plan
 from torchtitan_rl_ft.trainer.window_work import WindowWork
 
@@ -203,21 +202,9 @@ class WindowAttempt(Attempt):
         scaled = dataclasses.replace(
             batch, arrays={**batch.arrays, "weights": batch.arrays["weights"] / weight}
         )
-        lengths, degree = batch.lengths(), self._placement.degree
-        mine = [samples[view(lengths[samples], d, degree)] for d in range(degree)]
-        total, record = 0.0, self._loss.config.record
-        logprobs = np.zeros(batch.n_tokens) if record else None
-        for rows in micro_batches(
-            scaled,
-            mine[self._placement.rank],
-            rows=self._rows,
-            length=row_length(batch, self._seq_len, self._fixed_rows),
-            count=max(1, *(-(-len(m) // self._rows) for m in mine)),
-        ):
-            self._enter("forward_backward")  # it comes forward
-            total += float(self._forward_backward(rows).detach())
-            if logprobs is not None:
-                unpack(batch, rows, self._loss.take_logprobs(), logprobs)
+        self._enter("forward_backward")
+        views = prefix_views(batch, samples, self._placement.degree)
+        total, logprobs = self._accumulate(scaled, views)
         stats = self._loss.take_stats()
         assert stats is not None
         return total, stats.cpu(), logprobs
