@@ -28,7 +28,9 @@ from run_host import made_up_batch  # noqa: E402
 
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.config_registry import base, finished  # noqa: E402
-from torchtitan_rl_ft.trainer.rows import micro_batches, row_length  # noqa: E402
+from torchtitan_rl_ft.journal.views import prefix_views  # noqa: E402
+from torchtitan_rl_ft.trainer.packed_loss import packed_loss  # noqa: E402
+from torchtitan_rl_ft.trainer.packing import pack, plan_rows  # noqa: E402
 
 SHAPE = [int(v) for v in sys.argv[4:7]]
 
@@ -41,7 +43,7 @@ class SameRows(BaseDataLoader):
         pass
 
     def __init__(self, config: Config, *, seq_len: int, local_batch_size: int, **kwargs) -> None:
-        self._seq_len, self._rows = seq_len, local_batch_size
+        self._capacity = seq_len * local_batch_size
 
     def __iter__(self):
         groups, samples, longest = SHAPE
@@ -49,10 +51,10 @@ class SameRows(BaseDataLoader):
         while True:
             step += 1
             batch = made_up_batch(step, 0, list(range(groups)), samples, longest)
-            length = row_length(batch, self._seq_len, fixed=False)
-            indices = np.arange(batch.n_samples)
-            for mb in micro_batches(batch, indices, rows=self._rows, length=length, count=1):
-                yield {"input": mb.input_BS, "positions": mb.positions_BS}, mb.labels_BSC
+            (samples,) = prefix_views(batch, np.arange(batch.n_samples), 1)
+            (branches,) = plan_rows(batch, samples, self._capacity)
+            row = pack(batch, branches, self._capacity, fixed=False)
+            yield {"input": row.input_BS, "row": row}, row.labels_BSC
 
     def state_dict(self) -> dict:
         return {}
@@ -65,6 +67,12 @@ class TimedTrainer(Trainer):
     @dataclasses.dataclass(kw_only=True, slots=True)
     class Config(Trainer.Config):
         pass
+
+    def forward_backward_step(self, *, input_dict, labels, global_valid_tokens):
+        with self.train_context():
+            loss = packed_loss(self.model_parts[0], self.loss_fn, input_dict["row"], labels)
+            loss.backward()
+        return loss
 
     def train_step(self, data_iterator) -> None:
         begin = time.perf_counter()
