@@ -20,7 +20,7 @@ from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # 
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
 from torchtitan_rl_ft.config.debug_mode import roles_of_trainers  # noqa: E402
-from torchtitan_rl_ft.config.resolve import Resolved, resolve  # noqa: E402
+from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.trainer.addresses import RunNotUp, find_run, require_roles  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint import RLCheckpointManager  # noqa: E402
@@ -58,6 +58,10 @@ def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTol
     if replica := os.environ.get(REPLICA_ENV):
         group = dataclasses.replace(config.fault_tolerance, replica_id=int(replica))
         config = dataclasses.replace(config, fault_tolerance=group)
+    if torchtitan_cpu.needed() and job.origins["training.mixed_precision_param"] == DEFAULT:
+        # CPU engines compute in float32, and most CPUs emulate bfloat16 slowly.
+        training = dataclasses.replace(config.training, mixed_precision_param="float32")
+        config = dataclasses.replace(config, training=training)
     rl, model, rollout = job.sections.rl, job.sections.model, job.sections.rollout
     assets = model.hf_assets_path or str(job.run_folder.model)
     return dataclasses.replace(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 
 import torch
@@ -9,6 +10,7 @@ import torch
 from torchtitan_rl_ft.replica.shards import local_shard
 
 BUCKET_BYTES = 32 * 1024 * 1024
+BUCKETS_IN_FLIGHT = 3
 
 
 def local_gradients(params: Iterable[torch.nn.Parameter]) -> list[torch.Tensor]:
@@ -27,20 +29,24 @@ def sum_over_groups(
 ) -> None:
     """Replace each gradient by its sum over the participating groups, in place.
 
-    `all_reduce` starts a sum of a flat tensor in place and returns its wait. All buckets are in
-    flight at once; the order is the same in all groups. SUM, not AVG: the loss weights already
-    divide by the global batch, so the number of groups never enters.
+    `all_reduce` starts a sum of a flat tensor in place and returns its wait. Buckets are copies, so
+    only a few are in flight at once; the order is the same in all groups. SUM, not AVG: the loss
+    weights already divide by the global batch, so the number of groups never enters.
     """
-    pending: list[tuple[torch.Tensor, list[torch.Tensor], Callable[[], None]]] = []
+    pending: deque[tuple[torch.Tensor, list[torch.Tensor], Callable[[], None]]] = deque()
     for bucket in _buckets(gradients):
+        if len(pending) == BUCKETS_IN_FLIGHT:
+            _copy_back(*pending.popleft())
         flat = torch.cat([g.reshape(-1) for g in bucket])
         pending.append((flat, bucket, all_reduce(flat)))
-    for flat, bucket, wait in pending:
-        wait()
-        offset = 0
-        for g in bucket:
-            g.copy_(flat[offset : offset + g.numel()].view_as(g))
-            offset += g.numel()
+    while pending:
+        _copy_back(*pending.popleft())
+
+
+def _copy_back(flat: torch.Tensor, bucket: list[torch.Tensor], wait: Callable[[], None]) -> None:
+    wait()
+    for g, summed in zip(bucket, flat.split([g.numel() for g in bucket]), strict=True):
+        g.copy_(summed.view_as(g))
 
 
 def _buckets(gradients: list[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
