@@ -20,6 +20,7 @@ from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # 
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
 from torchtitan_rl_ft.config.debug_mode import roles_of_trainers  # noqa: E402
+from torchtitan_rl_ft.config.model_folder import model_folder  # noqa: E402
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.trainer.addresses import RunNotUp, find_run, require_roles  # noqa: E402
@@ -63,7 +64,7 @@ def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTol
         training = dataclasses.replace(config.training, mixed_precision_param="float32")
         config = dataclasses.replace(config, training=training)
     rl, model, rollout = job.sections.rl, job.sections.model, job.sections.rollout
-    assets = model.hf_assets_path or str(job.run_folder.model)
+    assets = str(model_folder(job))
     return dataclasses.replace(
         config,
         dump_folder=str(job.run_folder.path),
