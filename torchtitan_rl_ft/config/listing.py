@@ -17,15 +17,23 @@ def show(resolved: Resolved, console: Console | None = None) -> None:
     the output is no terminal."""
     console = console or Console()
     rows = [(path, shown(resolved.get(path)), origin) for path, origin in resolved.origins.items()]
+    rows = [tuple(_encodable(cell, console.encoding) for cell in row) for row in rows]
     if not console.is_terminal:
         for row in rows:
             print("\t".join(row), file=console.file)
         return
     table = Table("key", "value", "origin", box=None, pad_edge=False)
+    if console.options.ascii_only:  # rich shortens cells with a non-ASCII ellipsis
+        for column in table.columns:
+            column.overflow = "fold"
     for path, value, origin in rows:
         style = "dim" if origin == DEFAULT else ""
         table.add_row(Text(path, style), Text(value, style), Text(origin, style))
     console.print(table)
+
+
+def _encodable(text: str, encoding: str) -> str:
+    return text.encode(encoding, "backslashreplace").decode(encoding)
 
 
 def shown(value: Any) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
 import re
+import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib.resources import files
@@ -60,8 +62,9 @@ def read_toml(name: str) -> TomlFile:
 
 def parse_toml(name: str, content: bytes) -> TomlFile:
     """Raises ConfigError with the line of a syntax error."""
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # from PowerShell
     try:
-        text = content.decode("utf-8-sig")
+        text = re.sub(r"\r\n?", "\n", content.decode("utf-16" if is_utf16 else "utf-8-sig"))
     except UnicodeDecodeError as e:
         line = content.count(b"\n", 0, e.start) + 1
         raise ConfigError(f"{name}:{line}: not UTF-8 text") from None
@@ -69,8 +72,32 @@ def parse_toml(name: str, content: bytes) -> TomlFile:
         data = tomli.loads(text)
     except tomli.TOMLDecodeError as e:
         message = f"{e.msg[:1].lower()}{e.msg[1:]}"
-        raise ConfigError(f"{name}:{e.lineno}: {message} (column {e.colno})") from None
+        hint = _syntax_hint(text.split("\n")[e.lineno - 1], e)
+        raise ConfigError(f"{name}:{e.lineno}: {message} (column {e.colno}){hint}") from None
     return TomlFile(name, data, key_lines(text))
+
+
+_MISTAKES = (
+    (r"\s*```", "remove the Markdown fence"),
+    (r"\s*(//|;)", "comments start with #"),
+    (r"\s*[\w.]+\s*:", "write key = value"),
+    (r"[^=]*=\s*(True|False|TRUE|FALSE)\b", "write true or false in lower case"),
+    (r"[^=]*=\s*\d+,\d", "write numbers without commas, as in 0.5 or 1200"),
+    (r"[^=]*=\s*(?!true|false)([A-Za-z/~]|\.+/)", "put text in quotes"),
+    (r'[^=]*=\s*"[^"]*\\', "put text with backslashes in 'single quotes'"),
+    (r'[^=]*=\s*"[^"]*\u201d$', "close the text with a straight quote"),
+)
+
+
+def _syntax_hint(line: str, error: tomli.TOMLDecodeError) -> str:
+    """The likely cause of a syntax error, where tomli's message does not show it."""
+    char = line[error.colno - 1 : error.colno]
+    if not char.isascii() and not char.isalpha():
+        name = unicodedata.name(char, "character").lower()
+        return f"; found a {name} (U+{ord(char):04X}), retype it in plain ASCII"
+    if error.msg.startswith("Cannot"):  # a key or table given twice
+        return ""
+    return next((f"; {hint}" for pattern, hint in _MISTAKES if re.match(pattern, line)), "")
 
 
 # Lines of keys ------------------------------------------------------------------------------

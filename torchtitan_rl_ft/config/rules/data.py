@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.rules.job import Job
 
 MAX_ROW_BYTES = 1 << 30
+# What TOML makes of "data\train.csv", "\boxed{}" and "\frac".
+_LOST_BACKSLASH = {
+    "path": r"[\0-\x1f]",
+    "eval_path": r"[\0-\x1f]",
+    "system_prompt": r"[\x08\x1b\f\r][a-z]|\t(imes|heta|ext\w*\{)",
+}
 
 
 def data_section(job: Job) -> Iterator[str]:
@@ -26,6 +33,12 @@ def data_section(job: Job) -> Iterator[str]:
         yield job.broken('unknown text encoding (examples: "cp1251", "gbk")', "data.encoding")
     if data.eval_subset and not (data.eval_path or data.eval_split):
         yield job.broken("set data.eval_path or data.eval_split too", "data.eval_subset")
+    for key, pattern in _LOST_BACKSLASH.items():
+        if re.search(pattern, getattr(data, key)):
+            yield job.broken(
+                "a backslash in double quotes became a control character; use 'single quotes'",
+                f"data.{key}",
+            )
     if not data.path:
         default = DataSection()
         for key in DataSection.__dataclass_fields__:

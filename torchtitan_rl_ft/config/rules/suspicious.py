@@ -34,6 +34,10 @@ POLICY_KEYS = {
 """Keys of [activation_checkpoint] and the modes that read them."""
 
 
+def _sets_nothing(job: Job, file: str) -> bool:
+    return not any(f"{file}:" in origin for origin in job.resolved.origins.values())
+
+
 def suspicious(job: Job) -> list[str]:
     rl, rollout = job.resolved.sections.rl, job.resolved.sections.rollout
     ft, recovery = job.resolved.sections.fault_tolerance, job.resolved.sections.recovery
@@ -43,6 +47,9 @@ def suspicious(job: Job) -> list[str]:
         if condition:
             found.append(job.broken(message, *paths))
 
+    file = job.resolved.sections.job.config_file
+    if file and _sets_nothing(job, file):
+        found.append(f"{file} sets nothing: it is empty, or the command line overrides all of it")
     warn(
         LOWERED in job.resolved.origins["rl.groups_per_step"],
         "the batch is smaller than was asked for",

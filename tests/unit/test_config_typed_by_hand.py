@@ -1,0 +1,72 @@
+"""Config files as editors and web pages leave them, and the rules of [data]."""
+
+import io
+
+import pytest
+from data_files import write
+from rich.console import Console
+
+from torchtitan_rl_ft.config import listing
+from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.rules.data import data_section
+from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.toml_file import parse_toml
+
+
+def resolved(tmp_path, text):
+    return resolve(["--job.config_file", str(write(tmp_path / "job.toml", text))])
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("a =\xa01", "no-break space"),
+        ("a\u200b = 1", "zero width space"),
+        ("a = \u201cx\u201d", "left double quotation mark"),
+        ("```", "Markdown fence"),
+        ("a = True", "lower case"),
+        ("a = my.csv", "in quotes"),
+        ("a = 0,5", "without commas"),
+        ("a: 1", "key = value"),
+        (r'a = "C:\data"', "single quotes"),
+    ],
+)
+def test_a_syntax_error_names_its_cause(line, hint):
+    with pytest.raises(ConfigError, match=f"job.toml:2: .*{hint}"):
+        parse_toml("job.toml", f"[job]\n{line}\n".encode())
+
+
+@pytest.mark.parametrize("content", [b"[job]\ra = 1\r", "[job]\r\na = 1".encode("utf-16")])
+def test_other_line_ends_and_utf16_are_read(content):
+    file = parse_toml("job.toml", content)
+    assert file.data == {"job": {"a": 1}} and file.place("job", "a") == "job.toml:2"
+
+
+@pytest.mark.parametrize(("text", "empty"), [("", 1), ("[rl]\n# a", 1), ("[rl]\nseed = 1", 0)])
+def test_a_file_that_sets_nothing_gets_a_warning(tmp_path, text, empty):
+    assert sum("sets nothing" in w for w in check(resolved(tmp_path, text)).warnings) == empty
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_values_are_listed_in_an_ascii_locale(tmp_path, terminal):
+    out = io.TextIOWrapper(io.BytesIO(), "ascii", write_through=True)
+    job = resolved(tmp_path, '[data]\nsystem_prompt = "café"')
+    listing.show(job, Console(file=out, force_terminal=terminal, width=80))
+    assert rb"caf\xe9" in out.buffer.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("eval_fraction = 10", "below 1"),
+        ("max_row_bytes = 0", "size limit"),
+        ('encoding = "klingon"', "unknown text encoding"),
+        (r'system_prompt = "Use \boxed{}"', "single quotes"),
+        (r'eval_path = "data\test.csv"', "single quotes"),
+    ],
+)
+def test_rules_of_the_data_section(tmp_path, line, message):
+    (problem,) = data_section(Job(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}'), Machine()))
+    assert message in problem and "job.toml:3" in problem
