@@ -31,6 +31,9 @@ class DataSection:
     chat_template_kwargs: dict[str, Any] = field(default_factory=dict)
     """Arguments for the model's chat template, such as {enable_thinking = false}."""
 
+    apply_chat_template: bool = True
+    """False: the model continues the prompt's text as it is."""
+
     split: str = ""
     """Split of a folder or a Hugging Face data set to train on. Empty: train, or the only one."""
 

@@ -35,6 +35,8 @@ def read_csv(
     csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
     header = _find_header(file, head, options)
     names = _column_names(file, header)
+    if _has_rows_above(head, header):
+        warnings.append(f"{file.name}: line {header.line} is the header; lines above are ignored")
     lines = islice(bounded_lines(text, options), header.line, None)
     last_named = max((i for i, cell in enumerate(header.cells, 1) if cell.strip()), default=0)
     short: list[int] = []
@@ -84,6 +86,12 @@ def _find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:
     shapes = Counter((h.delimiter, width(h)) for h in candidates if width(h) > 1)
     usual = max(shapes, key=shapes.__getitem__, default=None)
     return next((h for h in candidates if (h.delimiter, width(h)) == usual), candidates[0])
+
+
+def _has_rows_above(head: str, header: _Header) -> bool:
+    """Whether a line above the header could be data rather than a title."""
+    above = csv.reader(islice(io.StringIO(head), header.line - 1), delimiter=header.delimiter)
+    return any(sum(map(bool, cells)) >= sum(map(bool, header.cells)) for cells in above)
 
 
 def _plain(header: _Header) -> bool:

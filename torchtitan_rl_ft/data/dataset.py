@@ -30,7 +30,7 @@ class Dataset:
         self.name, self._files = located.name, located.files
         self._data, self._entries, summary = open_store(self.name, self._files, options)
         self.layout, self.columns = summary.layout, summary.columns
-        self.fingerprint = summary.fingerprint
+        self.fingerprint, self.commit = summary.fingerprint, located.commit
         self.warnings = [*located.warnings, *summary.warnings]
         self.prompt_hashes = self._entries["prompt"]
 

@@ -1,34 +1,89 @@
-"""Data sets on the Hugging Face Hub, fetched and cached by `datasets`."""
+"""Data sets on the Hugging Face Hub, fetched and cached by `datasets`.
+
+`load_dataset` takes seconds even when everything is cached, and retries for long when the hub is
+down. So its result is remembered, and a restart only asks the hub for the current commit.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import logging
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from torchtitan_rl_ft.data.records import DataError, DataFile
 from torchtitan_rl_ft.data.splits import SplitChoice
+from torchtitan_rl_ft.data.store import cache_path
+from torchtitan_rl_ft.run_folder import write_atomic
+
+logger = logging.getLogger(__name__)
 
 HUB_PREFIX = "hf://datasets/"
+TIMEOUT_S = 10.0
 
 
-def hub_files(spec: str, split: SplitChoice, subset: str) -> list[DataFile]:
-    """The Arrow files of one split of `owner/name[@revision]`. Raises DataError."""
-    import datasets  # takes seconds, so local files do without it
+@dataclass(frozen=True)
+class _Download:
+    commit: str
+    splits: dict[str, list[str]]
 
+
+def hub_files(spec: str, split: SplitChoice, subset: str) -> tuple[list[DataFile], str]:
+    """(Arrow files of one split, commit) of `owner/name[@revision]`. Raises DataError."""
     repo, _, revision = spec.removeprefix(HUB_PREFIX).partition("@")
-    try:
-        splits: Any = datasets.load_dataset(repo, subset or None, revision=revision or None)
-    except Exception as e:  # the library raises many unrelated types
-        reason = " ".join(str(e).partition("Example of usage")[0].split())
-        if "Config" in reason:
-            raise DataError(f"{spec}: set data.subset to one of its configs. {reason}") from e
-        raise DataError(
-            f"{spec}: no such file or folder, and loading it from the Hugging Face Hub failed: "
-            f"{reason or type(e).__name__}"
-        ) from e
-    chosen = split.choose(spec, [str(name) for name in splits])
-    paths = [Path(file["filename"]) for file in splits[chosen].cache_files]
-    return [
-        DataFile(path, f"{spec}[{chosen}]" + f" shard {i}" * (len(paths) > 1))
+    note = cache_path((repo, revision, subset), ".json")
+    download = _remembered(note)
+    commit = _current_commit(repo, revision, download)
+    if download is None or download.commit != commit:
+        download = _Download(commit, _load(repo, commit, subset))
+        with contextlib.suppress(OSError):  # only makes the next start slower
+            write_atomic(note, msgspec.json.encode(download))
+    chosen = split.choose(spec, list(download.splits))
+    paths = download.splits[chosen]
+    files = [
+        DataFile(Path(path), f"{repo}[{chosen}]" + f" shard {i}" * (len(paths) > 1))
         for i, path in enumerate(paths, 1)
     ]
+    return files, commit
+
+
+def _remembered(note: Path) -> _Download | None:
+    with contextlib.suppress(OSError, ValueError):
+        download = msgspec.json.decode(note.read_bytes(), type=_Download)
+        if all(Path(p).is_file() for paths in download.splits.values() for p in paths):
+            return download
+    return None
+
+
+def _current_commit(repo: str, revision: str, known: _Download | None) -> str:
+    import httpx
+    from huggingface_hub import HfApi, constants
+
+    if constants.HF_HUB_OFFLINE:
+        return known.commit if known else revision
+    try:
+        return HfApi().dataset_info(repo, revision=revision or None, timeout=TIMEOUT_S).sha or ""
+    except (httpx.HTTPError, OSError, ValueError) as e:
+        reason = str(e).strip().partition("\n")[0] or type(e).__name__
+        if known:
+            logger.warning("%s: using the cached copy; the hub request failed: %s", repo, reason)
+            return known.commit
+        raise DataError(
+            f"{repo}: no such file or folder, and the Hugging Face Hub did not provide such a "
+            f"data set ({reason}); check the name, and set HF_TOKEN if it is private"
+        ) from e
+
+
+def _load(repo: str, commit: str, subset: str) -> dict[str, list[str]]:
+    import datasets
+
+    try:
+        splits: Any = datasets.load_dataset(repo, subset or None, revision=commit or None)
+    except Exception as e:  # the library raises many unrelated types
+        reason = " ".join(str(e).partition("Example of usage")[0].split())
+        advice = "; set data.subset to one of the configs" * ("Config" in reason)
+        raise DataError(f"{repo} cannot be loaded from the hub: {reason}{advice}") from e
+    return {str(name): [f["filename"] for f in s.cache_files] for name, s in splits.items()}

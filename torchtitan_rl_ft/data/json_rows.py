@@ -165,6 +165,9 @@ def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
     if not isinstance(value, dict):
         return []
     if prompts := [v for k, v in value.items() if is_prompt_column(k, options)]:
+        first = prompts[0][:1] if isinstance(prompts[0], list) else []
+        if first and _has_prompt(first[0], options):  # {"questions": [rows]}
+            return prompts[0]
         return _transpose(value, prompts[0])
     lists = {k: v for k, v in value.items() if v and isinstance(v, list)}
     if {"columns", "data"} <= lists.keys() and all(isinstance(r, list) for r in lists["data"]):
@@ -172,11 +175,12 @@ def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
     tables = [v for v in lists.values() if isinstance(v[0], dict)]
     if len(tables) == 1:
         return tables[0]
-    keyed = all(
-        isinstance(row, dict) and any(is_prompt_column(k, options) for k in row)
-        for row in value.values()
-    )
+    keyed = all(_has_prompt(row, options) for row in value.values())
     return list(value.values()) if keyed else []
+
+
+def _has_prompt(row: Any, options: ReadOptions) -> bool:
+    return isinstance(row, dict) and any(is_prompt_column(name, options) for name in row)
 
 
 def _transpose(columns: dict[str, Any], prompts: Any) -> list[Any]:

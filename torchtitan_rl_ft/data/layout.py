@@ -25,7 +25,7 @@ ANSWER_COLUMNS = (
     *("reward_model.ground_truth", "ground_truth", "final_answer", "answer", "answers"),
     *("expected_answer", "correct_answer", "reference_answer", "gold_answer", "golden_answers"),
     *("answer_key", "label", "target", "targets", "gold", "expected", "expected_output"),
-    *("solution", "output", "response", "completion", "reference"),
+    *("solution", "output", "response", "completion", "reference", "result"),
 )
 NO_ANSWER = "none"
 _MISSING = object()

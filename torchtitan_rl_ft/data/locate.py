@@ -26,6 +26,8 @@ class Located(NamedTuple):
     name: str
     files: list[DataFile]
     warnings: Sequence[str] = ()
+    commit: str = ""
+    """Of a hub data set."""
 
 
 def locate(spec: str, split: SplitChoice, subset: str = "") -> Located:
@@ -37,7 +39,8 @@ def locate(spec: str, split: SplitChoice, subset: str = "") -> Located:
         if path.exists():
             paths = [path]
         elif is_hub_name(spec):
-            return Located(spec, hub_files(spec, split, subset))
+            files, commit = hub_files(spec, split, subset)
+            return Located(spec, files, commit=commit)
         else:
             paths = _matches(path)
     except OSError as e:
@@ -46,10 +49,12 @@ def locate(spec: str, split: SplitChoice, subset: str = "") -> Located:
         raise DataNotFound(_not_found(spec, path))
     if subset:
         raise DataError(f"{spec} has no subsets: data.subset needs a folder or a hub data set")
+    root = Path(os.path.commonpath([p.parent for p in paths]))
     if split.name:
-        root = Path(os.path.commonpath([p.parent for p in paths]))
         _, paths = _select_split(spec, paths, root, split)
-    return Located(spec, _files(paths))
+    splits = sorted({split_of(p.relative_to(root), split.name) for p in paths} - {""})
+    mixed = [f"{spec} mixes the splits {', '.join(splits)}"] if len(splits) > 1 else []
+    return Located(spec, _files(paths), mixed)
 
 
 def is_hub_name(spec: str) -> bool:
@@ -112,7 +117,8 @@ def _folder(folder: Path, split: SplitChoice) -> Located:
     subsets = sorted({p.relative_to(folder).parts[0] for p in paths if p.parent != folder})
     if chosen and len(subsets) > 1:
         raise DataError(f"{folder} has the subsets {', '.join(subsets)}; set data.subset to one")
-    ignored = [p for p in found if chosen and not split_of(p.relative_to(folder), split.name)]
+    others = set(found) - set(paths)
+    ignored = [p for p in others if not (chosen and split_of(p.relative_to(folder), split.name))]
     paths, copies = _without_copies(paths)
     warnings = []
     if names := sorted(str(p.relative_to(folder)) for p in ignored + copies):

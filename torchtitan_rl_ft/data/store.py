@@ -53,12 +53,16 @@ def open_store(name: str, files: list[DataFile], options: ReadOptions) -> Store:
         raise DataError(f"{name} cannot be loaded: {e}") from e
 
 
-def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> Store:
+def cache_path(request: object, suffix: str) -> Path:
+    """Entries are named by what was asked for, so that edited data replaces its entry."""
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    folder = Path(home, "torchtitan_rl_ft", "data")
-    # Named by what was asked for, so that an edited file replaces its entry.
-    request = ascii((name, [(f.name, f.path.absolute()) for f in files], options))
-    path = folder / f"{xxhash.xxh3_128_hexdigest(request.encode())}.rows"
+    name = xxhash.xxh3_128_hexdigest(ascii(request).encode())
+    return Path(home, "torchtitan_rl_ft", "data", name + suffix)
+
+
+def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> Store:
+    path = cache_path((name, [(f.name, f.path.absolute()) for f in files], options), ".rows")
+    folder = path.parent
     with contextlib.suppress(OSError, ValueError, struct.error), open(path, "rb") as f:
         store = _map(f, key)
         os.utime(path)

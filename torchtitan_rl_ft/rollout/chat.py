@@ -66,8 +66,14 @@ class ChatTemplate:
                     "save the one to use as chat_template.jinja"
                 )
             template = template["default"]
-        prefix = _added_prefix(tokenizer) if tokenizer and template is None else ""
-        return cls(template, _special_tokens(model_path, config), prefix)
+        if tokenizer and template is None:
+            return cls.plain(tokenizer)
+        return cls(template, _special_tokens(model_path, config))
+
+    @classmethod
+    def plain(cls, tokenizer: Tokenizer) -> ChatTemplate:
+        """No template: the messages' text, after BOS if the tokenizer adds one."""
+        return cls(None, prefix=_added_prefix(tokenizer))
 
     def user_turn(self, text: str) -> str:
         """One question, ready for the model's answer."""

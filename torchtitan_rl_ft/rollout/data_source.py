@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import xxhash
+from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -40,17 +41,17 @@ class DatasetSource:
             if eval_prompts > 0 and (data.eval_path or data.eval_split):
                 split = SplitChoice(data.eval_split, evaluation=True)
                 self._eval = _open(data, data.eval_path or data.path, split)
-            self._chat = ChatTemplate.of(context.model_path, context.tokenizer)
+            self._chat = (
+                ChatTemplate.of(context.model_path, context.tokenizer)
+                if data.apply_chat_template
+                else ChatTemplate.plain(context.tokenizer)
+            )
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
         self.rows = len(self._data)
         self.description = self._data.layout.describe()
         self.warnings = list(dict.fromkeys(self._data.warnings + self._eval.warnings))
-        self.warnings += [
-            f"data.chat_template_kwargs: the model's chat template does not use '{name}'"
-            for name in data.chat_template_kwargs
-            if name not in self._chat.variables
-        ]
+        self.warnings += self._template_warnings(context.tokenizer)
         self._train_rows, self._eval_rows = self._hold_out(max(eval_prompts, 0))
         self.training_rows = len(self._train_rows)
         self._visits = ShuffledVisits(self.training_rows, context.seed)
@@ -60,7 +61,6 @@ class DatasetSource:
             "training_rows": xxhash.xxh3_64_hexdigest(self._train_rows.astype("<i8").tobytes()),
         }
         self._unrenderable: set[int] = set()
-        self.row(0)  # a template that refuses this kind of prompt fails now, not in mid-run
 
     def row(self, index: int) -> Prompt:
         """The row at `index` in file order. Raises ConfigError if the chat template refuses it."""
@@ -83,7 +83,7 @@ class DatasetSource:
         return [p for i in self._eval_rows[:n] if (p := self._try_prompt(self._eval, int(i), 0))]
 
     def state_dict(self) -> dict[str, Any]:
-        return self._visits.state_dict() | self._identity
+        return self._visits.state_dict() | self._identity | {"commit": self._data.commit}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Raises ValueError if the data, the choice of columns or the hold-out has changed."""
@@ -91,8 +91,10 @@ class DatasetSource:
             raise ValueError(
                 "the run was started with rl.data_source; unset data.path, or start a new run"
             )
+        commit = state.get("commit")
+        restore = f"end data.path with @{commit}" if commit else "restore it"
         changes = {
-            "content": "the content has changed since the run started; restore it",
+            "content": f"the content has changed since the run started; {restore}",
             "columns": f"the run was started with the columns {state.get('columns')}; restore "
             "data.prompt_key and data.answer_key",
             "training_rows": "the held-out rows have changed since the run started; restore "
@@ -102,6 +104,18 @@ class DatasetSource:
             if state.get(key) != self._identity[key]:
                 raise ValueError(f"{self._data.name}: {problem}, or start a new run")
         self._visits.load_state_dict(state)
+
+    def _template_warnings(self, tokenizer: Tokenizer) -> Iterator[str]:
+        first = self.row(0)  # a template that refuses this kind of prompt fails here
+        for name in sorted(self._config.chat_template_kwargs.keys() - self._chat.variables):
+            yield f"data.chat_template_kwargs: the model's chat template does not use '{name}'"
+        if self._chat.variables and isinstance(first.raw, str):
+            added = tokenizer.get_added_tokens_decoder().values()
+            if first.raw.startswith(tuple(token.content for token in added if token.special)):
+                yield (
+                    f"{first.origin}: the prompt starts with a special token; if the chat template "
+                    "is already applied, set data.apply_chat_template = false"
+                )
 
     def _hold_out(self, limit: int) -> tuple[np.ndarray, np.ndarray]:
         """(training rows, evaluation rows). Evaluation takes the prompts with the smallest hashes,

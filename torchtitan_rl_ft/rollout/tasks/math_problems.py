@@ -17,7 +17,6 @@ from torchtitan_rl_ft.data.layout import Layout, detect_layout
 from torchtitan_rl_ft.data.locate import locate
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record
 from torchtitan_rl_ft.data.splits import SplitChoice
-from torchtitan_rl_ft.data.text import UNDECODABLE
 from torchtitan_rl_ft.data.values import decode, row_json
 from torchtitan_rl_ft.rollout.chat import ChatTemplate
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt
@@ -53,7 +52,9 @@ class MathProblems:
             raise ValueError('name the file of problems: "...:MathProblems?path=FILE.jsonl"')
         problems = _distinct(Path(context.options["path"]), strict=False)
         count = min(int(context.options.get("held_out", DEFAULT_HELD_OUT)), len(problems) // 10)
-        ranked = sorted(problems, key=lambda p: hashlib.sha256(p.text.encode()).digest())
+        ranked = sorted(
+            problems, key=lambda p: hashlib.sha256(p.text.encode(errors="replace")).digest()
+        )
         self._held_out = ranked[:count]
         kept_out = {p.text for p in self._held_out}
         self._train = [p for p in problems if p.text not in kept_out]
@@ -120,7 +121,7 @@ def _read(path: Path) -> Iterator[_Problem]:
             layout = layout or _layout(place, plain)
             prompt, answer = layout.extract(plain)
         except BadRow as e:
-            if isinstance(row, BadRow) or not _is_usual(row) or str(e) == UNDECODABLE:
+            if isinstance(row, BadRow) or not _is_usual(row):
                 raise DataError(f"{place}: {e}") from None
             yield _Problem(str(row["problem"]), None, place, str(e))
         else:

@@ -1,0 +1,143 @@
+"""Time and private memory to open 100,000 and 1,000,000 rows of data.
+
+    python -m benchmarks.data_loading [--quick] [--verify] [--out FILE]
+
+Each file is opened in a fresh process, first with an empty cache and then again, as after a
+restart. Times are CPU seconds without imports. Memory is the peak of anonymous resident pages,
+sampled every 10 ms.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import multiprocessing
+import os
+import sys
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pyarrow.csv
+import pyarrow.json
+import pyarrow.parquet
+
+from benchmarks.report import Aim, finish
+from torchtitan_rl_ft.config.data import DataSection
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.models.tiny import tiny_tokenizer
+from torchtitan_rl_ft.rollout.data_source import DatasetSource
+from torchtitan_rl_ft.rollout.protocols import PluginContext
+
+FORMATS = ("jsonl", "json", "csv", "parquet")
+QUESTION = (
+    "A warehouse receives {0} crates on Monday and twice as many on Tuesday. On Wednesday it ships "
+    "17 crates to a shop, and on Thursday the shop sends 4 of them back. How many crates are in "
+    "the warehouse on Friday, if it was empty at the start of the week?"
+)
+ANSWER = "It receives 3 * {0} crates.\nIt ships 17 - 4 = 13 for good.\n#### {1}"
+
+
+def write_files(folder: Path, rows: int) -> None:
+    with open(folder / "rows.jsonl", "w") as lines, open(folder / "rows.json", "w") as array:
+        for i in range(rows):
+            row = {"id": i, "question": QUESTION.format(i), "answer": ANSWER.format(i, 3 * i - 13)}
+            text = json.dumps(row) + "\n"
+            lines.write(text)
+            array.write(("," if i else "[") + text)
+        array.write("]")
+    table = pyarrow.json.read_json(folder / "rows.jsonl")
+    pyarrow.csv.write_csv(table, folder / "rows.csv")
+    pyarrow.parquet.write_table(table, folder / "rows.parquet")
+
+
+def open_source(path: Path) -> tuple[float, int | str]:
+    """(CPU seconds until the first prompts, the number of rows or the refusal)."""
+    context = PluginContext(0, tiny_tokenizer(), path.parent)
+    start = time.process_time()
+    try:
+        source = DatasetSource(DataSection(path=str(path)), context, 100)
+    except ConfigError as e:
+        return time.process_time() - start, str(e)
+    source.next(64)
+    return time.process_time() - start, source.rows
+
+
+def measure(path: Path) -> tuple[float, float, int | str]:
+    """(CPU seconds, peak private MB, result) of `open_source` in a fresh process."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        worker = psutil.Process(pool.submit(os.getpid).result())
+        future, peak = pool.submit(open_source, path), 0
+        while wait([future], timeout=0.01).not_done:
+            memory = worker.memory_info()
+            peak = max(peak, memory.rss - memory.shared)
+        seconds, result = future.result()
+    return seconds, peak / 1e6, result
+
+
+def measure_format(path: Path, rows: int) -> dict[str, Any]:
+    first_s, private_mb, found = measure(path)
+    again_s, _, found_again = measure(path)
+    if not found == found_again == rows:
+        raise RuntimeError(f"{path}: expected {rows} rows, got {found} and {found_again}")
+    result = {
+        "format": path.suffix[1:],
+        "rows": rows,
+        "file_mb": round(path.stat().st_size / 1e6),
+        "first_s": round(first_s, 3),
+        "again_s": round(again_s, 3),
+        "private_mb": round(private_mb),
+    }
+    print("  ".join(f"{name} {value}" for name, value in result.items()), flush=True)
+    return result
+
+
+def measure_refusal(folder: Path, megabytes: int) -> float:
+    path = folder / "huge.jsonl"
+    with open(path, "w") as f:
+        f.writelines(['{"prompt": "', *["x" * 10**6] * megabytes, '"}\n'])
+    seconds, _, result = measure(path)
+    if "data.max_row_bytes" not in str(result):
+        raise RuntimeError(f"a row of {megabytes} MB was not refused: {result}")
+    return seconds
+
+
+def aims_of(small: list[dict], large: list[dict], refusal_s: float) -> dict[str, Aim]:
+    growth = max(b["first_s"] / a["first_s"] for a, b in zip(small, large, strict=True))
+    return {
+        "time for 10 times the rows": Aim(growth, 13),
+        "private memory, MB": Aim(max(r["private_mb"] for r in large), 1000),
+        "reopening / first opening": Aim(max(r["again_s"] / r["first_s"] for r in large), 0.2),
+        "refusing a huge row / opening the small file": Aim(refusal_s / small[0]["first_s"], 0.5),
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--quick", action="store_true", help="a tenth of the sizes")
+    parser.add_argument("--verify", action="store_true", help="fail when an aim is missed")
+    parser.add_argument("--out", type=Path, help="write the results as JSON")
+    args = parser.parse_args()
+    base, huge_mb = (10_000, 20) if args.quick else (100_000, 200)
+    results = []
+    with tempfile.TemporaryDirectory(prefix="data-loading-") as name:
+        folder = Path(name)
+        os.environ["XDG_CACHE_HOME"] = name
+        for rows in (base, 10 * base):
+            write_files(folder, rows)
+            results.append([measure_format(folder / f"rows.{f}", rows) for f in FORMATS])
+        refusal_s = measure_refusal(folder, huge_mb)
+    small, large = results
+    aims = aims_of(small, large, refusal_s)
+    figures = {"files": small + large, "huge_row_mb": huge_mb, "refusal_s": refusal_s}
+    if args.out:
+        saved = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
+        args.out.write_text(json.dumps({**figures, "aims": saved}, indent=1) + "\n")
+    return finish("data_loading", figures, aims, verify=args.verify)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

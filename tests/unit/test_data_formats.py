@@ -1,0 +1,237 @@
+"""Files as people and tools save them give the same rows, or an error that names the place."""
+
+import bz2
+import datetime
+import decimal
+import gzip
+import json
+import lzma
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from data_files import jsonl, pairs, source, sums, turn, write
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.data import json_rows
+
+PAIRS = [('A café, "large"\nor small?', "007"), ("When?", "2024-01-02")]
+ROWS = [{"question": q, "answer": a} for q, a in PAIRS]
+LINES = jsonl(*ROWS)
+TABLE = pa.Table.from_pylist(ROWS)
+
+
+def sheet(d=","):
+    return f'Question{d}Answer\n"A café, ""large""\nor small?"{d}007\nWhen?{d}2024-01-02\n'
+
+
+def columnar(table, writer=pq.ParquetWriter):
+    sink = pa.BufferOutputStream()
+    with writer(sink, table.schema) as out:
+        out.write_table(table)
+    return sink.getvalue().to_pybytes()
+
+
+SAME = {
+    **{f"{e}.jsonl": LINES.encode(e) for e in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    "cr.jsonl": LINES.replace("\n", "\r"),
+    "pasted.jsonl": f"```jsonl\n// note\n{LINES}\n```\n",
+    "commas.jsonl": LINES.replace("\n", ",\n"),
+    "joined.jsonl": LINES.replace("\n", ""),
+    "array.jsonl": json.dumps(ROWS, indent=2),
+    "indented.jsonl": "\n".join(json.dumps(r, indent=2) for r in ROWS),
+    "lines.json": LINES,
+    "lines.txt": LINES,
+    "array.json": json.dumps(ROWS),
+    "wrapped.json": json.dumps({"version": 1, "data": ROWS}, indent=1),
+    "questions.json": json.dumps({"questions": ROWS}),
+    "by_id.json": json.dumps(dict(enumerate(ROWS))),
+    "columns.json": json.dumps(TABLE.to_pydict()),
+    "pandas.json": json.dumps({k: dict(enumerate(v)) for k, v in TABLE.to_pydict().items()}),
+    "split.json": json.dumps({"columns": ["question", "answer"], "data": PAIRS}),
+    "a.jsonl.gz": gzip.compress(LINES.encode()),
+    "unpacked.jsonl.gz": LINES,
+    "a.jsonl.zst": pa.compress(LINES.encode(), "zstd", asbytes=True),
+    "a.csv.bz2": bz2.compress(sheet().encode()),
+    "a.csv.xz": lzma.compress(sheet().encode()),
+    "excel.csv": sheet().replace("\n", "\r\n").encode("utf-8-sig"),
+    "ansi.csv": sheet(";").encode("cp1252"),
+    "unicode.txt": sheet("\t").encode("utf-16"),
+    "declared.csv": "sep=;\n" + sheet(";"),
+    "title.csv": f"Questions,\n,\n{sheet()},\n",
+    "padded.csv": sheet(", "),
+    "concatenated.csv": sheet().replace("When", "\ufeffQuestion,Answer\nWhen"),
+    "a.parquet": columnar(TABLE),
+    "a.parquet.gz": gzip.compress(columnar(TABLE)),
+    "binary.parquet": columnar(TABLE.cast(pa.schema(dict.fromkeys(ROWS[0], pa.binary())))),
+    "stream.arrow": columnar(TABLE, pa.ipc.new_stream),
+    "file.arrow": columnar(TABLE, pa.ipc.new_file),
+}
+REFUSED = {
+    "null.jsonl": (LINES + '\n{"question": "a", "answer": null}', "line 4: no answer"),
+    "nan.jsonl": (LINES + '{"question": "a", "answer": NaN}', "line 3: no answer"),
+    "blank.jsonl": (LINES + '{"question": " ", "answer": 1}', "line 3: no prompt"),
+    "number.jsonl": (LINES + '{"question": 5, "answer": 1}', "line 3: .*must be text"),
+    "cut.jsonl": (LINES[:-6], "line 2: .*cut off"),
+    "list.jsonl": (LINES + "[1]", "line 3: .*JSON object"),
+    "python.jsonl": (str(ROWS[0]), "line 1: .*double quotes"),
+    "bytes.jsonl": (LINES.encode() + b'{"question": "\xff"}', "line 3: .*data.encoding"),
+    "deep.jsonl": (LINES + '{"a":' * 5000, "line 3: not valid JSON"),
+    "late.jsonl": (jsonl(*[{"question": "a"}] * 300) + LINES, "line 1: no answer"),
+    "role.jsonl": (jsonl({"prompt": [turn("usr", "a")]}), "line 1: .*role 'usr'"),
+    "content.jsonl": (jsonl({"prompt": [turn("user", None)]}), "line 1: .*no content"),
+    "image.jsonl": (jsonl({"prompt": [turn("user", [{"type": "image"}])]}), "not text"),
+    "own.jsonl": (jsonl({"front": "a", "back": "b"}), "'front', 'back'.*data.prompt_key"),
+    "empty.jsonl": ("", "no rows"),
+    "page.jsonl": ("<!DOCTYPE html>", "HTML page"),
+    "null.json": (json.dumps([*ROWS, {"question": "a"}], indent=1), "line 10: no answer"),
+    "cut.json": (json.dumps(ROWS)[:-1], "cut off"),
+    "cut.jsonl.gz": (gzip.compress(LINES.encode())[:-9], "cut off"),
+    "wide.csv": (sheet() + "a, b,1\n", "line 5: 3 cells"),
+    "short.csv": (sheet() + "a\n", "line 5: no answer"),
+    "quote.csv": (sheet() + '"a,1\nb,2\n', "line 5: unbalanced quotes"),
+    "formula.csv": (sheet() + "a,#DIV/0!\n", "line 5: .*spreadsheet error"),
+    "twice.csv": ("question,answer,answer\na,1,2\n", "line 1: two columns"),
+    "own.csv": ("Cards\nfront;back\na, b;c\n", "'front', 'back'"),
+    "gbk.csv": ("question\n一加一\n".encode("gbk"), "line 2: .*data.encoding"),
+    "book.xlsx": (b"PK\x03\x04", "save as CSV"),
+    "lfs.parquet": ("version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+    "cut.parquet": (columnar(TABLE)[:-9], "cut off"),
+    "null.parquet": (columnar(pa.table({"prompt": ["a", None]})), "row 2: no prompt"),
+}
+ASK, REPLY = turn("user", "q"), turn("assistant", "r")
+
+
+@pytest.mark.parametrize("name", SAME)
+def test_every_form_gives_the_same_rows(tmp_path, name):
+    assert pairs(source(write(tmp_path / name, SAME[name]))) == PAIRS
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_bad_data_is_named(tmp_path, name):
+    content, message = REFUSED[name]
+    with pytest.raises(ConfigError, match=f"{name}.*{message}"):
+        source(write(tmp_path / name, content))
+
+
+@pytest.mark.parametrize(
+    ("row", "prompt", "answer"),
+    [
+        ({"prompt": "q"}, "q", None),
+        ({"problem": "q", "solution": "s", "answer": "a"}, "q", "a"),
+        ({"problem": "q", "solution": "s", "answer": None}, "q", "s"),
+        ({"Problem": "1", "Question": "q", "Ground Truth": "a"}, "q", "a"),
+        ({"instruction": "i", "input": "x", "output": "a"}, "i\n\nx", "a"),
+        ({"instruction": "i", "input": None, "output": "a"}, "i", "a"),
+        ({"prompt": [ASK], "reward_model": {"ground_truth": 0}, "answer": "x"}, [ASK], 0),
+        ({"prompt": json.dumps([ASK]), "reward_model": '{"ground_truth": 1}'}, [ASK], 1),
+        ({"prompt": f"[{ASK}\n {REPLY}\n {ASK}]", "label": "a"}, [ASK, REPLY, ASK], "a"),
+        ({"prompt": '[{"value": 1}]'}, '[{"value": 1}]', None),
+        ({"prompt": [{**ASK, "tool_calls": None}]}, [ASK], None),
+        ({"prompt": [turn("user", [{"type": "text", "text": "q"}])]}, [ASK], None),
+        ({"prompt": [ASK, REPLY], "answer": "a"}, [ASK, REPLY], "a"),
+        ({"messages": [ASK, REPLY], "answer": "a"}, [ASK], "a"),
+        ({"chat": [{"from": "human", "value": "q"}, {"from": "gpt", "value": "r"}]}, [ASK], "r"),
+    ],
+)
+def test_common_layouts_need_no_options(tmp_path, row, prompt, answer):
+    opened = source(write(tmp_path / "a.jsonl", jsonl(row)))
+    assert pairs(opened) == [(prompt, answer)]
+    assert opened.row(0).columns == row
+
+
+def test_keys_name_columns_and_nested_fields(tmp_path):
+    path = write(tmp_path / "a.jsonl", jsonl({"front": "q", "back": {"text": ["a"]}, "label": 1}))
+    assert pairs(source(path, prompt_key="front", answer_key="back.text.0")) == [("q", "a")]
+    assert pairs(source(path, prompt_key="front", answer_key="none")) == [("q", None)]
+    with pytest.raises(ConfigError, match="did you mean 'front'"):
+        source(path, prompt_key="fornt")
+
+
+def test_each_json_value_keeps_its_type(tmp_path):
+    answers = [1, "1", 1.0, 10**30 + 1, 1e-5, False, ["a", 2], {"b": None}, "2024-01-02", "None"]
+    path = write(tmp_path / "a.jsonl", jsonl(*({"prompt": "q", "answer": a} for a in answers)))
+    assert repr([a for _, a in pairs(source(path))]) == repr(answers)
+
+
+def test_arrow_values_become_plain_json(tmp_path):
+    stored = {
+        "prompt": ["q"],
+        "time": [datetime.datetime(2024, 1, 2, 3)],
+        "price": [decimal.Decimal("1.10")],
+        "blob": [b"\xff"],
+        "scores": [[float("nan"), 1.0]],
+        "map": pa.array([[(1, "a")]], pa.map_(pa.int8(), pa.string())),
+    }
+    columns = source(write(tmp_path / "a.parquet", columnar(pa.table(stored)))).row(0).columns
+    expected = ["q", "2024-01-02T03:00:00", "1.10", "/w==", [None, 1.0], {"1": "a"}]
+    assert list(columns.values()) == expected
+
+
+def test_a_late_column_reaches_every_row(tmp_path):
+    rows = [{"instruction": "i"}] * 300 + [{"instruction": "i", "input": "x"}]
+    opened = source(write(tmp_path / "a.jsonl", jsonl(*rows)))
+    assert opened.row(0).columns == {"instruction": "i", "input": None}
+    assert opened.row(300).raw == "i\n\nx"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [r"\frac12", r"\boxed{1}", r"2\times3", r"x \neq 0", r"\text{m}", r"x \to 0", r"\right)"]
+    + [r"$x \ne 1$", r"$\tan x$", r"$\nu$", r"\sqrt{2}", r"\underline{a}"],
+)
+def test_latex_with_one_backslash_is_refused(tmp_path, text):
+    with pytest.raises(ConfigError, match="line 3: .*backslash"):
+        source(write(tmp_path / "a.jsonl", LINES + f'{{"question": "{text}", "answer": 1}}'))
+
+
+def test_real_tabs_and_line_breaks_are_not_taken_for_latex(tmp_path):
+    texts = ["if a:\n\top = 1\n\text = 2", "x = 1\neq = 2\neq2 = 3", "d. $5\ne. $6", "$$\nu = 1$$"]
+    texts += ["a\nequal", "page\fNext", r"\frac12 \neq \times", "Let $x$ and\nu be $y$"]
+    path = write(tmp_path / "a.jsonl", jsonl(*({"prompt": t} for t in texts)))
+    assert [p for p, _ in pairs(source(path))] == texts
+
+
+@pytest.mark.parametrize("chunk", [1, 7, 64])
+def test_an_array_is_read_across_windows(tmp_path, monkeypatch, chunk):
+    monkeypatch.setattr(json_rows, "CHUNK", chunk)
+    opened = source(write(tmp_path / "a.json", "// note\n" + json.dumps(ROWS * 9, indent=1)))
+    assert pairs(opened) == PAIRS * 9
+    assert opened.row(17).origin.endswith("a.json, line 71")
+
+
+def test_an_unquoted_tsv_in_a_named_encoding(tmp_path):
+    path = write(tmp_path / "a.tsv", 'question\tanswer\n"你好" means?\thi\n'.encode("gbk"))
+    assert pairs(source(path, encoding="gbk")) == [('"你好" means?', "hi")]
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "json", "csv", "parquet"])
+def test_a_row_past_the_limit_is_refused_or_skipped(tmp_path, suffix):
+    rows = sums(3)
+    rows[1]["problem"] = "x" * 3_000_000
+    content = {
+        "jsonl": jsonl(*rows),
+        "json": json.dumps(rows).replace("},", "},\n"),
+        "csv": "problem,answer\n" + "\n".join(",".join(r.values()) for r in rows),
+        "parquet": columnar(pa.Table.from_pylist(rows)),
+    }[suffix]
+    path = write(
+        tmp_path / f"a.{suffix}.gz",
+        gzip.compress(content if suffix == "parquet" else content.encode(), 1),
+    )
+    place = {"csv": "line 3", "parquet": "row 2"}.get(suffix, "line 2")
+    with pytest.raises(ConfigError, match=f"{place}: .*1,048,576 bytes"):
+        source(path)
+    opened = source(path, skip_bad_rows=True)
+    assert pairs(opened) == [("0+1", "1"), ("2+1", "3")]
+    assert place in opened.warnings[0] and "skipped 1 of 3" in opened.warnings[1]
+
+
+def test_doubtful_data_gets_warnings(tmp_path):
+    content = "question,answer,context\nwhé,1,c\nwhé,2\n".encode("cp1252")
+    encoding, short, conflict, context = source(write(tmp_path / "a.csv", content)).warnings
+    assert "Windows-1252" in encoding and "line 3: fewer cells" in short
+    assert "line 2 and" in conflict and "line 3: the same prompt" in conflict
+    assert "not 'context'" in context
+    path = write(tmp_path / "b.csv", "front,back\nopposite of output,input\nq1,a1\n")
+    assert "line 2 is the header" in source(path).warnings[0]
