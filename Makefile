@@ -1,7 +1,9 @@
-# make run     create the environment, install, train the main job (a few minutes on 2 cores)
-# make test    the same set-up, then the tests
-# make slurm   a job that is preempted and requeued by a real Slurm: 7 minutes, needs its packages
-# make lint    style, types, layers
+# make run        create the environment, install, train the main job (a few minutes on 2 cores)
+# make demo       train a pretrained model while a trainer group and an engine are killed
+# make test       the core tests, with real kills of every role (about 15 minutes)
+# make test-all   the core and the extended tests (about an hour); see docs/development.md
+# make slurm      a job that is preempted and requeued by a real Slurm: 7 minutes, needs its packages
+# make lint       style, types, layers
 #
 # The environment is .venv, or what VENV names. ARGS goes to the command: make run ARGS="--rl.seed 1"
 
@@ -24,16 +26,35 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --progre
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: run test test-unit soak slurm lint format rows wheel environment environment-key clean
+.PHONY: run demo test test-all test-extended test-left-out test-unit
+.PHONY: soak slurm lint format rows wheel environment environment-key clean
 
 run: environment
 	@$(BIN)/torchtitan run --job.config_file rl_ft.toml --job.dump_folder $(RUN_FOLDER) $(ARGS)
 
+demo: environment
+	@$(BIN)/python examples/demo.py --run-folder outputs/demo-$(shell date +%Y%m%d-%H%M%S) $(ARGS)
+
 # A library's types without a module are complained of at exit, after pytest's last line.
 QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
+PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
+REGULAR := not soak and not slurm
+# Written by .ci/run.
+LEFT_OUT := outputs/ci-left-out.txt
 
 test: environment
-	@$(QUIET_EXIT) $(BIN)/python -m pytest -q -m "not soak and not slurm" $(ARGS)
+	@$(PYTEST) -m "$(REGULAR) and not extended" $(ARGS)
+
+test-all: environment
+	@$(PYTEST) -m "$(REGULAR)" $(ARGS)
+
+test-extended: environment
+	@$(PYTEST) -m "$(REGULAR) and extended" $(ARGS)
+
+test-left-out: environment
+	@[ -f $(LEFT_OUT) ] || { echo "$(LEFT_OUT) does not exist: run .ci/run first"; exit 1; }
+	@if [ -s $(LEFT_OUT) ]; then $(PYTEST) -m "$(REGULAR) and extended" @$(LEFT_OUT) $(ARGS); \
+		else echo ".ci/run left nothing out"; fi
 
 test-unit: environment
 	@$(BIN)/python -m pytest -q tests/unit $(ARGS)
@@ -48,7 +69,7 @@ slurm: environment
 	@for program in munged slurmctld slurmd sbatch; do \
 		PATH="$$PATH:/usr/sbin" command -v $$program >/dev/null || { \
 			echo "no $$program: apt-get install slurmctld slurmd slurm-client munge"; exit 1; }; done
-	@$(QUIET_EXIT) $(BIN)/python -m pytest -q -m slurm $(ARGS)
+	@$(PYTEST) -m slurm $(ARGS)
 
 lint: environment
 	@twice=$$(find tests -name 'test_*.py' -printf '%f\n' | sort | uniq -d); [ -z "$$twice" ] || { \

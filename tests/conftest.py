@@ -1,11 +1,50 @@
-"""Signals as a terminal would have them, whatever the tests were started by."""
+"""Hooks of the whole suite: test tiers, the deadline of CI, and signal handling."""
 
 import signal
+from pathlib import Path
+
+import pytest
+from suite_deadline import Deadline
+from tiers import priority
+
+
+def pytest_addoption(parser) -> None:
+    parser.addoption(
+        "--deadline",
+        type=float,
+        metavar="UNIX_TIME",
+        help="start a test only if its timeout expires before this time",
+    )
+    parser.addoption(
+        "--left-out",
+        type=Path,
+        metavar="FILE",
+        help="write the test files that --deadline left unfinished to FILE",
+    )
+
+
+def pytest_configure(config) -> None:
+    config.addinivalue_line("markers", "extended: not run by `make test`; see tests/tiers.py")
+    if (end := config.getoption("deadline")) is not None:
+        config.pluginmanager.register(Deadline(end, config.getoption("left_out")))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    """Mark tests before `-m` selects them. Under a deadline, run files in order of priority."""
+    order = {}
+    for item in items:
+        if (place := priority(item.nodeid)) is not None:
+            item.add_marker("extended")
+            order.setdefault(item.path, place)
+    yield
+    if config.getoption("deadline") is not None:
+        items.sort(key=lambda item: order.get(item.path, -1))
 
 
 def pytest_sessionstart() -> None:
-    """What nohup, or a shell in the background, has ignored stays without effect here, but is not
-    handed down: a handler is, unlike "ignored", the default again in the programs that are run."""
+    """Let child processes receive the signals that nohup or a background shell has ignored.
+    A child inherits "ignored", whereas a handler is reset to the default."""
     for signum in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(signum) is signal.SIG_IGN:
             signal.signal(signum, lambda *_: None)
