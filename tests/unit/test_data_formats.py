@@ -59,6 +59,8 @@ SAME = {
     "unicode.txt": sheet("\t").encode("utf-16"),
     "declared.csv": "sep=;\n" + sheet(";"),
     "title.csv": f"Questions,\n,\n{sheet()},\n",
+    "pasted.csv": f"```csv\n{sheet()}```\n",
+    "total.csv": sheet() + "Total,7\n",
     "padded.csv": sheet(", "),
     "concatenated.csv": sheet().replace("When", "\ufeffQuestion,Answer\nWhen"),
     "a.parquet": columnar(TABLE),
@@ -73,6 +75,7 @@ REFUSED = {
     "blank.jsonl": (LINES + '{"question": " ", "answer": 1}', "line 3: no prompt"),
     "number.jsonl": (LINES + '{"question": 5, "answer": 1}', "line 3: .*must be text"),
     "cut.jsonl": (LINES[:-6], "line 2: .*cut off"),
+    "comma.jsonl": ('{"question": "a",}', "line 1: .*trailing comma"),
     "list.jsonl": (LINES + "[1]", "line 3: .*JSON object"),
     "python.jsonl": (str(ROWS[0]), "line 1: .*double quotes"),
     "bytes.jsonl": (LINES.encode() + b'{"question": "\xff"}', "line 3: .*data.encoding"),
@@ -97,6 +100,7 @@ REFUSED = {
     "book.xlsx": (b"PK\x03\x04", "save as CSV"),
     "lfs.parquet": ("version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "cut.parquet": (columnar(TABLE)[:-9], "cut off"),
+    "offsets.arrow": (SAME["stream.arrow"].replace(b"\3\0\0\0\r", b"\3\0\0\x7f\r"), "damaged"),
     "null.parquet": (columnar(pa.table({"prompt": ["a", None]})), "row 2: no prompt"),
 }
 ASK, REPLY = turn("user", "q"), turn("assistant", "r")

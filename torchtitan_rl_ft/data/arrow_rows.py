@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,8 +17,10 @@ BATCH_ROWS = 256
 
 
 def read_arrow(file: DataFile, head: bytes) -> Iterator[Record]:
-    rows = (row for batch in _batches(file, head) for row in _rows(batch))
-    return (Record(number, row, "row") for number, row in enumerate(rows, 1))
+    numbers = itertools.count(1)
+    for batch in _batches(file, head):
+        batch.validate(full=True)  # damaged offsets would crash the interpreter
+        yield from (Record(next(numbers), row, "row") for row in _rows(batch))
 
 
 def _batches(file: DataFile, head: bytes) -> Iterator[pa.RecordBatch]:

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.data.text import bounded_lines
 
 DELIMITERS = ",\t;|"
 HEADER_WITHIN = 50  # lines
+_TOTAL = re.compile(r"(grand |sub)?totals?:?", re.IGNORECASE)
 _SPREADSHEET_PADDING = " \t\n\xa0\x1a"
 
 
@@ -43,8 +44,10 @@ def read_csv(
     for number, cells in _cells(lines, header.line, _dialect(head, header), options):
         if isinstance(cells, BadRow):
             yield Record(number, cells)
-        elif cells == header.cells or not "".join(cells).strip(_SPREADSHEET_PADDING):
+        elif cells in (header.cells, ["```"]) or not "".join(cells).strip(_SPREADSHEET_PADDING):
             continue
+        elif _is_total(cells):
+            warnings.append(f"{file.name}, line {number}: ignoring the row of totals")
         elif any(cell.strip() for cell in cells[len(names) :]):
             problem = (
                 f"{len(cells)} cells, but the header has {len(names)}; "
@@ -62,6 +65,10 @@ def read_csv(
             f"{file.name}, line {short[0]}: fewer cells than the header, so the last columns are "
             f"empty (rows like this: {len(short):,})"
         )
+
+
+def _is_total(cells: list[str]) -> bool:
+    return bool(_TOTAL.fullmatch(cells[0])) and not any(map(str.isalpha, "".join(cells[1:])))
 
 
 def _find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:

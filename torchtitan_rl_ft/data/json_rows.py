@@ -89,6 +89,8 @@ def _explain(error: Exception) -> str:
         hint = "; write each backslash twice"
     elif at >= len(text) or error.msg.startswith("Unterminated"):
         hint = "; the row seems to be cut off"
+    elif text[at] in "]}" and text[:at].rstrip().endswith(","):
+        hint = "; remove the trailing comma"
     elif text[at] in "'\u2018\u2019\u201c\u201d":
         hint = "; JSON needs straight double quotes"
     return f"not valid JSON ({error.msg.removesuffix(' starting at')}) near {near}{hint}"
