@@ -142,6 +142,21 @@ class RunFolder:
         return self.path / "metrics.jsonl"
 
     @property
+    def latest_evaluation(self) -> Path:
+        return self.path / "eval.json"
+
+    def evaluation(self, step: int) -> Path:
+        return self.path / "eval" / f"step-{step}.json"
+
+    @property
+    def export(self) -> Path:
+        return self.path / "export"
+
+    @property
+    def export_best(self) -> Path:
+        return self.path / "export_best"
+
+    @property
     def journal(self) -> Path:
         return self.path / "journal"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import shutil
 import socket
 import subprocess
@@ -100,6 +101,21 @@ def devtools(tmp_path_factory) -> Iterator[str]:
 
 
 SHOWN = "document.getElementById('health')?.textContent === 'ok'"
+
+
+@needs_chromium
+async def test_sample_answers_are_shown_as_text(served, devtools):
+    markup = '<img src=x onerror="document.body.remove()"><b>1</b>'
+    answers = [{"prompt": markup, "response": markup, "answer": ["a"], "reward": None}]
+    record = {"step": 2, "policy_version": 3, "prompts": 1, "answers": answers}
+    served.run.folder.latest_evaluation.write_text(json.dumps(record))
+    async with browser.tab(devtools, served.url) as tab:
+        cells = await tab.wait(
+            "[...document.querySelectorAll('#answers td')].map(c => c.textContent)"
+        )
+        assert cells == [markup, markup, '["a"]', "unjudged"]
+        assert await tab.run("document.querySelectorAll('#answers td *').length") == 0
+        assert tab.problems == []
 
 
 @needs_chromium

@@ -15,8 +15,12 @@ from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch, 
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import EOS, tiny_tokenizer
 from torchtitan_rl_ft.observability.events import EventList, Kind
+from torchtitan_rl_ft.rewards.functions import InProcessReward
+from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
+from torchtitan_rl_ft.rollout.evaluation_log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.generation import (
     Generated,
     GenerateRequest,
@@ -33,6 +37,7 @@ from torchtitan_rl_ft.rollout.protocols import PluginContext
 from torchtitan_rl_ft.rollout.schedule import Rules
 from torchtitan_rl_ft.rollout.starvation import Starvation
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
+from torchtitan_rl_ft.run_folder import RunFolder
 
 TOKENIZER = tiny_tokenizer()
 MEMBER = Member(0, "uuid-0", 1, 0.0, "elsewhere")
@@ -40,6 +45,11 @@ MEMBER = Member(0, "uuid-0", 1, 0.0, "elsewhere")
 
 def context(seed: int = 0) -> PluginContext:
     return PluginContext(seed, TOKENIZER, Path("nowhere"))
+
+
+def judge_of(reward, group_filter=None, *, timeout_s: float) -> Judge:
+    term = Term("reward", "tests:reward", InProcessReward(reward, timeout_s))
+    return Judge(WeightedRewards([term]), group_filter)
 
 
 class ScriptedServing:
@@ -115,6 +125,7 @@ class Host:
         max_prompt_tokens: int = 16,
         max_failures: int = 3,
         eval_prompts: int = 0,
+        eval_interval: int = 0,
         unavailable_limit_s: float = 30.0,
         trainers: bool = True,
         dumps: DumpSettings | None = None,
@@ -128,11 +139,13 @@ class Host:
         self.serving = serving
         self.events = EventList()
         self.journal = Journal.open(folder / "journal", events=self.events, durable=durable)
+        evaluations = EvaluationLog(RunFolder(folder), self.journal, eval_interval, steps)
         self.ledger = Ledger(
             self.journal,
             events=self.events,
             metrics_path=folder / "metrics.jsonl",
             why_incomplete=lambda checkpoint: None,
+            evaluations=evaluations,
         )
         starvation = Starvation(
             self.events,
@@ -144,7 +157,7 @@ class Host:
         self.rollout = GroupRollout(
             serving,
             TOKENIZER,
-            Judge(reward, group_filter, timeout_s=10.0),
+            judge_of(reward, group_filter, timeout_s=10.0),
             Sampling(
                 samples,
                 {"temperature": 1.0},
@@ -168,9 +181,13 @@ class Host:
             writer = DumpWriter(
                 self.journal, TOKENIZER, dumps, self.events, on_written=lambda: self.loop.wake()
             )
+        source = source or SortDigits(context())
+        evaluator = Evaluator(
+            source, self.rollout, evaluations, self.events, prompts=eval_prompts, concurrency=64
+        )
         self.loop = RolloutLoop(
             self.ledger,
-            source or SortDigits(context()),
+            source,
             self.rollout,
             watch,
             starvation,
@@ -182,14 +199,13 @@ class Host:
                 max_group_crashes=3,
                 max_concurrent_groups=64,
                 max_prompt_tokens=max_prompt_tokens,
-                eval_prompts=eval_prompts,
-                eval_path=self.eval_path,
                 drain_timeout_s=2.0,
                 final_policy_timeout_s=5.0,
                 trainers=trainers,
             ),
             self.events,
             dumps=writer,
+            evaluator=evaluator if eval_prompts else None,
             drain_note=ExitNote(folder / "drain.json", attempt),
             partials=PartialKeeper(self.journal, self.events, partial_interval_tokens),
             engine_check=EngineCheck(

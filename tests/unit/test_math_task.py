@@ -10,10 +10,10 @@ import psutil
 import pytest
 from rollout_parts import TOKENIZER
 
+from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerTimeout
 from torchtitan_rl_ft.rollout.chat import ChatTemplate
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.rollout.tasks.math import MathProblems, MathReward, read_problems
-from torchtitan_rl_ft.rollout.worker_pool import WorkerDied, WorkerPool, WorkerTimeout
 
 pytestmark = pytest.mark.timeout(120)  # a worker imports sympy
 
@@ -58,7 +58,7 @@ async def test_answers_are_compared_by_meaning(tmp_path):
 async def test_workers_end_with_the_reward(tmp_path):
     reward = MathReward(context(tmp_path, workers="1"))
     await scores(reward, ("1", "\\boxed{1}"))
-    (pid,) = [w.pid for w in reward._pool._idle]
+    (pid,) = [w.pid for w in reward._math.pool._idle]
     await reward.close()
     assert not psutil.pid_exists(pid)
 

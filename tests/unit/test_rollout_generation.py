@@ -10,6 +10,7 @@ import time
 import aiohttp
 import pytest
 from aiohttp import web
+from rollout_parts import judge_of
 
 from torchtitan_rl_ft.rollout.generation import (
     GenerateRequest,
@@ -19,7 +20,7 @@ from torchtitan_rl_ft.rollout.generation import (
     checked_samples,
     sample_seed,
 )
-from torchtitan_rl_ft.rollout.judging import Judge, RewardFailed
+from torchtitan_rl_ft.rollout.judging import RewardFailed
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.rpc.server import make_app, start
 
@@ -169,6 +170,10 @@ PROMPT = Prompt("1>", "1")
 RESPONSES = [Response("1", [4], "stop"), Response("2", [5], "stop")]
 
 
+async def rewards_of(judge):
+    return (await judge.judge(PROMPT, RESPONSES)).rewards
+
+
 async def test_plain_reward_runs_beside_the_event_loop():
     threads = set()
 
@@ -176,7 +181,7 @@ async def test_plain_reward_runs_beside_the_event_loop():
         threads.add(threading.get_ident())
         return response.text == prompt.answer
 
-    assert await Judge(reward, timeout_s=5.0).rewards(PROMPT, RESPONSES) == [1.0, 0.0]
+    assert await rewards_of(judge_of(reward, timeout_s=5.0)) == [1.0, 0.0]
     assert threading.get_ident() not in threads
 
 
@@ -194,8 +199,8 @@ async def test_async_reward_judges_a_group_at_once():
             self.closed = True
 
     reward = Reward()
-    judge = Judge(reward, timeout_s=5.0)
-    first, second = await judge.rewards(PROMPT, RESPONSES)
+    judge = judge_of(reward, timeout_s=5.0)
+    first, second = await rewards_of(judge)
     assert first == 1.0 and math.isnan(second)
     await judge.close()
     assert reward.closed
@@ -203,24 +208,21 @@ async def test_async_reward_judges_a_group_at_once():
 
 @pytest.mark.parametrize("value", [math.inf, math.nan, None])
 async def test_no_verdict(value):
-    assert all(
-        math.isnan(r)
-        for r in await Judge(lambda p, r: value, timeout_s=5.0).rewards(PROMPT, RESPONSES)
-    )
+    assert all(math.isnan(r) for r in await rewards_of(judge_of(lambda p, r: value, timeout_s=5.0)))
 
 
 async def test_failing_rewards():
     with pytest.raises(RewardFailed, match="no number"):
-        await Judge(lambda p, r: "good", timeout_s=5.0).rewards(PROMPT, RESPONSES)
+        await rewards_of(judge_of(lambda p, r: "good", timeout_s=5.0))
     with pytest.raises(RewardFailed, match="ZeroDivisionError"):
-        await Judge(lambda p, r: 1 / 0, timeout_s=5.0).rewards(PROMPT, RESPONSES)
-    judge = Judge(lambda p, r: time.sleep(1), timeout_s=0.05)
+        await rewards_of(judge_of(lambda p, r: 1 / 0, timeout_s=5.0))
+    judge = judge_of(lambda p, r: time.sleep(1), timeout_s=0.05)
     with pytest.raises(RewardFailed, match="no reward within 0.05 s"):
-        await judge.rewards(PROMPT, RESPONSES)
+        await rewards_of(judge)
 
 
 def test_failing_filter():
-    judge = Judge(lambda p, r: 0, lambda p, rewards: 1 / 0, timeout_s=5.0)
+    judge = judge_of(lambda p, r: 0, lambda p, rewards: 1 / 0, timeout_s=5.0)
     with pytest.raises(RewardFailed, match="filter: ZeroDivisionError"):
         judge.reason_to_drop(PROMPT, [0.0])
-    assert Judge(lambda p, r: 0, timeout_s=5.0).reason_to_drop(PROMPT, [0.0]) is None
+    assert judge_of(lambda p, r: 0, timeout_s=5.0).reason_to_drop(PROMPT, [0.0]) is None

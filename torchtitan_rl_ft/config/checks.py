@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules import (
+    data,
     exits,
     groups,
     journaling,
     learning,
+    model,
     observing,
     replica_groups,
     routing,
@@ -22,6 +24,8 @@ from torchtitan_rl_ft.config.rules import (
     weights,
 )
 from torchtitan_rl_ft.config.rules.job import Job, Machine
+
+INPUT_RULES = (learning.plug_ins, model.model_directory, data.data_section)
 
 RULES = (
     replica_groups.torchft_installed,
@@ -34,8 +38,7 @@ RULES = (
     sizes.lengths,
     learning.policy_age,
     learning.algorithm,
-    learning.plug_ins,
-    learning.model_directory,
+    *INPUT_RULES,
     learning.training,
     learning.numeric_guards,
     service.serving,
@@ -74,6 +77,12 @@ class Report:
 def check_holders(resolved: Resolved, machine: Machine | None = None) -> list[str]:
     """Broken rules of [weights] alone: what `torchtitan doctor` reads."""
     return list(weights.holders(Job(resolved, machine or Machine())))
+
+
+def check_inputs(resolved: Resolved) -> list[str]:
+    """Broken rules of the model, the data and the plug-ins: what `torchtitan preview` reads."""
+    job = Job(resolved, Machine())
+    return [problem for rule in INPUT_RULES for problem in rule(job)]
 
 
 def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool = False) -> Report:

@@ -16,5 +16,6 @@ class ConfigError(Exception):
 
 def near_miss(word: str, known: Iterable[str]) -> str:
     """`; did you mean 'x'?` for the closest known word, empty when none is close."""
-    found = difflib.get_close_matches(word, list(known), n=1, cutoff=0.6)
-    return f"; did you mean '{found[0]}'?" if found else ""
+    by_case = {each.lower(): each for each in known}
+    found = difflib.get_close_matches(word.lower(), by_case, n=1, cutoff=0.6)
+    return f"; did you mean '{by_case[found[0]]}'?" if found else ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from torchtitan_rl_ft.config.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE
 from torchtitan_rl_ft.config.help_texts import help_texts
 from torchtitan_rl_ft.config.listing import shown
 from torchtitan_rl_ft.config.schema import Section, load_schema
@@ -18,9 +19,18 @@ END = "<!-- keys: end -->"
 
 
 def tables() -> str:
-    """One Markdown table for each section of this package."""
+    """One Markdown table for each section of this package, then the defaults with data.path."""
     own = [s for s in load_schema().sections.values() if s.dataclass is not None]
-    return "\n\n".join(_table(section) for section in own)
+    return "\n\n".join([*map(_table, own), _data_defaults()])
+
+
+def _data_defaults() -> str:
+    rows = ["### Defaults with data.path", "", "| key | default |", "|---|---|"]
+    rows += [f"| `{path}` | `{shown(value)}` |" for path, value in DATA_DEFAULTS.items()]
+    rows += [
+        f"| `training.seq_len` | both token limits, rounded up to a multiple of {ROW_MULTIPLE} |"
+    ]
+    return "\n".join(rows)
 
 
 def _table(section: Section) -> str:

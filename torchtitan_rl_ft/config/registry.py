@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.file_paths import anchor_paths, folder_of
 from torchtitan_rl_ft.config.file_values import Values, file_values
 from torchtitan_rl_ft.config.schema import load_schema
 from torchtitan_rl_ft.config.toml_file import read_toml, shipped
@@ -46,7 +47,10 @@ def registry_values(module: str, function: str) -> Values:
             f"job.config = {function!r}: {module} has no such registry function"
             f"{near_miss(function, known)} (it has {', '.join(known)})"
         )
-    for section, keys in file_values(read_toml(f"{function}.toml")).items():
+    name = f"{function}.toml"
+    from_file = file_values(read_toml(name))
+    anchor_paths(from_file, folder_of(name))
+    for section, keys in from_file.items():
         if section != "job":
             values.setdefault(section, {}).update(keys)
     return values

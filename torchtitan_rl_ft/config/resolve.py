@@ -12,12 +12,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.added_keys import was_added
 from torchtitan_rl_ft.config.aliases import spelled
 from torchtitan_rl_ft.config.automatic import automatic_values, splittable_groups
 from torchtitan_rl_ft.config.command_line import Override, split_overrides
+from torchtitan_rl_ft.config.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE, TINY_MODEL_LIMITS
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.file_paths import anchor_paths, folder_of
 from torchtitan_rl_ft.config.file_values import Values, file_values
-from torchtitan_rl_ft.config.registry import registry_values
+from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.schema import load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.toml_file import read_toml
@@ -25,6 +28,7 @@ from torchtitan_rl_ft.config.value_types import WrongValue
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
+DATA_DEFAULT = "default with data.path"
 COMMAND_LINE = "command line"
 REGISTRY = "registry "
 LOWERED = ", lowered so that the layout can split the batch, from "
@@ -103,7 +107,9 @@ class Resolved:
     def given(self, path: str) -> bool:
         """True when a person set the value, in the TOML or on the command line."""
         origin = self.origins[path]
-        return origin != DEFAULT and not origin.startswith((REGISTRY, AUTOMATIC, CHOSEN))
+        return origin not in (DEFAULT, DATA_DEFAULT) and not origin.startswith(
+            (REGISTRY, AUTOMATIC, CHOSEN)
+        )
 
     def where(self, path: str) -> str:
         """`section.key = value (origin)`, for messages."""
@@ -182,6 +188,7 @@ def resolve_overrides(
     name = given.get("job.config_file", "")
     file = read_toml(name) if name else None
     from_file = file_values(file) if file is not None else {}
+    anchor_paths(from_file, folder_of(name))
     values, origins = _defaults()
     base = {
         key: given.get(f"job.{key}", from_file.get("job", {}).get(key, values["job"][key]))
@@ -199,7 +206,23 @@ def resolve_overrides(
             written = spelled(section, key, file.data[section])
             origins[f"{section}.{key}"] = file.place(section, written)
     _put_overrides(values, origins, overrides)
+    anchor_paths(values, Path.cwd())
+    if values["data"]["path"]:
+        _put_data_defaults(values, origins)
     return _finished(values, origins)
+
+
+def _put_data_defaults(values: Values, origins: dict[str, str]) -> None:
+    def put(path: str, value: Any) -> None:
+        if origins[path] in (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}"):
+            section, _, key = path.partition(".")
+            values[section][key], origins[path] = value, DATA_DEFAULT
+
+    limits = {} if values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
+    for path, value in (DATA_DEFAULTS | limits).items():
+        put(path, value)
+    longest = values["rollout"]["max_prompt_tokens"] + values["rollout"]["max_response_tokens"]
+    put("training.seq_len", -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE)
 
 
 def _put_overrides(values: Values, origins: dict[str, str], overrides: Sequence[Override]) -> None:
@@ -263,9 +286,10 @@ def _checked(values: Any) -> tuple[Values, dict[str, str]]:
                 value = key.type.accept(values[section.name][key.name])
             except (KeyError, TypeError):
                 value = copy.deepcopy(key.default)
-                wrong[key.path] = (
-                    f"{key.path} is missing: written by another version of this package?"
-                )
+                if not was_added(key.path):
+                    wrong[key.path] = (
+                        f"{key.path} is missing: written by another version of this package?"
+                    )
             except WrongValue as e:
                 value = copy.deepcopy(key.default)
                 wrong[key.path] = f"{key.path}: {e}"

@@ -201,19 +201,33 @@ class RLSection:
     """Normalise by all trained tokens of the batch, or per sample first."""
 
     data_source: str = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
-    """module:name of the prompt source (rollout/protocols.py: DataSource)."""
+    """module:name or file.py:name of a prompt source (docs/rollout.md). data.path replaces it."""
 
-    reward: str = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
-    """module:name of the reward (rollout/protocols.py: Reward)."""
+    reward: str | list[str] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
+    """file.py:name, module:name, "exact_match" or "math", or a list of these. Functions written
+    for verl, TRL and slime work (docs/rewards.md)."""
+
+    reward_weights: list[float] = field(default_factory=list)
+    """Weight of each reward in the sum. Empty: 1 for each."""
+
+    reward_timeout_s: float = 30.0
+    """A reward call in a worker process is killed after this time; its response is unjudged."""
+
+    reward_workers: int = 0
+    """Worker processes for each reward. 0: one per core, from 2 to 8."""
 
     filter: str = ""
-    """module:name of a filter of prompt groups (rollout/protocols.py: GroupFilter)."""
+    """module:name or file.py:name of a filter of prompt groups (docs/rollout.md)."""
 
     seed: int = 0
     """Seed of prompts and sampling."""
 
     eval_prompts: int = 100
-    """Held-out prompts answered greedily at the end. 0: no evaluation."""
+    """Held-out prompts that an evaluation answers greedily. 0: no evaluation."""
+
+    eval_interval: int = 0
+    """Evaluate before the first step, after every so many steps and at the end. 0: only at the
+    end."""
 
     mask_off_policy_prefix: bool = False
     """Train only the tokens of the newest version of a sample that spans several."""
@@ -390,7 +404,7 @@ class RolloutSection:
     """Longest prompt, in tokens; longer ones are dropped with a reason."""
 
     stop_token_ids: list[int] = field(default_factory=list)
-    """Tokens that end an answer, beside the tokenizer's end token."""
+    """Tokens that end an answer, besides the model's own end tokens."""
 
     # Weights ----------------------------------------------------------------------------
     weight_transport: Literal["auto", "disk", "nixl"] = "auto"

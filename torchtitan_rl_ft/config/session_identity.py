@@ -15,8 +15,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from torchtitan_rl_ft.config.added_keys import was_added
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.schema import load_schema
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.run_folder import RunFolder
 
 MUTABLE_SECTIONS = frozenset(
@@ -82,6 +85,9 @@ MUTABLE_KEYS = frozenset(
         "fault_tolerance.connect_timeout_s",
         "fault_tolerance.manager_timeout_s",
         "fault_tolerance.max_commit_retries",
+        "rl.eval_interval",
+        "rl.reward_timeout_s",
+        "rl.reward_workers",
         # Health times, the session's own keys, the trainer's publish buffer. Engines are the same
         # ones, however weights come to them.
         "rollout.use_fault_tolerance",
@@ -183,9 +189,16 @@ def frozen(job: Job) -> dict[str, Any]:
             continue
         for key, value in keys.items():
             path = f"{section}.{key}"
-            if path not in MUTABLE_KEYS:
-                found[path] = _absolute(value) if path in PATH_KEYS and value else value
+            unused = was_added(path) and value == load_schema().find(path).default
+            if path not in MUTABLE_KEYS and not unused:
+                found[path] = _absolute(value) if _is_local_path(path, value) else value
     return found
+
+
+def _is_local_path(path: str, value: Any) -> bool:
+    if path == "model.hf_assets_path" and is_hub_name(value):
+        return False
+    return path in PATH_KEYS and bool(value)
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:

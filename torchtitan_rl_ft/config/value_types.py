@@ -31,7 +31,8 @@ class WrongValue(ValueError):
 
 @dataclass(frozen=True)
 class ValueType:
-    """One of bool, int, float, str (perhaps with choices), list of items, table, or any."""
+    """One of bool, int, float, str (perhaps with choices), list of items, table, or any. A str
+    with an `item` also takes a list of such items."""
 
     base: str
     item: ValueType | None = None
@@ -89,6 +90,8 @@ class ValueType:
             text = "one of " + ", ".join(repr(c) for c in self.choices)
         elif self.base == "list":
             text = "list" if self.item is None or self.item.base == "any" else f"list[{self.item}]"
+        elif self.item is not None:
+            text = f"{self.base} or list[{self.item}]"
         else:
             text = self.base
         return f"{text} or none" if self.optional else text
@@ -115,8 +118,7 @@ class ValueType:
                 return value
             case "str" if isinstance(value, str):
                 return self._choice(value)
-            case "list" if isinstance(value, list):
-                assert self.item is not None
+            case "list" | "str" if isinstance(value, list) and self.item is not None:
                 return [self._item(i, v) for i, v in enumerate(value)]
             case "table" if isinstance(value, dict):
                 return self._table(value)
@@ -130,7 +132,7 @@ class ValueType:
         if self.optional and text in _NONE_WORDS:
             return None
         match self.base:
-            case "str":
+            case "str" if self.item is None or not text.lstrip().startswith("["):
                 return self.accept(text)
             case "bool":
                 if text.lower() in ("true", "false"):
@@ -194,6 +196,8 @@ def _of_union(args: tuple[Any, ...]) -> ValueType:
     # `float | int` is how TorchTitan writes a number.
     if set(parts) == {int, float}:
         parts = [float]
+    if set(args) == {str, list[str]}:
+        return ValueType("str", item=ValueType("str"))
     if len(parts) != 1:
         raise TypeError(f"a union of {parts} cannot be a config value")
     return dataclasses.replace(ValueType.of(parts[0]), optional=type(None) in args)

@@ -44,6 +44,11 @@ def describe(returncode: int | None) -> str:
         return f"killed by signal {-returncode}"
 
 
+def bound_to_parent(command: Sequence[str]) -> list[str]:
+    """`command`, wrapped so that the kernel kills it when the thread that starts it ends."""
+    return [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()), *command]
+
+
 class Child:
     """A process that this one started, in a session of its own."""
 
@@ -169,8 +174,7 @@ def spawn(
     if held:
         command = [sys.executable, "-I", "-S", held_start.__file__, *command]
     if not outlives_parent:
-        wrapper = [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid())]
-        command = wrapper + command
+        command = bound_to_parent(command)
     log.parent.mkdir(parents=True, exist_ok=True)
     with open(log, "ab") as out:
         popen = subprocess.Popen(

@@ -36,7 +36,7 @@ from torchtitan_rl_ft.journal.protocol import (
     Verdict,
 )
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
-from torchtitan_rl_ft.journal.step_metrics import StepMetrics
+from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.observability.events import EventSink, Kind
 
@@ -63,6 +63,7 @@ class Ledger:
         lease_s: float = LEASE_S,
         live_ttl_s: float = LIVE_TTL_S,
         of_run: Callable[[], Mapping[str, Any]] = dict,
+        evaluations: Evaluations | None = None,
         mono_s: Callable[[], float] = time.monotonic,
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
@@ -82,7 +83,7 @@ class Ledger:
         self._at_numeric_limit: Literal["drop", "stop"] = at_numeric_limit
         self._publishes = publishes
         self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
-        self._metrics = StepMetrics(metrics_path, journal, of_run)
+        self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
         self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=mono_s)
         self._refusals = Refusals()
@@ -112,6 +113,10 @@ class Ledger:
             self._outcome = Outcome(kind, reason)
         self._metrics.flush(final=True)
         self._notify()
+
+    def flush_metrics(self) -> None:
+        """Write a line of metrics that has waited for its evaluation."""
+        self._metrics.flush()
 
     def on_published(self, told: Callable[[int, float], None]) -> None:
         """`told(version, push_s)`: a policy was announced, so many seconds after its commit."""

@@ -7,7 +7,7 @@ import math
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from torchtitan_rl_ft.journal.drop_kinds import KINDS, PREFIX
 from torchtitan_rl_ft.journal.errors import JournalWriteError
@@ -42,6 +42,14 @@ REQUIRED = (
 )
 
 
+class Evaluations(Protocol):
+    def awaits(self, step: int) -> bool:
+        """True until the evaluation that is due at `step` is done."""
+        ...
+
+    def metrics(self, step: int) -> Mapping[str, Any]: ...
+
+
 class StepMetrics:
     """Appends what the journal has and the file lacks.
 
@@ -51,11 +59,16 @@ class StepMetrics:
     """
 
     def __init__(
-        self, path: Path, journal: Journal, of_run: Callable[[], Mapping[str, Any]] = dict
+        self,
+        path: Path,
+        journal: Journal,
+        of_run: Callable[[], Mapping[str, Any]] = dict,
+        evaluations: Evaluations | None = None,
     ) -> None:
         """`of_run` tells, at once, what each line says of the whole run. Raises
         JournalWriteError."""
         self._path, self._journal, self._of_run = path, journal, of_run
+        self._evaluations = evaluations
         self._told = self._mend()
         if self._told > journal.last_commit_id():
             self._told = 0  # the file is older than this journal
@@ -81,19 +94,26 @@ class StepMetrics:
         return told
 
     def flush(self, final: bool = False) -> None:
-        """Append the lines of new commits. The newest commit, when its report was lost, waits
-        for another group's report; `final` waits no longer. Raises JournalWriteError."""
+        """Append the lines of new commits. The newest one waits for its evaluation and, if its
+        report was lost, for another group's; `final` does not wait. Raises JournalWriteError."""
         commits = self._journal.commits_after(self._told)
         for i, commit in enumerate(commits):
-            if commit.metrics is None and i == len(commits) - 1 and not final:
+            if i == len(commits) - 1 and not final and self._incomplete(commit):
                 return
             self._append(json.dumps(self._line(commit)).encode() + b"\n")
             self._told = commit.commit_id
+
+    def _incomplete(self, commit: Commit) -> bool:
+        if self._evaluations is not None and self._evaluations.awaits(commit.record.step):
+            return True
+        return commit.metrics is None
 
     def _line(self, commit: Commit) -> dict[str, Any]:
         record = commit.record
         meta, samples, tokens = self._journal.batch_info(record.batch_id)
         found = {**_scalars(meta), **_scalars(commit.metrics or {})}
+        if self._evaluations is not None:
+            found |= _scalars(self._evaluations.metrics(record.step))
         fixed = {
             "step": record.step,
             "participants": record.participants,

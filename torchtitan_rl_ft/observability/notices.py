@@ -32,6 +32,10 @@ def notice(line: Mapping[str, Any]) -> str | None:
         return f"{who} stops after step {line.get('step')}: {cause}"
     if kind == Kind.PROMOTE and "standby" in data:
         return f"{data['standby']} takes the place of {subject}"
+    if kind == Kind.EVAL and isinstance(reward := data.get("reward"), float):
+        unjudged = f", {data['unjudged']} unjudged" if data.get("unjudged") else ""
+        prompts = f"{data.get('prompts')} held-out prompts{unjudged}"
+        return f"evaluation at step {line.get('step')}: reward {reward:.3f} on {prompts}"
     if kind == Kind.CHAOS:
         return f"chaos: {line.get('phase')}: {cause} ({subject})"
     if kind == Kind.REFUSE:

@@ -48,8 +48,14 @@ def terminal_curve(values: Sequence[float], width: int = 60, height: int = 8) ->
     return lines
 
 
-def save_png(path: Path, steps: Sequence[int], rewards: Sequence[float], title: str) -> None:
-    """Write the curve to `path`. Raises OSError."""
+def save_png(
+    path: Path,
+    steps: Sequence[int],
+    rewards: Sequence[float],
+    title: str,
+    evaluations: Sequence[tuple[int, float]] = (),
+) -> None:
+    """Write the curve to `path`, with the (step, reward) of each evaluation. Raises OSError."""
     # Imported here: it takes longer than everything else in the process that draws.
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -57,7 +63,12 @@ def save_png(path: Path, steps: Sequence[int], rewards: Sequence[float], title: 
     figure = Figure(figsize=(7, 4), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.add_subplot()
-    axes.plot(steps, rewards, color="tab:blue", linewidth=1.5)
-    axes.set(xlabel="step", ylabel="mean reward", title=title, ylim=bounds(rewards))
+    axes.plot(steps, rewards, color="tab:blue", linewidth=1.5, label="training")
+    held_out = [reward for _, reward in evaluations]
+    if held_out:
+        at = [step for step, _ in evaluations]
+        axes.plot(at, held_out, "o--", color="tab:orange", label="held-out", clip_on=False)
+        axes.legend()
+    axes.set(xlabel="step", ylabel="mean reward", title=title, ylim=bounds([*rewards, *held_out]))
     axes.grid(alpha=0.3)
     figure.savefig(path, dpi=120)

@@ -93,6 +93,7 @@ class RunState:
     members: Members = field(default_factory=Members)
     metrics: dict[str, Any] = field(default_factory=dict)
     curves: dict[str, Curve] = field(default_factory=lambda: {name: Curve() for name in CURVES})
+    eval_curve: Curve = field(default_factory=Curve)
     events: deque[dict[str, Any]] = field(default_factory=lambda: deque(maxlen=MOST_EVENTS))
     routine: deque[dict[str, Any]] = field(default_factory=lambda: deque(maxlen=MOST_ROUTINE))
     last_event: int = 0  # number of the last one in `events` and `routine`, from 1
@@ -118,6 +119,8 @@ class RunState:
             self.sealed_step = max(self.sealed_step, int(line.get("step", 0)))
         elif kind is Kind.DROP:
             self._drop(line)
+        elif kind is Kind.EVAL and math.isfinite(data["reward"]):
+            self.eval_curve.add(int(line.get("step", self.step)), float(data["reward"]))
         elif kind is Kind.DUMP:
             self.dumped.add(int(line.get("step", 0)))
         elif kind in (Kind.QUORUM, Kind.BEGIN):
@@ -288,6 +291,7 @@ class RunState:
             "dropped": dict(self.dropped),
             "metrics": self.metrics,
             "curves": {name: curve.to_json() for name, curve in self.curves.items()},
+            "eval_curve": self.eval_curve.to_json(),
             "last_event": self.last_event,
         }
 

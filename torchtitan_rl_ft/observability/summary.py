@@ -61,6 +61,12 @@ class Summary:
     notes: list[str] = field(default_factory=list)
     """What is wrong with the log that all this was read from."""
 
+    evaluations: list[tuple[int, float]] = field(default_factory=list)
+    """Step and held-out reward of each evaluation, including those before a resume."""
+
+    exports: list[str] = field(default_factory=list)
+    """Folders of exported models."""
+
     @property
     def first_reward(self) -> float | None:
         head = self.rewards[:FIRST_LAST_STEPS]
@@ -123,7 +129,13 @@ def summarise(
         outages=outages.all(),
         dumps=[dumps[step]["path"] for step in sorted(dumps)],
         notes=log_notes(kept, len(unread)),
+        evaluations=_evaluations(kept),
     )
+
+
+def _evaluations(events: Iterable[Event]) -> list[tuple[int, float]]:
+    rows = ({"step": e.step, "reward": number(e, "reward")} for e in events if e.kind is Kind.EVAL)
+    return [(r["step"], r["reward"]) for r in committed_rows(rows) if r["reward"] is not None]
 
 
 def _taken(events: Iterable[Event], outages: Outages) -> tuple[list[Event], LifeAccounts]:
@@ -213,6 +225,7 @@ def render(summary: Summary, run_folder: str) -> list[str]:
         *_fault_rows(summary.faults),
         *_rows("healed", _recovery_lines(summary.recoveries)),
         *(_rows("saving", advice_lines(summary.saving)) if summary.saving is not None else []),
+        *_rows("model", summary.exports),
         ("run folder", run_folder),
         *_rows("note", summary.notes),
     ]
@@ -242,7 +255,9 @@ def _dumps_text(dumps: Sequence[str]) -> str:
 def _eval_text(summary: Summary) -> str:
     if summary.eval_reward is None:
         return "not evaluated"
-    return f"{summary.eval_reward:.3f} greedy on {summary.eval_prompts} prompts"
+    text = f"{summary.eval_reward:.3f} greedy on {summary.eval_prompts} prompts"
+    initial = dict(summary.evaluations[:-1]).get(0)
+    return text if initial is None else f"{text} ({initial:.3f} before training)"
 
 
 def _time_text(phase_s: Mapping[str, float]) -> str:

@@ -42,6 +42,8 @@ def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
         transport=resolved.sections.rollout.weight_transport if published else "",
         unread=unread,
     )
+    exports = [str(path) for path in (folder.export, folder.export_best) if path.is_dir()]
+    found = replace(found, exports=exports)
     return found if outcome is not None else replace(found, outcome=outcome_of(folder, runs))
 
 

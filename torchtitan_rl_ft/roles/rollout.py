@@ -8,14 +8,16 @@ import logging
 import os
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.profile_steps import parse_steps
 from torchtitan_rl_ft.config.windows import groups_per_batch
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -27,10 +29,12 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.models.hf_config import end_token_ids
 from torchtitan_rl_ft.observability.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.live_ettr import LiveEttr
 from torchtitan_rl_ft.observability.otel import export_events
+from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.roles.exits import exits_of, note_of
 from torchtitan_rl_ft.roles.sinks import sinks_of
 from torchtitan_rl_ft.rollout import plugins, schedule, service
@@ -38,6 +42,8 @@ from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
+from torchtitan_rl_ft.rollout.evaluation_log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.generation import ServingClient
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout, Sampling
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
@@ -45,8 +51,9 @@ from torchtitan_rl_ft.rollout.judging import Judge
 from torchtitan_rl_ft.rollout.loop import LoopSettings, RolloutLoop
 from torchtitan_rl_ft.rollout.partials import PartialKeeper
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
-from torchtitan_rl_ft.rollout.protocols import PluginContext
+from torchtitan_rl_ft.rollout.protocols import HeldOutSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
+from torchtitan_rl_ft.rollout.run_exports import RunExports
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
@@ -103,15 +110,17 @@ async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog
 async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     sections = resolved.sections
     mode = debug_mode(sections.rollout)
-    tokenizer = load_tokenizer(model_directory(resolved))
+    tokenizer = load_tokenizer(model_folder(resolved))
     token = folder.token()
     async with contextlib.AsyncExitStack() as stack:
         parts = None
         if mode is not DebugMode.TRAIN_ONLY:
             parts = _Parts(resolved, tokenizer, events)
-            limit_s = sections.rollout.cleanup_timeout
-            stack.push_async_callback(_close_judge, parts.judge, limit_s, events)
-        ledger = _ledger(resolved, folder, stack.enter_context(_journal(resolved, events)), events)
+            await parts.open_judge(stack, step=lambda: journal.tip.step)
+        journal = stack.enter_context(_journal(resolved, events))
+        interval = parts.eval_interval if parts is not None else 0
+        evaluations = EvaluationLog(folder, journal, interval, int(resolved.get("training.steps")))
+        ledger = _ledger(resolved, journal, evaluations, events)
         if sections.recovery.exit_signal_handler and ATTEMPT_ENV in os.environ:
             # The signal is to the whole job: its ledger is needed until the end.
             asyncio.get_running_loop().add_signal_handler(
@@ -130,7 +139,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             source.check(model_identity(resolved, tokenizer))
             driver = DumpReplay(ledger, source, events)
         else:
-            driver = parts.loop(ledger, client)
+            driver = parts.loop(ledger, client, evaluations)
         app = make_app(token, [*ledger_service.routes(ledger), *service.routes(driver)])
         url, runner = await start(app)
         stack.push_async_callback(runner.cleanup)
@@ -140,7 +149,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         await stack.enter_async_context(beating(folder.phases, NAME))
         if mode is DebugMode.ROLLOUT_ONLY:
             await announce_initial_policy(
-                client, model_directory(resolved), folder.weights, _serving_limit_s(resolved)
+                client, model_folder(resolved), folder.weights, _serving_limit_s(resolved)
             )
         profiles = _engine_profiles(resolved, client, ledger, events)
         if profiles is not None:
@@ -182,8 +191,10 @@ def _journal(resolved: Resolved, events: EventLog) -> Journal:
     return Journal.open(folder.scratch_journal, events=events)
 
 
-def _ledger(resolved: Resolved, folder: RunFolder, journal: Journal, events: EventLog) -> Ledger:
-    sections = resolved.sections
+def _ledger(
+    resolved: Resolved, journal: Journal, evaluations: EvaluationLog, events: EventLog
+) -> Ledger:
+    sections, folder = resolved.sections, resolved.run_folder
     return Ledger(
         journal,
         events=events,
@@ -196,6 +207,7 @@ def _ledger(resolved: Resolved, folder: RunFolder, journal: Journal, events: Eve
         publishes=debug_mode(sections.rollout) is not DebugMode.TRAIN_ONLY,
         exits=exits_of(resolved),
         of_run=_ettr_metrics(resolved),
+        evaluations=evaluations,
     )
 
 
@@ -210,26 +222,32 @@ class _Parts:
     """What generates, judges and dumps. Raises ConfigError when a plug-in cannot be loaded."""
 
     def __init__(self, resolved: Resolved, tokenizer: Tokenizer, events: EventLog) -> None:
-        rl, rollout = resolved.sections.rl, resolved.sections.rollout
+        rl = resolved.sections.rl
         self._resolved, self._tokenizer, self._events = resolved, tokenizer, events
-        context = PluginContext(rl.seed, tokenizer, model_directory(resolved))
-        self._source = plugins.load_data_source(
-            rl.data_source, context, journaling=journaling(rollout)
-        )
-        self.judge = Judge(
-            plugins.load_reward(rl.reward, context),
-            plugins.load_filter(rl.filter, context),
-            timeout_s=rollout.request_timeout_s,
-        )
+        self._context = PluginContext(rl.seed, tokenizer, model_folder(resolved))
+        self._source = plugins.open_source(resolved.sections, self._context, self._warn)
+        self._trains = debug_mode(resolved.sections.rollout) is DebugMode.NONE
+        evaluates = self._trains and rl.eval_prompts and isinstance(self._source, HeldOutSource)
+        self.eval_interval = rl.eval_interval if evaluates else 0
 
-    def loop(self, ledger: Ledger, client: ServingClient) -> RolloutLoop:
+    async def open_judge(self, stack: contextlib.AsyncExitStack, step: Callable[[], int]) -> None:
+        """Load the rewards and the filter; `stack` closes them. Call this before `loop`."""
+        rl, rollout = self._resolved.sections.rl, self._resolved.sections.rollout
+        group_filter = plugins.load_filter(rl.filter, self._context)
+        rewards = await open_rewards(self._resolved, self._context, self._warn, step)
+        self._judge = Judge(rewards, group_filter)
+        stack.push_async_callback(_close_judge, self._judge, rollout.cleanup_timeout, self._events)
+
+    def loop(
+        self, ledger: Ledger, client: ServingClient, evaluations: EvaluationLog
+    ) -> RolloutLoop:
         """Raises ConfigError when the journal is of another data source."""
         resolved, events = self._resolved, self._events
         starvation = _starvation(resolved, events)
         rollout = GroupRollout(
             client,
             self._tokenizer,
-            self.judge,
+            self._judge,
             _sampling(resolved),
             on_unavailable=starvation.unavailable,
             on_available=starvation.available,
@@ -252,6 +270,7 @@ class _Parts:
             dumps = DumpWriter(
                 ledger.journal, self._tokenizer, settings, events, on_written=lambda: loop.wake()
             )
+        exports = RunExports(resolved, events) if self._trains else None
         try:
             loop = RolloutLoop(
                 ledger,
@@ -263,13 +282,34 @@ class _Parts:
                 events,
                 engine_check=check,
                 dumps=dumps,
+                evaluator=self._evaluator(rollout, evaluations, exports),
+                on_final_policy=exports.final if exports is not None else None,
                 partials=PartialKeeper(ledger.journal, events, interval_tokens),
                 drain_note=note_of(resolved.run_folder, Owner.from_environment(), "drain.json"),
             )
         except ValueError as e:
-            spec = resolved.sections.rl.data_source
-            raise ConfigError(f"rl.data_source = {spec!r}: {e}") from e
+            key = "data.path" if resolved.sections.data.path else "rl.data_source"
+            raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e
         return loop
+
+    def _evaluator(
+        self, rollout: GroupRollout, log: EvaluationLog, exports: RunExports | None
+    ) -> Evaluator | None:
+        sections = self._resolved.sections
+        if not sections.rl.eval_prompts:
+            return None
+        return Evaluator(
+            self._source,
+            rollout,
+            log,
+            self._events,
+            prompts=sections.rl.eval_prompts,
+            concurrency=sections.rollout.max_concurrent_groups,
+            on_reward=exports.evaluated if exports is not None else None,
+        )
+
+    def _warn(self, cause: str) -> None:
+        self._events.emit(Kind.WARN, cause=cause)
 
 
 async def _linger(ledger: Ledger, timeout_s: float) -> None:
@@ -290,12 +330,6 @@ def _exit_code(ledger: Ledger) -> int:
 
 
 # Parts from the configuration ---------------------------------------------------------------
-
-
-def model_directory(resolved: Resolved) -> Path:
-    """The HF directory of the initial model."""
-    assets = resolved.sections.model.hf_assets_path
-    return Path(assets) if assets else resolved.run_folder.model
 
 
 def load_tokenizer(model_path: Path) -> Tokenizer:
@@ -329,8 +363,6 @@ def loop_settings(resolved: Resolved) -> LoopSettings:
         max_group_crashes=rl.max_prompt_failures,
         max_concurrent_groups=rollout.max_concurrent_groups,
         max_prompt_tokens=rollout.max_prompt_tokens,
-        eval_prompts=rl.eval_prompts,
-        eval_path=resolved.run_folder.path / "eval.json",
         drain_timeout_s=rollout.request_timeout_s,
         final_policy_timeout_s=resolved.sections.recovery.batch_wait_timeout_s,
         trainers=debug_mode(rollout) is not DebugMode.ROLLOUT_ONLY,
@@ -339,7 +371,7 @@ def loop_settings(resolved: Resolved) -> LoopSettings:
 
 def model_identity(resolved: Resolved, tokenizer: Tokenizer) -> ModelIdentity:
     """Raises ConfigError."""
-    path = model_directory(resolved)
+    path = model_folder(resolved)
     try:
         return ModelIdentity.of(path, tokenizer)
     except (OSError, ValueError, KeyError) as e:
@@ -375,6 +407,7 @@ def dump_source(resolved: Resolved) -> DumpSource:
 
 def _sampling(resolved: Resolved) -> Sampling:
     rl, rollout = resolved.sections.rl, resolved.sections.rollout
+    end_tokens = end_token_ids(model_folder(resolved))
     return Sampling(
         samples=rl.samples_per_prompt,
         params={
@@ -382,7 +415,7 @@ def _sampling(resolved: Resolved) -> Sampling:
             "top_p": rollout.top_p,
             "top_k": rollout.top_k,
             "max_new_tokens": rollout.max_response_tokens,
-            "stop_token_ids": list(rollout.stop_token_ids),
+            "stop_token_ids": list(dict.fromkeys([*rollout.stop_token_ids, *end_tokens])),
         },
         run_seed=rl.seed,
         timeout_s=rollout.request_timeout_s,

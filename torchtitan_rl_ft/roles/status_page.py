@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.observability.eval_samples import eval_samples
 from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.observability.health import Health, HealthLimits, health
 from torchtitan_rl_ft.observability.json_text import text_of
@@ -75,6 +76,7 @@ class StatusPage:
                 web.get("/", self._page, allow_head=False),
                 web.get("/api/status", self._status, allow_head=False),
                 web.get("/api/events", self._tell_events, allow_head=False),
+                web.get("/api/evaluation", self._evaluation, allow_head=False),
                 web.get("/metrics", self._metrics, allow_head=False),
                 web.get("/health", self._tell_health, allow_head=False),
             ]
@@ -137,6 +139,9 @@ class StatusPage:
             return _text(400, "after is the number of an event")
         self._follower.poll()
         return _json(self._follower.state.events_after(int(after)))
+
+    async def _evaluation(self, request: web.Request) -> web.Response:
+        return _json(await asyncio.to_thread(eval_samples, self._follower.folder.latest_evaluation))
 
     async def _metrics(self, request: web.Request) -> web.Response:
         from torchtitan_rl_ft.observability import prometheus  # for those who scrape

@@ -51,6 +51,7 @@ def main(resolved: Resolved) -> int:
     try:
         with job.exclusive(folder):
             session = Session(resolved)
+            job.prepare_model(resolved)
             resolved = _with_transport(resolved, session)
             start = job.prepare(resolved, session)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
@@ -174,7 +175,9 @@ def _save_curve(folder: RunFolder, summary: Summary) -> None:
     if summary.rewards:
         path = folder.path / "reward.png"
         try:
-            save_png(path, summary.reward_steps, summary.rewards, folder.path.name)
+            save_png(
+                path, summary.reward_steps, summary.rewards, folder.path.name, summary.evaluations
+            )
         except OSError as e:
             _say(f"warning: no curve: {e}")
             return

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.rollout.group_rollout import Dropped, GroupRollout
 from torchtitan_rl_ft.rollout.protocols import Prompt
@@ -23,14 +24,22 @@ class Evaluation:
     version: int
     step: int
     answers: list[dict[str, Any]]
+    by_function: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def unjudged(self) -> int:
+        """Prompts that are not in the mean, including those that failed."""
+        return sum(answer.get("reward") is None for answer in self.answers)
 
     def to_json(self) -> dict[str, Any]:
         return {
             "reward/mean": self.reward,
             "prompts": self.prompts,
             "failed": self.failed,
+            "unjudged": self.unjudged,
             "policy_version": self.version,
             "step": self.step,
+            **self.by_function,
             "answers": self.answers,
         }
 
@@ -38,16 +47,24 @@ class Evaluation:
 async def evaluate(
     rollout: GroupRollout, prompts: Sequence[Prompt], policy: ServedPolicy, concurrency: int
 ) -> Evaluation:
-    """One greedy answer per prompt. A prompt whose generation or reward failed for good is
+    """One greedy answer of `policy` per prompt. A prompt whose generation or reward failed is
     counted and left out of the mean."""
     slots = asyncio.Semaphore(concurrency)
+    logs: list[RewardLog] = []
 
     async def answer(i: int, prompt: Prompt) -> dict[str, Any]:
         async with slots:
-            result = await rollout.run(f"eval-{policy.version}-{i}", prompt, greedy=True)
-        line: dict[str, Any] = {"prompt": prompt.text, "answer": prompt.answer}
+            result = await rollout.run(
+                f"eval-{policy.version}-{i}", prompt, greedy=True, version=policy.version
+            )
+        line: dict[str, Any] = {
+            "question": prompt.question,
+            "prompt": prompt.text,
+            "answer": prompt.answer,
+        }
         if isinstance(result, Dropped):
             return {**line, "failed": result.reason}
+        logs.append(result.reward_log)
         reward = result.rewards[0]
         return {
             **line,
@@ -65,4 +82,5 @@ async def evaluate(
         version=policy.version,
         step=policy.step,
         answers=list(answers),
+        by_function=reward_metrics(logs),
     )

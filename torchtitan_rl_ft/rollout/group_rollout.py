@@ -13,6 +13,7 @@ import numpy as np
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.journal.drop_kinds import FILTER, GENERATION, REWARD
+from torchtitan_rl_ft.rewards.scores import RewardLog, reward_log
 from torchtitan_rl_ft.rollout.generation import (
     UNAVAILABLE_RETRY_S,
     Generated,
@@ -65,6 +66,7 @@ class RolledOut:
     """Tries before this one."""
 
     trace: dict[str, Any] | None = None  # sample_times.py
+    reward_log: RewardLog = dataclasses.field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -115,6 +117,7 @@ class GroupRollout:
         prompt: Prompt,
         *,
         greedy: bool = False,
+        version: int | None = None,
         unfinished: Unfinished | None = None,
         why_useless: Callable[[int], str | None] = lambda oldest_version: None,
     ) -> RolledOut | Dropped:
@@ -122,7 +125,7 @@ class GroupRollout:
 
         `name` names the group in request ids. Waits while serving is unavailable. Every try goes
         on from what is `unfinished`, unless `why_useless` of its oldest version says why not, or
-        nothing came of it.
+        nothing came of it. With `version`, a try fails if any other policy version answered.
         """
         sampling = self._sampling.greedy if greedy else self._sampling
         input_ids = self.encode(prompt)
@@ -137,6 +140,7 @@ class GroupRollout:
             try:
                 generated = await self._generator.generate(request, unfinished.take)
                 self._on_available()
+                _require_version(generated, version)
                 generated_s = self._mono_s()
                 result = await self._judged(prompt, input_ids, generated, filtered=not greedy)
                 result = dataclasses.replace(result, failures=failures)
@@ -208,7 +212,8 @@ class GroupRollout:
             )
             for g in generated
         ]
-        rewards = await self._judge.rewards(prompt, responses)
+        judged = await self._judge.judge(prompt, responses)
+        rewards = judged.rewards
         reason = self._judge.reason_to_drop(prompt, rewards) if filtered else None
         if reason is not None:
             return Dropped(f"{FILTER}: {reason}")
@@ -222,4 +227,11 @@ class GroupRollout:
             rewards,
             min(g.min_version for g in generated),
             max(g.max_version for g in generated),
+            reward_log=reward_log(judged.scores),
         )
+
+
+def _require_version(generated: Sequence[Generated], version: int | None) -> None:
+    found = {v for g in generated for v in (g.min_version, g.max_version)}
+    if version is not None and found != {version}:
+        raise GenerationFailed(f"answered by policy versions {sorted(found)}, not by {version}")

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
 import time
-import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Literal
 
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG, TOO_OLD
@@ -25,19 +22,19 @@ from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import NewGroup, PromptGroup
 from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
-from torchtitan_rl_ft.rollout.evaluation import evaluate
+from torchtitan_rl_ft.rollout.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.rollout.group_rollout import Dropped, GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialKeeper
 from torchtitan_rl_ft.rollout.pipeline import Pipeline
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
-from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, Prompt
+from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, seal
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
-from torchtitan_rl_ft.run_folder import write_atomic
 
 logger = logging.getLogger(__name__)
 
@@ -58,8 +55,6 @@ class LoopSettings:
     max_group_crashes: int
     """Errors in the code that rolls out a group before its prompt is dropped."""
     max_prompt_tokens: int
-    eval_prompts: int
-    eval_path: Path
     drain_timeout_s: float
     final_policy_timeout_s: float
     trainers: bool = True
@@ -83,6 +78,8 @@ class RolloutLoop:
         engine_check: EngineCheck | None = None,
         dumps: DumpWriter | None = None,
         partials: PartialKeeper | None = None,
+        evaluator: Evaluator | None = None,
+        on_final_policy: Callable[[ServedPolicy], Awaitable[None]] | None = None,
         drain_note: ExitNote | None = None,
         mono_s: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -95,6 +92,7 @@ class RolloutLoop:
         self._starvation, self._settings, self._events = starvation, settings, events
         self._rules, self._engine_check = settings.rules, engine_check
         self._dumps, self._partials = dumps, partials
+        self._evaluator, self._on_final_policy = evaluator, on_final_policy
         self._mono_s = mono_s
         self._wake = asyncio.Event()
         self._queue: deque[PromptGroup] = deque(self._journal.pending())
@@ -104,7 +102,7 @@ class RolloutLoop:
         self._beside: list[asyncio.Task[None]] = []
         self._accepted = {g.group_id: _accepted(g) for g in self._journal.accepted()}
         self._started_mono_s: dict[int, float] = {}
-        self._exhausted = False
+        self._exhausted = self._evaluating = False
         self._drain_note = drain_note
         found = drain_note.read() if drain_note is not None else None
         self._draining = found[1] if found is not None else None
@@ -176,9 +174,10 @@ class RolloutLoop:
                 elif self._draining is not None:
                     self._end_drained()
                 elif self._complete():
-                    await self._finish()
-                    continue
+                    if await self._finish():
+                        continue
                 else:
+                    self._evaluate_if_due()
                     self._advance()
                 await self._woken()
                 self._collect()
@@ -186,6 +185,8 @@ class RolloutLoop:
             await _cancelled([*self._beside, *self._tasks.values()])
             if self._engine_check is not None:
                 await self._engine_check.close()
+            if self._evaluator is not None:
+                await self._evaluator.close()
             self._tasks.clear()
 
     def _check_beside(self) -> None:
@@ -217,7 +218,7 @@ class RolloutLoop:
         group_id = group.group_id
         self._crashes[group_id] += 1
         self._pipeline.failed(1)
-        cause = f"{CRASHED} {self._crashes[group_id]} times, the last one: {_named(error)}"
+        cause = f"{CRASHED} {self._crashes[group_id]} times, the last one: {describe_error(error)}"
         if self._crashes[group_id] >= self._settings.max_group_crashes:
             self._drop(group_id, cause)
             return
@@ -260,7 +261,7 @@ class RolloutLoop:
         for group_id in choice.too_old:
             age = version - self._accepted.pop(group_id).min_version
             self._drop(group_id, f"{TOO_OLD}: policy age {age}, at most {self._rules.max_age}")
-        if not choice.seal:
+        if not choice.seal or self._awaits_evaluation(planned):
             return False
         if self._engine_check is not None and not self._engine_check.done():
             return False
@@ -296,7 +297,7 @@ class RolloutLoop:
             prompts = list(self._source.next(count))
         except Exception as e:  # user code: it ends the role by name, its traceback is in the log
             logger.exception("the data source failed")
-            raise RolloutStalled(f"the data source failed: {_named(e)}") from e
+            raise RolloutStalled(f"the data source failed: {describe_error(e)}") from e
         self._exhausted = len(prompts) < count
         groups = [NewGroup(p.to_json(), f"{p.epoch}:{p.index}") for p in prompts]
         state_dict = getattr(self._source, "state_dict", None)
@@ -354,11 +355,12 @@ class RolloutLoop:
         self._journal.accept(
             group_id,
             result.arrays,
+            meta={"reward_log": result.reward_log},
             min_version=result.min_version,
             max_version=result.max_version,
         )
         self._accepted[group_id] = AcceptedGroup(
-            group_id, result.arrays, result.min_version, result.max_version
+            group_id, result.arrays, result.min_version, result.max_version, result.reward_log
         )
         self._starvation.accepted()
         took_s = round(self._mono_s() - self._started_mono_s[group_id], 3)
@@ -390,26 +392,33 @@ class RolloutLoop:
         if idle or self._mono_s() >= self._drain_until_mono_s:
             self._ledger.set_outcome("drained", self._draining or "")
 
-    async def _finish(self) -> None:
-        """All steps are committed: evaluate the final policy, then end the run.
+    async def _finish(self) -> bool:
+        """All steps are committed: evaluate and export the final policy, then end the run.
 
-        Returns early when the history was rewound meanwhile.
+        Returns False while the evaluation runs. The run goes on if the history was rewound.
         """
-        self._enter("waiting_for_dumps")
-        await self._dumped()
-        self._enter("waiting_for_final_policy")
+        if self._phase != "evaluation":
+            self._enter("waiting_for_dumps")
+            await self._dumped()
+            self._enter("waiting_for_final_policy")
         policy = await self._final_policy()
         if policy is None:
-            return
-        if self._settings.eval_prompts > 0:
+            return True
+        if self._evaluator is not None:
             self._enter("evaluation")
-            await self._evaluate(policy)
-        if self._complete():
+            if not self._evaluator.follow(policy, self.wake):
+                return False
+            if self._engine_check is not None:
+                await self._engine_check.run()
+        if self._on_final_policy is not None:
+            await self._on_final_policy(policy)
+        if self._complete() and policy == self._tip_policy():
             total = self._rules.total_steps
             done = f"all {total} steps are committed"
             if not self._settings.trainers:
                 done = f"all {total} rollouts are dumped"
             self._ledger.set_outcome("done", done)
+        return True
 
     def _complete(self) -> bool:
         reached = self._journal.tip.step if self._settings.trainers else len(self._journal.plan)
@@ -428,8 +437,8 @@ class RolloutLoop:
         end = self._mono_s() + limit_s
         while self._complete() and self._ledger.outcome is None and self._draining is None:
             self._wake.clear()
-            tip, policy = self._journal.tip, self._watch.current
-            if policy is not None and (policy.step, policy.token) == (tip.step, tip.token):
+            tip = self._journal.tip
+            if (policy := self._tip_policy()) is not None:
                 return policy
             if self._mono_s() >= end:
                 raise RolloutStalled(
@@ -438,28 +447,24 @@ class RolloutLoop:
             await self._woken()
         return None
 
-    async def _evaluate(self, policy: ServedPolicy) -> None:
-        if not isinstance(self._source, HeldOutSource):
-            self._events.emit(Kind.WARN, cause="no evaluation: the data source has no held_out(n)")
-            return
-        prompts = self._source.held_out(self._settings.eval_prompts)
-        found = await evaluate(self._rollout, prompts, policy, self._settings.max_concurrent_groups)
-        if self._engine_check is not None:
-            await self._engine_check.run()
-        text = json.dumps(found.to_json(), indent=1, allow_nan=False)
-        write_atomic(self._settings.eval_path, text.encode() + b"\n")
-        if found.reward is None:
-            first = next((a["failed"] for a in found.answers if "failed" in a), "no prompts")
-            self._events.emit(Kind.WARN, cause=f"evaluation without a reward: {first}")
-            return
-        self._events.emit(
-            Kind.EVAL,
-            step=policy.step,
-            version=policy.version,
-            reward=found.reward,
-            prompts=found.prompts,
-            failed=found.failed,
-        )
+    def _tip_policy(self) -> ServedPolicy | None:
+        """The served policy, if it is that of the last committed step."""
+        tip, policy = self._journal.tip, self._watch.current
+        current = policy is not None and (policy.step, policy.token) == (tip.step, tip.token)
+        return policy if current else None
+
+    def _awaits_evaluation(self, step: int) -> bool:
+        return self._evaluator is not None and self._evaluator.log.awaits(step)
+
+    def _evaluate_if_due(self) -> None:
+        """No batch is sealed past a step that awaits its evaluation, so the engines keep that
+        step's policy until it is done. Rollouts for the next batch go on meanwhile."""
+        if self._evaluator is not None:
+            due = self._awaits_evaluation(self._journal.tip.step)
+            self._evaluator.follow(self._tip_policy() if due else None, self.wake)
+            if self._evaluating and not due:
+                self._ledger.flush_metrics()
+            self._evaluating = due
 
     def _enter(self, phase: str) -> None:
         if phase != self._phase:
@@ -468,16 +473,10 @@ class RolloutLoop:
             self._events.emit(Kind.PHASE, phase=phase, step=self._journal.tip.step)
 
 
-def _named(error: BaseException) -> str:
-    """The error, and where it was raised."""
-    frames = traceback.extract_tb(error.__traceback__)
-    where = f" ({Path(frames[-1].filename).name}:{frames[-1].lineno})" if frames else ""
-    return f"{type(error).__name__}: {error}{where}"
-
-
 def _accepted(group: PromptGroup) -> AcceptedGroup:
     assert group.min_version is not None and group.max_version is not None
-    return AcceptedGroup(group.group_id, group.samples, group.min_version, group.max_version)
+    log = group.meta.get("reward_log", {})
+    return AcceptedGroup(group.group_id, group.samples, group.min_version, group.max_version, log)
 
 
 async def _cancelled(tasks: Sequence[asyncio.Task[Any]]) -> None:

@@ -1,49 +1,34 @@
-"""Plug-ins named in the configuration as `module:name`, loaded and built."""
+"""Opens the prompt source and the filter of a job."""
 
 from __future__ import annotations
 
-import importlib
-import inspect
-from typing import Any
-from urllib.parse import parse_qsl
+from collections.abc import Callable
 
+from torchtitan_rl_ft.config import debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext, Reward
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.plugins.loading import load
+from torchtitan_rl_ft.rewards.weighted import load_reward
+from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
+
+__all__ = ["load", "load_data_source", "load_filter", "load_reward", "open_source"]
 
 _STATE_METHODS = ("state_dict", "load_state_dict")
 
 
-def load(key: str, spec: str, context: PluginContext) -> Any:
-    """The object named by `spec` = "module:name" or "module:name?option=value&...".
+def open_source(
+    sections: Sections, context: PluginContext, warn: Callable[[str], None]
+) -> DataSource:
+    """The rows of `data.path`, or else the plug-in `rl.data_source`. Raises ConfigError."""
+    if not sections.data.path:
+        journaling = debug_mode.journaling(sections.rollout)
+        return load_data_source(sections.rl.data_source, context, journaling=journaling)
+    from torchtitan_rl_ft.rollout.data_source import DatasetSource  # slow to import
 
-    A class, or anything with options, is called with the context; a function is taken as it is.
-    `key` is the configuration key, for messages. Raises ConfigError.
-    """
-    path, _, query = spec.partition("?")
-    module_name, _, name = path.partition(":")
-    if not module_name or not name:
-        raise ConfigError(f"{key} = {spec!r} must be written module:name")
-    try:
-        module = importlib.import_module(module_name)
-    except Exception as e:  # a plug-in's import runs its own code: any error is the user's
-        raise ConfigError(f"{key} = {spec!r}: importing {module_name}: {_text(e)}") from e
-    found = getattr(module, name, None)
-    if found is None:
-        raise ConfigError(f"{key} = {spec!r}: {module_name} has no {name!r}")
-    if not callable(found):
-        raise ConfigError(f"{key} = {spec!r}: {name} is neither a function nor a class")
-    if not inspect.isclass(found):
-        if query:
-            raise ConfigError(f"{key} = {spec!r}: only a class takes options, not a function")
-        return found
-    options = dict(parse_qsl(query, keep_blank_values=True))
-    plugin_class: Any = found
-    try:
-        return plugin_class(
-            PluginContext(context.seed, context.tokenizer, context.model_path, options)
-        )
-    except Exception as e:  # as above
-        raise ConfigError(f"{key} = {spec!r}: {_text(e)}") from e
+    source = DatasetSource(sections.data, context, sections.rl.eval_prompts)
+    for warning in source.warnings:
+        warn(warning)
+    return source
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:
@@ -60,14 +45,6 @@ def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> 
     return source
 
 
-def load_reward(spec: str, context: PluginContext) -> Reward:
-    """Raises ConfigError."""
-    reward = load("rl.reward", spec, context)
-    if not callable(reward):
-        raise ConfigError(f"rl.reward = {spec!r} cannot be called")
-    return reward
-
-
 def load_filter(spec: str, context: PluginContext) -> GroupFilter | None:
     """None when no filter is configured. Raises ConfigError."""
     if not spec:
@@ -76,7 +53,3 @@ def load_filter(spec: str, context: PluginContext) -> GroupFilter | None:
     if not callable(group_filter):
         raise ConfigError(f"rl.filter = {spec!r} cannot be called")
     return group_filter
-
-
-def _text(e: Exception) -> str:
-    return f"{type(e).__name__}: {e}"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import group_advantages, has_signal
 
 # Arrays of an accepted group in the journal; S samples, T tokens over the group's samples.
@@ -61,6 +62,7 @@ class AcceptedGroup:
     arrays: dict[str, np.ndarray]  # GROUP_ARRAYS
     min_version: int  # oldest policy version that sampled one of its tokens
     max_version: int
+    reward_log: RewardLog = field(default_factory=dict)
 
 
 def seal(
@@ -145,6 +147,7 @@ def _meta(
         "reward/mean": _mean(rewards),
         "reward/std": float(rewards.std()) if len(rewards) else None,
         "reward/missing": int(len(arrays["rewards"]) - len(rewards)),
+        **reward_metrics(g.reward_log for g in groups),
         "policy_version": version,
         "policy_age/mean": _mean(ages),
         "policy_age/max": int(version - min(g.min_version for g in groups)),

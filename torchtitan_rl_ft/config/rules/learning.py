@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.plugin_spec import BUILT_IN_REWARDS, FORMS, PluginSpec, reward_specs
 from torchtitan_rl_ft.config.rules.job import Job
-
-TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
-WEIGHT_FILES = ("model.safetensors", "model.safetensors.index.json")
 
 
 def policy_age(job: Job) -> Iterator[str]:
@@ -45,40 +43,26 @@ def algorithm(job: Job) -> Iterator[str]:
 
 
 def plug_ins(job: Job) -> Iterator[str]:
-    for key in ("data_source", "reward", "filter"):
-        path = f"rl.{key}"
-        value = job.resolved.get(path)
-        if not value and key == "filter":
-            continue
-        module, _, name = value.partition("?")[0].partition(":")
-        if not module or not name.isidentifier():
-            yield job.broken(
-                f"{path} must be written module:name, or module:name?option=value", path
-            )
+    rl = job.resolved.sections.rl
+    rewards = reward_specs(rl.reward) or [""]
+    yield from _plug_in(job, "rl.data_source", rl.data_source)
+    for reward in rewards:
+        yield from _plug_in(job, "rl.reward", reward)
+    if rl.filter:
+        yield from _plug_in(job, "rl.filter", rl.filter)
+    if len(rl.reward_weights) not in (0, len(rewards)):
+        yield job.broken("give one weight for each reward", "rl.reward_weights", "rl.reward")
+    yield from job.positive("rl", "reward_timeout_s")
+    yield from job.not_negative("rl", "reward_workers", "eval_interval")
 
 
-def model_directory(job: Job) -> Iterator[str]:
-    """A directory that is not there yet is a warning (`suspicious.py`) until the job starts."""
-    model, exists = job.resolved.sections.model, job.machine.exists
-    path, keys = model.hf_assets_path, ("model.hf_assets_path", "model.flavor")
-    if not path:
-        if model.flavor != "tiny":
-            yield job.broken("this model is read from a directory, and none is named", *keys)
-        return
-    if not exists(path):
-        if job.starting:
-            yield job.broken("the model directory does not exist", *keys)
-        return
-    if not exists(f"{path}/config.json"):
-        yield job.broken("the model directory holds no config.json", *keys)
-    if not any(exists(f"{path}/{name}") for name in TOKENIZER_FILES):
-        yield job.broken(
-            f"the model directory holds no tokenizer (none of {', '.join(TOKENIZER_FILES)})", *keys
-        )
-    if not any(exists(f"{path}/{name}") for name in WEIGHT_FILES):
-        yield job.broken(
-            f"the model directory holds no weights (none of {', '.join(WEIGHT_FILES)})", *keys
-        )
+def _plug_in(job: Job, path: str, text: str) -> Iterator[str]:
+    spec = PluginSpec.parse(text)
+    if not spec.valid:
+        built_in = f" (built in: {', '.join(BUILT_IN_REWARDS)})" if path == "rl.reward" else ""
+        yield job.broken(f"{path} must be written {FORMS}{built_in}", path)
+    elif spec.is_file and not job.machine.exists(spec.location):
+        yield job.broken(f"the file {spec.location} does not exist", path)
 
 
 def training(job: Job) -> Iterator[str]:

@@ -1,0 +1,19 @@
+"""Keys that release 0.1.0 did not have. Its run folders and serving sessions lack them, so a
+stored configuration without one means the default. List every new key here."""
+
+from __future__ import annotations
+
+_SECTIONS = frozenset({"data", "export"})
+_KEYS = frozenset(
+    {
+        "model.revision",
+        "rl.eval_interval",
+        "rl.reward_timeout_s",
+        "rl.reward_weights",
+        "rl.reward_workers",
+    }
+)
+
+
+def was_added(path: str) -> bool:
+    return path in _KEYS or path.partition(".")[0] in _SECTIONS

@@ -1,0 +1,29 @@
+"""Defaults of a job that sets `data.path`. The plain defaults suit the tiny model, and stay as
+they are so that existing files keep their meaning."""
+
+from __future__ import annotations
+
+from typing import Any
+
+ROW_MULTIPLE = 128
+"""training.seq_len is the longest prompt plus response, rounded up to a multiple of this."""
+
+DATA_DEFAULTS: dict[str, Any] = {
+    "fault_tolerance.enable": True,
+    "rl.reward": "exact_match",
+    "rl.eval_interval": 10,
+    "rollout.max_prompt_tokens": 1024,
+    "rollout.max_response_tokens": 1024,
+    "training.local_batch_size": 1,
+    "checkpoint.keep_latest_k": 3,
+    "rollout.request_timeout_s": 1800.0,
+    "recovery.batch_wait_timeout_s": 3600.0,
+    # A group waits in the all-reduce until the slowest one has finished its backward pass.
+    "fault_tolerance.process_group_timeout_ms": 240_000,
+    "fault_tolerance.manager_timeout_s": 300,
+    "comm.train_timeout_seconds": 300,
+    "comm.init_timeout_seconds": 600,
+}
+
+TINY_MODEL_LIMITS = {"rollout.max_prompt_tokens": 256, "rollout.max_response_tokens": 16}
+"""The tiny model has only 512 positions."""

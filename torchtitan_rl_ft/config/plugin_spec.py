@@ -1,0 +1,45 @@
+"""How the configuration names a plug-in: `module:name` or `file.py:name`, then `?option=value`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from urllib.parse import parse_qsl
+
+FORMS = "module:name or file.py:name, optionally followed by ?option=value"
+
+BUILT_IN_REWARDS = {
+    "exact_match": "torchtitan_rl_ft.rewards.answers:exact_match",
+    "math": "torchtitan_rl_ft.rewards.math:math",
+}
+
+
+@dataclass(frozen=True)
+class PluginSpec:
+    location: str
+    """A module or a Python file."""
+
+    name: str
+    options: dict[str, str]
+
+    @classmethod
+    def parse(cls, text: str) -> PluginSpec:
+        path, _, query = BUILT_IN_REWARDS.get(text, text).partition("?")
+        location, _, name = path.rpartition(":")
+        return cls(location, name, dict(parse_qsl(query, keep_blank_values=True)))
+
+    @property
+    def valid(self) -> bool:
+        return bool(self.location) and self.name.isidentifier()
+
+    @property
+    def is_file(self) -> bool:
+        return self.location.endswith(".py")
+
+
+def reward_specs(value: str | list[str]) -> list[str]:
+    """The rewards of `rl.reward`. Text is split at commas if each part names a reward."""
+    if isinstance(value, list):
+        return value
+    parts = [part.strip() for part in value.split(",")]
+    several = "?" not in value and all(PluginSpec.parse(part).valid for part in parts)
+    return parts if several else [value]

@@ -1,0 +1,1 @@
+"""What users plug in: its protocols, and how it is imported."""

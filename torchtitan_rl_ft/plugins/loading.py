@@ -1,0 +1,82 @@
+"""Imports and constructs the plug-ins that the configuration names."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import importlib.util
+import inspect
+import os
+import sys
+import traceback
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.plugin_spec import FORMS, PluginSpec
+from torchtitan_rl_ft.plugins.protocols import PluginContext
+
+
+def find(key: str, spec: str) -> Any:
+    """The function or class that `spec` names. `key` is for messages. Raises ConfigError."""
+    parsed, where = PluginSpec.parse(spec), f"{key} = {spec!r}"
+    if not parsed.valid:
+        raise ConfigError(f"{where} must be written {FORMS}")
+    try:
+        module = _import(parsed)
+    except (Exception, SystemExit) as e:  # an import runs the user's code
+        raise ConfigError(f"{where}: importing {parsed.location}: {describe_error(e)}") from e
+    found = getattr(module, parsed.name, None)
+    if found is None:
+        hint = near_miss(parsed.name, dir(module))
+        raise ConfigError(f"{where}: {parsed.location} has no {parsed.name!r} to call{hint}")
+    if not callable(found):
+        raise ConfigError(f"{where}: {parsed.name} is neither a function nor a class")
+    return found
+
+
+def load(key: str, spec: str, context: PluginContext) -> Any:
+    """Like `find`, but constructs a class with the context and options. Raises ConfigError."""
+    found, options = find(key, spec), PluginSpec.parse(spec).options
+    if not inspect.isclass(found):
+        if options:
+            raise ConfigError(f"{key} = {spec!r}: only a class takes options, not a function")
+        return found
+    plugin_class: Any = found
+    try:
+        return plugin_class(dataclasses.replace(context, options=options))
+    except Exception as e:  # the user's code
+        raise ConfigError(f"{key} = {spec!r}: {type(e).__name__}: {e}") from e
+
+
+def describe_error(error: BaseException) -> str:
+    """The error, with the file and line that raised it."""
+    text = f"{type(error).__name__}: {error}"
+    frames = traceback.extract_tb(error.__traceback__)
+    if not frames or frames[-1].filename.startswith("<"):  # the import machinery
+        return text
+    return f"{text} ({Path(frames[-1].filename).name}:{frames[-1].lineno})"
+
+
+def _import(spec: PluginSpec) -> ModuleType:
+    if os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
+    if spec.is_file:
+        return _import_file(Path(spec.location).resolve())
+    return importlib.import_module(spec.location)
+
+
+@functools.cache
+def _import_file(path: Path) -> ModuleType:
+    """The file can import its neighbours. It does not replace a loaded module of its name."""
+    sys.path.insert(0, str(path.parent))
+    name = path.stem
+    while name in sys.modules:
+        name += "_"
+    spec = importlib.util.spec_from_file_location(name, path)
+    assert spec is not None and spec.loader is not None
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

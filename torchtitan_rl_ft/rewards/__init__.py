@@ -1,0 +1,1 @@
+"""Reward functions: calling conventions, worker processes and the built-in rewards."""

@@ -1,0 +1,84 @@
+"""What reward functions return, and how the results of several become one reward."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+RewardLog = dict[str, list[float]]
+"""Metric name -> its values for the responses of one prompt group."""
+
+
+@dataclass(frozen=True)
+class Score:
+    """The result of one function for one response."""
+
+    value: float | None = None
+    """None: the function declined to judge the response, or failed."""
+
+    extras: dict[str, float] = field(default_factory=dict)
+    """Other numbers that the function reported."""
+
+    error: str | None = None
+
+    @classmethod
+    def of(cls, result: Any) -> Score:
+        """From a number, None, or a dict with "score". Raises ValueError."""
+        if not isinstance(result, Mapping):
+            return cls(_finite(result))
+        if "score" not in result:
+            raise ValueError(f'the reward is a dict without "score"; its keys: {list(result)}')
+        extras = {
+            str(key): float(value)
+            for key, value in result.items()
+            if key != "score" and _is_number(value)
+        }
+        return cls(_finite(result["score"]), extras)
+
+
+def weighted_sum(scores: Sequence[Score], weights: Sequence[float]) -> float:
+    """The reward of one response. As in TRL, a function that returns None is left out. NaN
+    (unjudged) if all do, or if one failed: a partial sum would look like a worse response."""
+    terms = [w * s.value for s, w in zip(scores, weights, strict=True) if s.value is not None]
+    return sum(terms) if terms and not any(s.error for s in scores) else math.nan
+
+
+def reward_log(scores: Mapping[str, Sequence[Score]]) -> RewardLog:
+    """`scores` has the results of each function, by its name."""
+    log: RewardLog = defaultdict(list)
+    for name, results in scores.items():
+        for score in results:
+            values = {**score.extras, "mean": score.value, "failed": int(bool(score.error))}
+            for key, value in values.items():
+                if value is not None:
+                    log[f"rewards/{name}/{key}"].append(value)
+    return dict(log)
+
+
+def reward_metrics(logs: Iterable[RewardLog]) -> dict[str, float]:
+    """Over several prompt groups: the count of failures, and the mean of everything else."""
+    joined: RewardLog = defaultdict(list)
+    for log in logs:
+        for key, values in log.items():
+            joined[key] += values
+    return {k: sum(v) if k.endswith("/failed") else sum(v) / len(v) for k, v in joined.items()}
+
+
+def _finite(value: Any) -> float | None:
+    if value is None:
+        return None
+    try:
+        number = float(value)
+    except (TypeError, ValueError) as e:
+        raise ValueError(f"the reward {value!r:.80} is no number") from e
+    return number if math.isfinite(number) else None
+
+
+def _is_number(value: Any) -> bool:
+    try:
+        return math.isfinite(value)
+    except (TypeError, ValueError, OverflowError):
+        return False

@@ -1,0 +1,152 @@
+"""All reward functions of a job, with their weights."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
+from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
+from torchtitan_rl_ft.rewards.conventions import NATIVE, detect
+from torchtitan_rl_ft.rewards.functions import (
+    InProcessReward,
+    RewardFunction,
+    WorkerReward,
+    WorkerSettings,
+)
+from torchtitan_rl_ft.rewards.scores import Score, weighted_sum
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+logger = logging.getLogger(__name__)
+
+WARN_FIRST_FAILURES = 4
+"""Prompts per function whose failure is a warning; after them, the 8th, the 16th and so on."""
+
+PROMPT_CHARS = 120
+
+
+@dataclass(frozen=True)
+class Term:
+    name: str
+    """Unique in the job; names the function's metrics."""
+
+    spec: str
+    function: RewardFunction
+    weight: float = 1.0
+
+
+@dataclass(frozen=True)
+class Judged:
+    rewards: list[float]
+    """One per response; NaN if it is unjudged."""
+
+    scores: dict[str, list[Score]]
+    """By the name of the term."""
+
+
+class WeightedRewards:
+    def __init__(self, terms: list[Term], warn: Callable[[str], None] = logger.warning) -> None:
+        self.terms, self._warn = terms, warn
+        self._failures: Counter[str] = Counter()
+
+    async def judge(self, prompt: Prompt, responses: Sequence[Response]) -> Judged:
+        """Raises RewardFailed."""
+        results = await asyncio.gather(*(t.function.scores(prompt, responses) for t in self.terms))
+        scores = {term.name: found for term, found in zip(self.terms, results, strict=True)}
+        for term in self.terms:
+            if errors := [score.error for score in scores[term.name] if score.error]:
+                self._report(term, prompt, errors[0])
+        weights = [term.weight for term in self.terms]
+        return Judged([weighted_sum(each, weights) for each in zip(*results, strict=True)], scores)
+
+    def _report(self, term: Term, prompt: Prompt, error: str) -> None:
+        self._failures[term.name] += 1
+        count = self._failures[term.name]
+        message = f"reward {term.spec} failed on {describe_prompt(prompt)}: {error}"
+        logger.info("%s", message)
+        if count <= WARN_FIRST_FAILURES or count.bit_count() == 1:
+            self._warn(message + (f" ({count} prompts so far)" if count > 1 else ""))
+
+    async def close(self) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            for term in self.terms:
+                stack.push_async_callback(term.function.close)
+
+
+def describe_prompt(prompt: Prompt) -> str:
+    text = prompt.question
+    shown = text if len(text) <= PROMPT_CHARS else f"{text[:PROMPT_CHARS]}..."
+    return f"prompt {shown!r} ({prompt.origin or f'number {prompt.index}'})"
+
+
+async def open_rewards(
+    resolved: Resolved,
+    context: PluginContext,
+    warn: Callable[[str], None],
+    step: Callable[[], int] = lambda: 0,
+) -> WeightedRewards:
+    """Load `rl.reward`. `warn` gets the failures of calls. Raises ConfigError."""
+    rl, rollout = resolved.sections.rl, resolved.sections.rollout
+    specs = reward_specs(rl.reward)
+    weights = rl.reward_weights or [1.0] * len(specs)
+    args = _slime_args(resolved, context)
+    settings = WorkerSettings(rl.reward_timeout_s, rl.reward_workers, args, step)
+    rewards = WeightedRewards([], warn)
+    try:
+        for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
+            if _runs_in_process(spec):
+                function = InProcessReward(load_reward(spec, context), rollout.request_timeout_s)
+            else:
+                function = WorkerReward(spec, context, settings)
+                await function.start()
+            rewards.terms.append(Term(name, spec, function, weight))
+    except BaseException:
+        await rewards.close()
+        raise
+    return rewards
+
+
+def load_reward(spec: str, context: PluginContext) -> Reward:
+    """A `(prompt, response)` plug-in. Raises ConfigError."""
+    reward = loading.load("rl.reward", spec, context)
+    if not callable(reward):
+        raise ConfigError(f"rl.reward = {spec!r} cannot be called")
+    return reward
+
+
+def _runs_in_process(spec: str) -> bool:
+    """True for a `module:name` plug-in in this package's own form."""
+    if spec in BUILT_IN_REWARDS or PluginSpec.parse(spec).is_file:
+        return False
+    found = loading.find("rl.reward", spec)
+    return inspect.isclass(found) or detect(found) in (NATIVE, None)
+
+
+def _names(specs: Sequence[str]) -> list[str]:
+    """The names of the functions; a repeated name gets its position in the list."""
+    names = [PluginSpec.parse(spec).name for spec in specs]
+    return [name if names.count(name) == 1 else f"{name}.{i}" for i, name in enumerate(names, 1)]
+
+
+def _slime_args(resolved: Resolved, context: PluginContext) -> dict[str, Any]:
+    rl, rollout = resolved.sections.rl, resolved.sections.rollout
+    return {
+        "hf_checkpoint": str(context.model_path),
+        "n_samples_per_prompt": rl.samples_per_prompt,
+        "num_rollout": resolved.get("training.steps"),
+        "rollout_batch_size": rl.groups_per_step,
+        "rollout_max_prompt_len": rollout.max_prompt_tokens,
+        "rollout_max_response_len": rollout.max_response_tokens,
+        "rollout_temperature": rollout.temperature,
+        "seed": rl.seed,
+    }

@@ -1,0 +1,65 @@
+"""The evaluations of a run: when one is due, their files, and their part of the metrics."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+
+
+class EvaluationLog:
+    """An evaluation belongs to one step of one history. It survives a restart; after a rewind it
+    no longer counts."""
+
+    def __init__(self, folder: RunFolder, journal: Journal, interval: int, last_step: int) -> None:
+        """`interval`: steps between evaluations; 0 schedules none."""
+        self._folder, self._journal = folder, journal
+        self._interval, self._last_step = interval, last_step
+        self._records: dict[int, dict[str, Any]] = {}  # by step, without the answers
+
+    def awaits(self, step: int) -> bool:
+        """True if training must not go past `step` before its policy is evaluated. Batches that
+        are replayed after a rewind were sealed earlier and do not wait."""
+        if not self._interval:
+            return False
+        due = step % self._interval == 0 and step == len(self._journal.plan)
+        return (due or step == self._last_step) and self._record(step) is None
+
+    def add(self, record: dict[str, Any], token: str) -> None:
+        """Store the evaluation of the policy with this history token. Raises OSError."""
+        record = {"history": self._history(token), **record}
+        text = json.dumps(record, indent=1, allow_nan=False, ensure_ascii=False) + "\n"
+        for path in (self._folder.latest_evaluation, self._folder.evaluation(record["step"])):
+            write_atomic(path, text.encode(errors="replace"))
+        self._records.pop(record["step"], None)
+
+    def metrics(self, step: int) -> dict[str, Any]:
+        """The newest evaluation up to `step`, for that step's line of metrics.jsonl."""
+        if not self._interval:
+            return {}
+        scheduled = range(step - step % self._interval, -1, -self._interval)
+        record = self._record(step) or next(filter(None, map(self._record, scheduled)), None)
+        if record is None:
+            return {}
+        initial = (self._record(0) or {}).get("reward/mean")
+        values = {f"eval/{key}": value for key, value in record.items() if key != "history"}
+        return {**values, "eval/reward/initial": initial}
+
+    def _record(self, step: int) -> dict[str, Any] | None:
+        if step > self._journal.tip.step:
+            return None
+        if step not in self._records:
+            try:
+                record = json.loads(self._folder.evaluation(step).read_bytes())
+                del record["answers"]
+            except (OSError, ValueError, KeyError, TypeError):  # evaluate again
+                return None
+            self._records[step] = record
+        record = self._records[step]
+        current = record.get("history") == self._history(self._journal.tokens[step])
+        return record if current else None
+
+    def _history(self, token: str) -> str:
+        return f"{self._journal.uuid}:{token}"
