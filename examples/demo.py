@@ -1,0 +1,102 @@
+"""Trains smollm2_135m.toml while a trainer group and an engine are killed, audits the ledger, and
+scores the initial and the exported model on the held-out prompts with transformers alone.
+
+    python examples/demo.py --run-folder outputs/demo [--rl.seed 1 ...]
+"""
+
+import argparse
+import contextlib
+import json
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+TORCHTITAN = [sys.executable, "-m", "torchtitan_rl_ft"]
+FAULTS = ["kill trainer-1 at step 3", "kill engine-1 at step 7"]
+MIN_GAIN = 0.5
+BATCH = 25
+
+
+def train(folder: Path, overrides: list[str]) -> int:
+    """Run the job; returns its peak memory in bytes."""
+    command = [*TORCHTITAN, "run", "smollm2_135m.toml", "--job.dump_folder", str(folder)]
+    command += ["--chaos.enable", "--chaos.faults", json.dumps(FAULTS), *overrides]
+    shared_before, peak = shutil.disk_usage("/dev/shm").used, 0
+    with subprocess.Popen(command) as job:
+        while job.poll() is None:
+            with contextlib.suppress(KeyboardInterrupt):  # the job gets it too, and cleans up
+                shared = shutil.disk_usage("/dev/shm").used - shared_before
+                peak = max(peak, private_memory() + shared)
+                time.sleep(0.5)
+    if job.returncode:
+        sys.exit(job.returncode)
+    return peak
+
+
+def private_memory() -> int:
+    """Resident anonymous memory of all processes below this one."""
+    total = 0
+    for process in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.Error):
+            memory = process.memory_info()
+            total += memory.rss - memory.shared
+    return total
+
+
+def accuracy(model_path: str, rows: list[dict[str, Any]], max_new_tokens: int) -> float:
+    """Share of greedy responses that are the answer alone, apart from case and punctuation."""
+    import torch  # after the job, which needs the memory
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    torch.set_num_threads(len(psutil.Process().cpu_affinity()))
+    tokenizer = AutoTokenizer.from_pretrained(model_path, padding_side="left")
+    model = AutoModelForCausalLM.from_pretrained(model_path, dtype=torch.float32)
+    responses = []
+    for start in range(0, len(rows), BATCH):
+        chats = [[{"role": "user", "content": r["question"]}] for r in rows[start : start + BATCH]]
+        inputs = tokenizer.apply_chat_template(
+            chats, add_generation_prompt=True, padding=True, return_tensors="pt", return_dict=True
+        )
+        tokens = model.generate(**inputs, max_new_tokens=max_new_tokens, do_sample=False)
+        new_tokens = tokens[:, inputs["input_ids"].shape[1] :]
+        responses += tokenizer.batch_decode(new_tokens, skip_special_tokens=True)
+    right = [
+        re.findall(r"\w+", response.lower()) == [row["answer"].lower()]
+        for response, row in zip(responses, rows, strict=True)
+    ]
+    return sum(right) / len(right)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--run-folder", type=Path, required=True)
+    args, overrides = parser.parse_known_args()
+    folder, started = args.run_folder, time.monotonic()
+
+    peak = train(folder, overrides)
+    clean = subprocess.run([*TORCHTITAN, "report", "--ledger", str(folder)]).returncode == 0
+
+    print("\nscoring the initial and the exported model with transformers", flush=True)
+    config = json.loads((folder / "config.resolved.json").read_bytes())["values"]
+    rows = json.loads((folder / "eval.json").read_bytes())["answers"]
+    limit = config["rollout"]["max_response_tokens"]
+    before = accuracy(config["model"]["hf_assets_path"], rows, limit)
+    after = accuracy(str(folder / "export"), rows, limit)
+
+    print(f"accuracy   {before:.0%} -> {after:.0%} on {len(rows)} held-out prompts")
+    print(f"ledger     {'clean' if clean else 'NOT clean'}")
+    print(
+        f"took       {(time.monotonic() - started) / 60:.1f} min, peak memory {peak / 1e9:.1f} GB"
+    )
+    print(f"model      {folder / 'export'}")
+    return 0 if clean and after - before >= MIN_GAIN else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
