@@ -5,14 +5,19 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib
+import io
+import json
 import os
+import shlex
 import sys
 import textwrap
 from collections.abc import Generator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.command_line import Override, split_overrides
+from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.help_texts import help_texts
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
@@ -51,8 +56,10 @@ the defaults. `torchtitan help SECTION` explains the keys of a section.
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command; returns its exit code (see ExitCode)."""
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if isinstance(sys.stdout, io.TextIOWrapper):  # an ASCII locale must not end a command
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
-        overrides, rest = split_overrides(load_schema(), arguments)
+        overrides, rest = split_overrides(load_schema(), _with_response_attached(arguments))
         args = _parser().parse_args(rest)
         return args.command(args, overrides)
     except ConfigError as e:
@@ -61,6 +68,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         return ExitCode.CONFIG
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
+
+
+def _with_response_attached(arguments: list[str]) -> list[str]:
+    """`--response TEXT` as one argument, so that TEXT may start with a dash."""
+    if "--response" not in arguments[:-1]:
+        return arguments
+    at = arguments.index("--response")
+    return [*arguments[:at], f"--response={arguments[at + 1]}", *arguments[at + 2 :]]
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -100,13 +115,14 @@ def _parser() -> argparse.ArgumentParser:
         "check",
         help="check a configuration without starting anything",
         description="Print every value with its origin, then check them: rules between keys, "
-        "TorchTitan's config, and the model on the meta device.",
+        "TorchTitan's config, the model on the meta device, the data, and one call of the reward.",
         **common,
     )
     check.add_argument("file", nargs="?", metavar="FILE", help=file_help)
-    check.add_argument("--quick", action="store_true", help="only what needs no torch")
+    check.add_argument("--quick", action="store_true", help="only the rules between keys")
     check.set_defaults(command=_check)
 
+    _add_setup_commands(commands, common, file_help)
     _add_session_commands(commands, common)
 
     report = commands.add_parser(
@@ -133,6 +149,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     report.set_defaults(command=_report)
 
+    _add_export_command(commands)
     _add_chaos_command(commands, common)
 
     doctor = commands.add_parser(
@@ -150,6 +167,24 @@ def _parser() -> argparse.ArgumentParser:
     helping.add_argument("section", nargs="?", metavar="SECTION")
     helping.set_defaults(command=_help)
     return parser
+
+
+def _add_setup_commands(commands: Any, common: dict[str, Any], file_help: str) -> None:
+    init = commands.add_parser("init", help="write a job, a data file and a reward to edit")
+    init.add_argument("folder", metavar="DIR", type=Path)
+    init.set_defaults(command=_init)
+
+    preview = commands.add_parser(
+        "preview",
+        help="show a job's data as the model sees it, and try its reward",
+        description="Show the number of rows, the first prompt after the chat template, and token "
+        "lengths against the limits. Starts no engine.",
+        **common,
+    )
+    preview.add_argument("file", nargs="?", metavar="FILE", help=file_help)
+    preview.add_argument("--response", metavar="TEXT", help="score TEXT against the first row")
+    preview.add_argument("--json", action="store_true", help="print one JSON object")
+    preview.set_defaults(command=_preview)
 
 
 def _add_session_commands(commands: Any, common: dict[str, Any]) -> None:
@@ -176,6 +211,20 @@ def _add_session_commands(commands: Any, common: dict[str, Any]) -> None:
     )
     stop.add_argument("target", nargs="?", metavar="TARGET", help=target_help)
     stop.set_defaults(command=_stop)
+
+
+def _add_export_command(commands: Any) -> None:
+    export = commands.add_parser(
+        "export",
+        help="write a checkpoint of a run as a Hugging Face model",
+        description="Write a kept checkpoint of a running, finished or crashed run to OUT.",
+    )
+    export.add_argument("run", metavar="RUN", type=Path, help="a run folder")
+    export.add_argument("out", metavar="OUT", type=Path, help="the model folder to write")
+    export.add_argument("--step", type=int, metavar="N", help="default: the newest checkpoint")
+    export.add_argument("--dtype", choices=("float32", "bfloat16", "float16"))
+    export.add_argument("--model", type=Path, metavar="DIR", help="the initial model, if it moved")
+    export.set_defaults(command=_export)
 
 
 def _add_chaos_command(commands: Any, common: dict[str, Any]) -> None:
@@ -239,15 +288,43 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     _say(f"serving session {session.id} ({session.rule})")
     _quick_checks(resolved, starting=False)
     if not args.quick:
+        from torchtitan_rl_ft.commands.preview import check_inputs
         from torchtitan_rl_ft.config import deep_checks
 
         report = deep_checks.run(resolved)
         for warning in report.warnings:
-            _say(f"warning: {warning}")
+            _warn(warning)
         if report.problems:
             raise ConfigError(report.problems)
         _say(report.summary)
+        if debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY:
+            _say(check_inputs(resolved, _warn))
     _say("the configuration is good")
+    return ExitCode.DONE
+
+
+def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands.init import JOB_FILE, write_job
+
+    if overrides:
+        raise ConfigError(f"torchtitan init takes no keys: edit {JOB_FILE} afterwards")
+    written = write_job(args.folder)
+    job = shlex.quote(str(args.folder / JOB_FILE))
+    with while_read():
+        print(f"wrote {', '.join(map(str, written))}. Edit them, then:\n")
+        print(f"    torchtitan preview {job} --response TEXT\n    torchtitan run {job}")
+    return ExitCode.DONE
+
+
+def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
+    resolved = _resolve(args.file, None, overrides, needed="a job to preview")
+    if problems := checks.check_inputs(resolved):
+        raise ConfigError(problems)
+    from torchtitan_rl_ft.commands.preview import preview, render
+
+    found = preview(resolved, args.response, _warn)
+    with while_read():
+        print(json.dumps(found, indent=1) if args.json else render(found))
     return ExitCode.DONE
 
 
@@ -292,6 +369,22 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
     except JournalError as e:
         _say(f"error: {e}")
         return ExitCode.FAILED
+
+
+def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
+    if overrides:
+        raise ConfigError("torchtitan export takes the keys of the job in RUN: name none")
+    from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+    from torchtitan_rl_ft.export.writer import ExportError
+
+    try:
+        step = export_checkpoint(
+            args.run, args.out, step=args.step, dtype=args.dtype, model=args.model
+        )
+    except ExportError as e:
+        raise ConfigError(str(e)) from None
+    _say(f"exported step {step} to {args.out}")
+    return ExitCode.DONE
 
 
 def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
@@ -416,6 +509,10 @@ def _chaos_problems(resolved: Resolved) -> list[str]:
     from torchtitan_rl_ft.chaos import job_plan
 
     return job_plan.problems(resolved)
+
+
+def _warn(line: str) -> None:
+    _say(f"warning: {line}")
 
 
 def _say(line: str) -> None:

@@ -216,6 +216,8 @@ def test_a_run_folder_that_cannot_be_made_is_one_line(
 
 @pytest.mark.timeout(120)
 def test_the_full_check_is_done_in_time(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/math.jsonl").write_text('{"problem": "1+1", "answer": "2"}')
     start = time.monotonic()
     done = subprocess.run(
         [sys.executable, "-m", "torchtitan_rl_ft", "check", "qwen3_8b_math.toml"],
@@ -225,7 +227,8 @@ def test_the_full_check_is_done_in_time(tmp_path: Path) -> None:
     assert done.returncode == ExitCode.DONE, done.stderr
     assert "model qwen3 8B: 8,190,735,360 parameters in 36 layers" in done.stderr
     assert "warning: the model directory is not there yet" in done.stderr
-    assert os.listdir(tmp_path) == []
+    assert "gets reward 1" in done.stderr
+    assert os.listdir(tmp_path) == ["data"]
 
 
 @pytest.mark.timeout(120)

@@ -6,7 +6,6 @@ Imports torch; `torchtitan check` calls it after the rules of `checks.py` have p
 from __future__ import annotations
 
 import dataclasses
-import importlib
 import logging
 import tempfile
 from dataclasses import dataclass, field
@@ -14,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config import overlay, registry
-from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.model_folder import preview_folder
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 
 @dataclass
@@ -33,7 +32,6 @@ def run(resolved: Resolved) -> DeepReport:
     report = DeepReport()
     logging.disable(logging.WARNING)  # TorchTitan's, about configs that are not yet overlaid
     try:
-        _check_plug_ins(resolved)
         with tempfile.TemporaryDirectory(prefix="torchtitan-check-") as scratch:
             report.summary = _check_model(resolved, trainer_config(resolved, Path(scratch)))
     except ConfigError as e:
@@ -41,23 +39,6 @@ def run(resolved: Resolved) -> DeepReport:
     finally:
         logging.disable(logging.NOTSET)
     return report
-
-
-def _check_plug_ins(resolved: Resolved) -> None:
-    """Import what `rl.data_source`, `rl.reward` and `rl.filter` name. Raises ConfigError."""
-    for path in ("rl.data_source", "rl.reward", "rl.filter"):
-        spec = resolved.get(path).partition("?")[0]
-        if not spec:
-            continue
-        module, _, name = spec.partition(":")
-        try:
-            found = importlib.import_module(module)
-        except Exception as e:  # a plug-in's import runs its own code: any error is the user's
-            cause = f"{type(e).__name__}: {e}"
-            raise ConfigError(f"{resolved.where(path)}: importing {module}: {cause}") from e
-        if not callable(getattr(found, name, None)):
-            hint = near_miss(name, dir(found))
-            raise ConfigError(f"{resolved.where(path)}: {module} has no {name!r} to call{hint}")
 
 
 def trainer_config(resolved: Resolved, scratch: Path) -> Any:
@@ -74,9 +55,7 @@ def trainer_config(resolved: Resolved, scratch: Path) -> Any:
 
     config = overlay.apply(config, resolved)
     model = resolved.sections.model
-    assets = model.hf_assets_path
-    if model.flavor == "tiny" and not assets:
-        assets = str(make_tiny_model(scratch / "model", model.init_seed))
+    assets = str(preview_folder(resolved, scratch))
     try:
         spec = build_model_spec(model.name, model.flavor, assets)
     except ModelConfigError as e:
@@ -110,8 +89,11 @@ def _check_model(resolved: Resolved, config: Any) -> str:
             RLOptimizers._resolve_optimizer_factory(group.optimizer_name)
     except (ValueError, NotImplementedError) as e:
         raise ConfigError(f"[optimizer] is refused: {e}") from None
+    section = resolved.sections.model
+    from_folder = section.hf_assets_path and section.flavor in ("tiny", "hf")
+    name = section.hf_assets_path if from_folder else section.flavor
     parameters = sum(p.numel() for p in model.parameters())
     return (
-        f"model {config.model_spec.name} {config.model_spec.flavor}: {parameters:,} parameters in "
+        f"model {config.model_spec.name} {name}: {parameters:,} parameters in "
         f"{len(model_config.layers)} layers"
     )

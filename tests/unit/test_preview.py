@@ -1,0 +1,100 @@
+"""`torchtitan init` and `preview`, what `check` opens, and the defaults of a job with data."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config import checks
+from torchtitan_rl_ft.config.resolve import resolve
+
+TINY = ("--model.hf_assets_path", "")
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    Path("sums.csv").write_text("question,answer\n1+2,03\n10+20,30\n")
+    Path("job.toml").write_text('[data]\npath = "sums.csv"\n')
+    return lambda *argv: (cli.main(argv), *capfd.readouterr())
+
+
+def test_json_is_alone_on_stdout(run):
+    Path("r.py").write_text("print('loaded')\ndef f(solution_str): return len(solution_str)")
+    code, out, err = run(
+        *("preview", "job.toml", "--json", "--rl.reward", "r.py:f,exact_match"),
+        *("--response", "--rl.x", "--rollout.max_prompt_tokens", "4"),
+    )
+    assert code == 0, err
+    found = json.loads(out)
+    assert [found[k] for k in ("rows", "prompt", "answer", "reward")] == [2, "1+2", "03", 6]
+    assert found["prompt_tokens"]["max"] == 5
+    assert "1 of 2 prompts are too long" in err
+
+
+def test_text_shows_the_prompt_without_control_characters(run):
+    Path("sums.csv").write_text("question,answer\n1\x1b[2J,3\n")
+    code, out, _ = run("preview", "job.toml", "--response", "3")
+    assert code == 0
+    assert "first prompt     1\\x1b[2J\n" in out and "reward           1\n" in out
+
+
+def test_a_plug_in_source_is_previewed(run):
+    found = json.loads(run("preview", "rl_ft.toml", "--json")[1])
+    assert found["answer"] == "".join(sorted(found["prompt"][:2])) and "reward" not in found
+
+
+@pytest.mark.parametrize("command", [("check",), ("preview", "--response", "3")])
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        (("--data.path", "nothing.csv"), "nothing.csv"),
+        (("--rl.reward", "nothing.py:f"), "the file nothing.py does not exist"),
+        (("--rl.reward", "r.py:f"), "r.py:f failed on prompt '1+2'"),
+        (("--rl.reward", "maths"), "built in: exact_match, math"),
+        (("--rl.reward_weights", "1,2"), "one weight for each reward"),
+    ],
+)
+def test_bad_input_is_one_error(run, command, keys, message):
+    Path("r.py").write_text("def f(solution_str): raise KeyError('level')")
+    code, _, err = run(*command, "job.toml", *keys)
+    (error,) = [line for line in err.splitlines() if ": error: " in line]
+    assert code == 2 and message in error and "Traceback" not in err
+
+
+def test_init_writes_a_short_job_that_works_from_another_folder(run):
+    assert run("init", "my job")[0] == 0
+    lines = Path("my job/job.toml").read_text().splitlines()
+    assert len([line for line in lines if line and not line.startswith("#")]) < 20
+    answer = json.loads(Path("my job/data.jsonl").read_text().splitlines()[0])["answer"]
+    for job in ("my job/job.toml", "smollm2_135m.toml"):
+        code, out, err = run("preview", job, *TINY, "--json", "--response", answer)
+        assert code == 0, err
+        assert (json.loads(out)["rows"], json.loads(out)["reward"]) == (500, 1)
+
+
+def test_init_overwrites_nothing(run):
+    code, _, err = run("init", ".")
+    assert code == 2 and "would overwrite job.toml" in err
+    assert "sums.csv" in Path("job.toml").read_text() and not Path("reward.py").exists()
+
+
+def test_a_path_on_the_command_line_is_in_the_working_folder(run, tmp_path):
+    run("init", "a")
+    Path("data.jsonl").touch()
+    job = ["--job.config_file", "a/job.toml"]
+    assert resolve(job).get("data.path") == str(tmp_path / "a/data.jsonl")
+    assert resolve([*job, "--data.path", "data.*"]).get("data.path") == str(tmp_path / "data.*")
+
+
+def test_defaults_for_a_real_model_come_with_data_path():
+    model = ["--model.hf_assets_path", "someone/model"]
+    job = resolve([*model, "--data.path", "x.csv", "--rollout.max_response_tokens", "4000"])
+    assert checks.check(job).problems == []
+    assert job.get("training.seq_len") == 5120
+    assert job.get("fault_tolerance.group_size") == 2
+    assert job.origins["rl.eval_interval"] == "default with data.path"
+    assert resolve([]).get("rollout.max_response_tokens") == 16

@@ -1,0 +1,231 @@
+"""Reward functions of verl, TRL and slime in real worker processes."""
+
+import asyncio
+import contextlib
+import dataclasses
+import math
+import os
+import subprocess
+import sys
+
+import psutil
+import pytest
+from rollout_parts import context
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.host.process import wait_gone
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.rewards.scores import reward_log, reward_metrics
+from torchtitan_rl_ft.rewards.weighted import open_rewards
+from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.run_folder import ProcessId
+
+COLUMNS = {"data_source": "sums", "extra_info": {"bonus": 3}, "metadata": {"k": 4}, "level": 5}
+PROMPT = Prompt("1+2>", "3", columns=COLUMNS, raw="1+2", origin="sums.csv, line 7")
+
+
+@pytest.fixture
+async def load(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    model = dataclasses.replace(context(), model_path=make_tiny_model(tmp_path / "model", 0))
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def load(source, *keys, spec="mine.py:f"):
+            (tmp_path / "mine.py").write_text(source)
+            job = resolve(["--rl.reward", spec, *keys])
+            rewards = await open_rewards(job, model, load.warnings.append, step=lambda: 9)
+            stack.push_async_callback(rewards.close)
+            return rewards
+
+        load.warnings = []
+        yield load
+    sys.modules.pop("mine", None)
+
+
+def responses(*texts):
+    return [Response(text, [6, 2], "stop") for text in texts]
+
+
+async def values(rewards, *texts, prompt=PROMPT):
+    judged = await rewards.judge(prompt, responses(*texts))
+    return [None if math.isnan(r) else r for r in judged.rewards]
+
+
+FORMS = {
+    "verl": """
+def f(data_source, solution_str, ground_truth, extra_info=None):
+    print("noise")
+    assert (data_source, extra_info["bonus"], extra_info["level"]) == ("sums", 3, 5)
+    return solution_str == ground_truth""",
+    "verl, async, some arguments, a dict": """
+async def f(solution_str, ground_truth, method="strict"):
+    return {"score": solution_str == ground_truth, "pred": solution_str}""",
+    "TRL": """
+import numpy
+def f(prompts, completions, completion_ids, level, **kwargs):
+    assert (prompts, completion_ids, level) == (["1+2"] * 2, [[6, 2]] * 2, [5, 5])
+    assert kwargs["trainer_state"].global_step == 9
+    kwargs["log_metric"]("x", 1), kwargs["log_extra"]("y", completions)
+    return numpy.array(completions) == "3" """,
+    "TRL, async, its own name for the answer": """
+async def f(completions, solution):
+    return [c == s for c, s in zip(completions, solution)]""",
+    "slime": """
+async def f(args, sample, **kwargs):
+    assert (sample.prompt, sample.metadata, sample.level) == ("1+2>", {"k": 4}, 5)
+    assert sample.tokens == [4, 14, 5, 13, 6, 2] and sample.response_length == 2
+    assert sample.status == sample.Status.COMPLETED and args.n_samples_per_prompt == 8
+    return sample.response == sample.label""",
+    "native, in a main thread": """
+import signal
+def f(prompt, response):
+    signal.signal(signal.SIGALRM, print)
+    return response.text == prompt.answer""",
+}
+
+
+@pytest.mark.parametrize("source", FORMS.values(), ids=FORMS)
+async def test_each_form_gets_its_arguments(load, source):
+    assert await values(await load(source), "3", "4") == [1, 0], load.warnings
+
+
+async def test_trl_gets_messages_for_a_chat_prompt(load):
+    rewards = await load(
+        "def f(prompts, completions, **_):\n"
+        "    return [int(prompts[0][0]['content'] + completions[0][0]['content'])]"
+    )
+    chat = dataclasses.replace(PROMPT, raw=[{"role": "user", "content": "1"}])
+    assert await values(rewards, "2", prompt=chat) == [12]
+
+
+@pytest.mark.parametrize(
+    ("failure", "message"),
+    [
+        ("re.match('(a+)+$', 'a' * 99 + '!')", "timed out after 2 s (rl.reward_timeout_s)"),
+        ("os._exit(41)", "exit code 41"),
+        ("sys.exit(5)", "exit code 5"),
+        ("os.kill(os.getpid(), 9)", "killed by SIGKILL"),
+        ("1 / 0", "ZeroDivisionError: division by zero (mine.py:3)"),
+        ("input()", "EOFError"),
+        ("'good'", "'good' is no number"),
+        ("{'acc': 1}", 'without "score"'),
+    ],
+)
+async def test_a_failed_call_leaves_only_its_response_unjudged(load, failure, message):
+    rewards = await load(
+        f"import os, re, sys\ndef f(solution_str):\n    return {failure} if solution_str else 1",
+        *("--rl.reward_timeout_s", "2", "--rl.reward_workers", "1"),
+    )
+    assert await values(rewards, "", "bad", "") == [1, None, 1]
+    (warning,) = load.warnings
+    assert "mine.py:f failed on prompt '1+2' (sums.csv, line 7)" in warning
+    assert message in warning
+
+
+async def test_repeated_failures_are_warned_of_less_often(load):
+    rewards = await load("def f(completions): return [1]")
+    for _ in range(20):
+        assert await values(rewards, "a", "b") == [None, None]
+    assert len(load.warnings) == 6
+    assert "expected a list of 2" in load.warnings[-1] and "16 prompts" in load.warnings[-1]
+
+
+async def test_several_rewards_are_weighted_and_logged(load):
+    source = """
+def f(solution_str, scale):
+    if solution_str:
+        return {"score": scale / int(solution_str), "big": solution_str == "4"}
+"""
+    spec = '["exact_match", "mine.py:f?scale=12"]'
+    rewards = await load(source, "--rl.reward_weights", "2,0.5", spec=spec)
+    texts = ("3", "4", "", "0")
+    assert await values(rewards, *texts) == [2 + 2, 1.5, 0, None]
+    judged = await rewards.judge(PROMPT, responses(*texts))
+    assert reward_metrics([reward_log(judged.scores)] * 2) == {
+        "rewards/exact_match/mean": 0.25,
+        "rewards/exact_match/failed": 0,
+        "rewards/f/mean": 3.5,
+        "rewards/f/big": 0.5,
+        "rewards/f/failed": 2,
+    }
+
+
+async def test_calls_run_in_parallel_and_workers_end(load):
+    rewards = await load("""
+import os, time
+def f(solution_str):
+    open(solution_str, "w").close()
+    while not (os.path.exists("a") and os.path.exists("b")):
+        time.sleep(0.01)
+    return os.getpid()""")
+    pids = {int(pid) for pid in await values(rewards, "a", "b")}
+    await rewards.close()
+    assert len(pids) == 2 and not any(map(psutil.pid_exists, pids))
+
+
+@pytest.mark.parametrize(("parameters", "in_process"), [("a, b", True), ("solution_str", False)])
+async def test_a_module_in_the_working_folder(load, parameters, in_process):
+    rewards = await load(f"import os\ndef f({parameters}): return os.getpid()", spec="mine:f")
+    (pid,) = await values(rewards, "")
+    assert pid and (pid == os.getpid()) == in_process
+
+
+async def test_a_file_imports_its_neighbour_and_may_have_a_taken_name(load, tmp_path):
+    (folder := tmp_path / "my rewards").mkdir()
+    (folder / "neighbour.py").write_text("N = 49")
+    (folder / "math.py").write_text(
+        "import math, neighbour\ndef f(solution_str): return math.sqrt(neighbour.N)"
+    )
+    assert await values(await load("", spec="my rewards/math.py:f"), "") == [7]
+
+
+async def test_a_class_in_a_file_is_constructed_and_closed(load, tmp_path):
+    source = """
+class F:
+    def __init__(self, context): self.n = context.tokenizer.token_to_id(context.options["t"])
+    def __call__(self, prompt, response): return self.n
+    async def close(self): open("closed", "w").close()"""
+    rewards = await load(source, spec="mine.py:F?t=0")
+    assert await values(rewards, "") == [3]
+    await rewards.close()
+    assert (tmp_path / "closed").exists()
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("def f(:", r"SyntaxError.*line 1"),
+        ("import no_such_package", r"No module named 'no_such_package' \(mine.py:1\)"),
+        ("import os; os._exit(3)", "cannot be imported.*exit code 3"),
+        ("def F(solution_str): ...", "has no 'f' to call; did you mean 'F'"),
+        ("def f(response, ground_truth): ...", "cannot tell how to call it.*solution_str"),
+    ],
+)
+async def test_a_reward_that_cannot_be_loaded_is_one_error(load, source, message):
+    with pytest.raises(ConfigError, match=f"mine.py:f.*{message}"):
+        await load(source)
+
+
+async def test_a_hanging_worker_dies_with_its_caller(tmp_path):
+    (tmp_path / "mine.py").write_text(
+        "import os\ndef f(solution_str):\n    print(os.getpid(), flush=True)\n    while True: pass"
+    )
+    command = [
+        "-m",
+        "torchtitan_rl_ft",
+        "preview",
+        "rl_ft.toml",
+        "--rl.reward",
+        "mine.py:f",
+        "--response",
+        "1",
+    ]
+    with subprocess.Popen(
+        [sys.executable, *command], cwd=tmp_path, stderr=subprocess.PIPE
+    ) as caller:
+        worker = ProcessId.of(int(caller.stderr.readline()))
+        caller.kill()
+    await asyncio.wait_for(wait_gone(worker), 30)
+    assert not worker.alive()

@@ -1,0 +1,1 @@
+"""Commands that help to set a job up. They start no engine and no trainer."""
