@@ -58,6 +58,7 @@ EXTENDED = [
     "test_engine_groups_real.py",
     "test_gateway_real.py",
     # Serving over fake engines, weight transfer, and the status page.
+    "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind",
     "test_relays.py",
     "test_serving_detection.py",
     "test_engine_adoption.py",

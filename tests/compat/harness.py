@@ -3,6 +3,9 @@
 import contextlib
 import json
 import os
+import re
+import shutil
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -17,7 +20,7 @@ PLUGIN = Path(__file__).with_name("plugin")
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 TOKEN = "token-of-the-compatibility-tests"
 TIMEOUT_S = 240
-PLACEHOLDER = "/WORKSPACE"
+PLACEHOLDERS = ("/WORKSPACE", "released.invalid")
 
 # The job that wrote release/killed_run.tar.xz.
 JOB = (
@@ -41,15 +44,18 @@ def unpack(folder):
     with tarfile.open(RELEASE / "killed_run.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
-    relocate(folder, PLACEHOLDER, str(folder.resolve()))
+    relocate(folder, PLACEHOLDERS, (str(folder.resolve()), socket.gethostname()))
     return folder / "run"
 
 
 def relocate(folder, old, new):
-    """Rewrite the absolute paths that a job in `old` stored, as if it had run in `new`."""
+    """Rewrite what a job stored, from one (working folder, host name) to another."""
+    (old_path, old_host), (path, host) = old, new
     for file in folder.glob("*/**/*.json*"):
-        file.write_text(file.read_text().replace(old, new))
-    edit_journal(folder, "UPDATE checkpoints SET path = replace(path, ?, ?)", old, new)
+        text = re.sub(rf"\b{re.escape(old_host)}\b", host, file.read_text())
+        file.write_text(text.replace(old_path, path))
+    edit_journal(folder, "UPDATE checkpoints SET path = replace(path, ?, ?)", old_path, path)
+    edit_journal(folder, "UPDATE members SET host = ?", host)
 
 
 def edit_journal(folder, statement, *values):
@@ -93,6 +99,12 @@ class Workspace:
                     process.kill()
             self.job.wait()
 
+    def restore(self):
+        """Put the killed run and its dead serving session in place."""
+        unpack(self.path)
+        shutil.copytree(self.path / "session", self.sessions / "released")
+        return self
+
     def command(self, *words):
         return subprocess.run(
             [*COMMAND, *map(str, words)],
@@ -134,6 +146,15 @@ class Workspace:
                 return
             self.processes.update(psutil.Process(self.job.pid).children(recursive=True))
             time.sleep(0.05)
+
+    def wait_steps(self, n):
+        target = self.step() + n
+        self.wait_for(lambda: self.step() >= target)
+
+    def wait_for_session(self, state):
+        deadline = time.monotonic() + TIMEOUT_S
+        while (found := self.json("status", "run")["state"]) != state:
+            assert time.monotonic() < deadline, f"the session is {found!r}, not {state!r}"
 
     def exit_code(self):
         self.wait_for(lambda: self.job.poll() is not None)

@@ -1,0 +1,129 @@
+"""Resumes the run that the release left, and collects what the job shows while it runs."""
+
+import json
+import time
+import urllib.error
+import urllib.request
+from dataclasses import dataclass, field
+
+import psutil
+from prometheus_client.parser import text_string_to_metric_families
+
+from .harness import JOB, TOKEN
+
+JSON_ROUTES = {
+    "supervisor": ["/api/status", "/api/events?after=0", "/health"],
+    "serving": ["/v1/status", "/v1/version?after=0&timeout_s=60"],
+    "rollout": ["/v1/status", "/v1/ledger/status"],
+    "inspector": ["/v1/phases", "/v1/events?last=50"],
+}
+# These would change the job or need arguments. OPTIONS shows their methods without calling them.
+OTHER_ROUTES = {
+    ("serving", "POST"): "publish generate check release shutdown profile attach detach trainers "
+    "lend return",
+    ("rollout", "POST"): "stop ledger/attach ledger/begin ledger/committed ledger/duty "
+    "ledger/duty_done ledger/live ledger/refused ledger/exit ledger/unusable",
+    ("rollout", "GET"): "ledger/next batches/1",
+    ("inspector", "GET"): "stacks",
+}
+GENERATE = {
+    "request_id": "released",
+    "input_ids": [3, 4],
+    "n": 2,
+    "sampling": {"max_new_tokens": 2},
+    "seeds": [1, 2],
+    "timeout_s": 60,
+}
+
+
+@dataclass
+class Observed:
+    documents: dict = field(default_factory=dict)  # JSON by command, route or file
+    prometheus: dict = field(default_factory=dict)  # metric -> [type, *labels]
+    methods: dict = field(default_factory=dict)  # (role, route) -> Allow header
+    without_token: dict = field(default_factory=dict)  # role -> HTTP status
+    page: str = ""
+    exit_codes: list = field(default_factory=list)
+    steps: int = 0
+
+
+def request(url, method="GET", body=None, token=TOKEN):
+    """Returns status, headers and text."""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    data = None if body is None else json.dumps(body).encode()
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        reply = opener.open(urllib.request.Request(url, data, headers, method=method), timeout=90)
+    except urllib.error.HTTPError as error:
+        reply = error
+    with reply:
+        return reply.status, reply.headers, reply.read().decode()
+
+
+def text_of(url, *arguments):
+    status, _, text = request(url, *arguments)
+    assert status == 200, f"{url}: {status} {text}"
+    return text
+
+
+def resume(workspace):
+    """Resume, lose a role, stop at SIGTERM, then finish with the session that was kept."""
+    seen = Observed()
+    workspace.start(*JOB)
+    workspace.wait_for(
+        lambda: workspace.step() > 8 and workspace.metrics()[-1]["participants"] == 2
+    )
+    workspace.output("chaos", "run", "kill rollout")
+    workspace.wait_steps(3)
+    observe(workspace, seen)
+    workspace.job.terminate()
+    seen.exit_codes.append(workspace.exit_code())
+
+    age_session(workspace)
+    seen.steps = workspace.step() + 2
+    changes = ("--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 1)
+    workspace.start(*JOB, "--training.steps", seen.steps, *changes)
+    seen.exit_codes.append(workspace.exit_code())
+    assert (workspace.run / "eval.json").exists(), workspace.log()
+    seen.documents["eval.json"] = json.loads((workspace.run / "eval.json").read_text())
+    seen.documents["metrics.jsonl"] = workspace.metrics()[8:]
+    seen.documents["finished: report --json"] = workspace.json("report", "run")
+    return seen
+
+
+def observe(workspace, seen):
+    urls = {role["name"]: role["url"] for role in workspace.json("status", "run")["roles"]}
+    scrape = f"{urls['supervisor']}/metrics"
+    workspace.wait_for(lambda: 'rl_ft_outages_total{role="rollout"} 1' in text_of(scrape))
+    for _ in range(4):  # the gauges are those of the last step, and a step may lack some
+        workspace.wait_steps(1)
+        for family in text_string_to_metric_families(text_of(scrape)):
+            labels = {label for sample in family.samples for label in sample.labels}
+            seen.prometheus[family.name] = [family.type, *sorted(labels)]
+    for command in ("status", "report"):
+        seen.documents[f"{command} --json"] = workspace.json(command, "run")
+    seen.page = text_of(f"{urls['supervisor']}/")
+    for role, routes in JSON_ROUTES.items():
+        seen.without_token[role] = request(urls[role] + routes[0], token=None)[0]
+        for route in routes:
+            seen.documents[f"{role} {route}"] = json.loads(text_of(urls[role] + route))
+    for route, body in {"/v1/generate": GENERATE, "/v1/check": {"timeout_s": 60}}.items():
+        seen.documents[f"serving {route}"] = json.loads(
+            text_of(urls["serving"] + route, "POST", body)
+        )
+    for (role, _), routes in OTHER_ROUTES.items():
+        for route in routes.split():
+            _, headers, _ = request(f"{urls[role]}/v1/{route}", "OPTIONS")
+            seen.methods[role, route] = headers.get("Allow", "")
+
+
+def age_session(workspace):
+    """Make the kept session one of the release: its record, with a serving role that has died."""
+    serving = workspace.json("status", "run")["serving"]
+    psutil.Process(serving["pid"]).kill()
+    workspace.wait_for_session("serving has died")
+    record = json.loads((workspace.path / "session/session.json").read_text())
+    record |= {"warden": None, "unowned_since_boot_s": time.clock_gettime(time.CLOCK_BOOTTIME)}
+    draft = workspace.path / "session.json"
+    draft.write_text(json.dumps(record))
+    draft.replace(workspace.sessions / "released/session.json")

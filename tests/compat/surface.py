@@ -1,0 +1,82 @@
+"""Reads the public surface. record.py stores it for the release; the tests compare with that."""
+
+import inspect
+import json
+import pkgutil
+import re
+
+from .harness import RELEASE
+
+COMMANDS = ("run", "check", "status", "stop", "report", "chaos", "doctor", "help")
+CONFIGS = sorted(file.name for file in (RELEASE / "configs").glob("*.toml"))
+
+
+def pinned(name):
+    return json.loads((RELEASE / f"{name}.json").read_text())
+
+
+def flags(workspace, command):
+    """The flags of a command, and the choices that they take."""
+    usage = workspace.output(command, "--help").split("\n\n")[0]
+    choices = [word for group in re.findall(r"{(.*?)}", usage) for word in group.split(",")]
+    return sorted({*re.findall(r"--[\w-]+", usage), *choices})
+
+
+def keys(workspace, section):
+    """Key -> [default, type], as `torchtitan help` prints them."""
+    rows = re.findall(r"^(\w+\.\w+) = (.*)  \((.*)\)$", workspace.output("help", section), re.M)
+    return {key: [default, kind] for key, default, kind in rows}
+
+
+def values(workspace, *arguments):
+    """Key -> value, as `torchtitan check` prints them before it judges them."""
+    done = workspace.command("check", "--quick", *arguments)
+    assert done.stdout, done.stderr
+    found = dict(line.split("\t")[:2] for line in done.stdout.splitlines() if "\t" in line)
+    del found["job.config_file"]
+    return found
+
+
+def fields(value, path=""):
+    """The paths in a JSON value, like `.roles[].pid`, and `path:type` of those not null."""
+    if isinstance(value, dict):
+        return {path}.union(*(fields(v, f"{path}.{k}") for k, v in value.items()))
+    if isinstance(value, list):
+        return {path}.union(*(fields(v, f"{path}[]") for v in value))
+    kinds = {bool: ":bool", int: ":number", float: ":number", str: ":string"}
+    return {path, path + kinds.get(type(value), "")}
+
+
+def documents(workspace):
+    """What the commands print with --json about the run folder."""
+    commands = ("status", "report", "report --ledger")
+    return {f"{words} --json": workspace.json(*words.split(), "run") for words in commands}
+
+
+def parameters(name):
+    """Parameters of `module:name` as [name, kind, default]; None if it is not callable."""
+    found = pkgutil.resolve_name(f"torchtitan_rl_ft.{name}")
+    if not callable(found) or (inspect.isclass(found) and issubclass(found, Exception)):
+        return None
+    return [
+        [p.name, p.kind.name, _default(p)] for p in inspect.signature(found).parameters.values()
+    ]
+
+
+def _default(parameter):
+    if parameter.default is parameter.empty:
+        return "optional" if parameter.kind.name.startswith("VAR_") else "required"
+    plain = type(parameter.default) in (bool, int, float, str, type(None))
+    return repr(parameter.default) if plain else "optional"
+
+
+def leaves(paths):
+    """Sorted, without the paths that longer ones imply."""
+    paths = sorted(paths)
+    return [p for p in paths if not any(q.startswith((f"{p}.", f"{p}[", f"{p}:")) for q in paths)]
+
+
+def missing_fields(name, found):
+    """By document, the fields of the pin `name` that `found` lacks or has with another type."""
+    missing = {title: set(paths) - fields(found[title]) for title, paths in pinned(name).items()}
+    return {title: sorted(paths) for title, paths in missing.items() if paths}

@@ -1,0 +1,97 @@
+"""Commands, flags, configuration keys and exit codes of the release."""
+
+import importlib.metadata
+import json
+import re
+
+import pytest
+
+from torchtitan_rl_ft.exit_codes import ExitCode
+
+from . import surface
+from .harness import RELEASE
+
+KEYS = surface.pinned("keys")
+
+
+def test_the_command_is_installed():
+    scripts = importlib.metadata.distribution("torchtitan_rl_ft").entry_points
+    assert callable(scripts["torchtitan"].load())
+
+
+@pytest.mark.parametrize("command", surface.COMMANDS)
+def test_flags(workspace, command):
+    assert set(surface.pinned("flags")[command]) <= set(surface.flags(workspace, command))
+
+
+def test_exit_codes(workspace):
+    released = {"DONE": 0, "FAILED": 1, "CONFIG": 2, "NUMERIC": 3, "WRONG_RESULT": 4}
+    released |= {"REQUEUE": 75, "INTERRUPTED": 130}
+    assert {name: ExitCode[name] for name in released} == released
+    for words in ("run", "run absent.toml", "check rl_ft.toml --training.stepz 1", "report absent"):
+        done = workspace.command(*words.split())
+        assert done.returncode == 2 and "torchtitan: error: " in done.stderr, words
+
+
+def alternatives(kind):
+    """`one of 'a', 'b' or none` as a set, so that a type may grow."""
+    return set(re.split(r", | or | \| ", kind.removeprefix("one of ")))
+
+
+@pytest.mark.parametrize("section", sorted({key.partition(".")[0] for key in KEYS}))
+def test_keys_keep_their_defaults_and_types(workspace, section):
+    found = surface.keys(workspace, section)
+    for key, (default, kind) in KEYS.items():
+        if key.startswith(f"{section}."):
+            assert found[key][0] == default, key
+            accepted = alternatives(found[key][1])
+            for lost in alternatives(kind) - accepted:
+                assert lost.startswith("'") and "str" in accepted, f"{key} no longer takes {lost}"
+
+
+@pytest.mark.parametrize("config", surface.CONFIGS)
+def test_released_files_resolve_as_before_and_are_still_shipped(workspace, config):
+    column = surface.CONFIGS.index(config)
+    released = {key: row[column] for key, row in surface.pinned("values").items()}
+    found = surface.values(workspace, RELEASE / "configs" / config)
+    assert {key: found.get(key) for key in released} == released
+    assert released.keys() <= surface.values(workspace, config).keys()
+
+
+def test_spellings_on_the_command_line(workspace):
+    found = surface.values(
+        workspace,
+        *("--job.config_file", RELEASE / "configs/rl_ft.toml", "--dump_folder", "elsewhere"),
+        *("--training.steps=7", "--rl.groups-per-step", "8", "--debug.seed", "none"),
+        *("--recovery.autoresume", "--observability.no-status-page"),
+        *("--rollout.stop_token_ids", "1,2", "--rollout.engine_args", '["--enable-metrics"]'),
+    )
+    expected = {
+        "job.dump_folder": "elsewhere",
+        "training.steps": "7",
+        "rl.groups_per_step": "8",
+        "debug.seed": "none",
+        "recovery.adlr_autoresume": "true",
+        "observability.status_page": "false",
+        "rollout.stop_token_ids": "[1, 2]",
+        "rollout.engine_args": '["--enable-metrics"]',
+    }
+    assert {key: found[key] for key in expected} == expected
+
+
+def test_another_package_adds_a_section(workspace):
+    package = workspace.path / "released_plugin-1.0.dist-info"
+    package.mkdir()
+    (package / "METADATA").write_text("Name: released_plugin\nVersion: 1.0\n")
+    (package / "entry_points.txt").write_text(
+        "[torchtitan_rl_ft.sections]\ngreeting = released_plugin:GreetingSection\n"
+    )
+    listing = workspace.output("check", "--quick", "rl_ft.toml", "--greeting.text", "hi")
+    assert "greeting.text\thi\tcommand line" in listing.splitlines()
+
+
+def test_doctor_json(workspace):
+    done = workspace.command("doctor", "--json")
+    report = json.loads(done.stdout)
+    assert done.returncode == (0 if report["ok"] else 1)
+    assert report["findings"][0].keys() >= {"name", "ok", "text", "mend"}

@@ -1,0 +1,78 @@
+"""What the release stored still opens. Its job was killed in step 6, with step 4 saved."""
+
+import json
+
+import pytest
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.journal.audit import audit
+from torchtitan_rl_ft.observability.ettr import measure
+from torchtitan_rl_ft.observability.events import read_events
+from torchtitan_rl_ft.rollout.dumps import load_dump
+from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
+
+from . import surface
+from .harness import edit_journal
+
+
+@pytest.fixture
+def killed(workspace):
+    return workspace.restore()
+
+
+def test_status_and_reports_as_json(killed):
+    found = surface.documents(killed)
+    assert surface.missing_fields("stored_fields", found) == {}
+    status, report, ledger = found.values()
+    assert status["last_step"] == report["steps"] == ledger["tip"]["step"] == 5
+    assert report["rewards"] == [row["reward/mean"] for row in killed.metrics()]
+    assert ledger["ok"] and audit(killed.run / "journal").problems == []
+
+
+def test_status_report_and_trace_for_people(killed):
+    assert str(killed.run) in killed.output("status", "run")
+    assert "100000" in killed.output("report", "run")
+    killed.output("report", "run", "--trace", "trace.json")
+    assert json.loads((killed.path / "trace.json").read_text())["traceEvents"]
+
+
+def test_a_broken_ledger_exits_with_1(killed):
+    edit_journal(killed.path, "DELETE FROM commits WHERE step = 3")
+    done = killed.command("report", "run", "--ledger", "--json")
+    assert done.returncode == 1 and json.loads(done.stdout)["problems"]
+
+
+def test_the_resolved_configuration(killed):
+    stored = json.loads((killed.run / "config.resolved.json").read_text())["values"]
+    stored["job"]["dump_folder"] = str(killed.run)
+    job = Resolved.read(killed.run)
+    assert {s: {k: job.get(f"{s}.{k}") for k in keys} for s, keys in stored.items()} == stored
+
+
+def test_the_event_log(killed):
+    log = killed.run / "events.jsonl"
+    events = list(read_events(log))
+    assert len(events) == len(log.read_text().splitlines())
+    ettr = measure(events)
+    assert ettr.steps == 5 and 0 < ettr.strict.ratio < ettr.paper.ratio < 1
+
+
+def test_the_serving_session(killed):
+    (listed,) = killed.json("status")
+    assert (listed["session"], listed["run_folder"]) == ("released", str(killed.run))
+    assert listed["serving"]["alive"] is False
+    assert [(engine["slot"], engine["state"]) for engine in listed["engines"]] == [(0, "dead")]
+    killed.output("stop", "released")
+    assert killed.json("status") == []
+
+
+def test_dumps(killed):
+    rollout = load_dump(killed.run / "rollouts/5.safetensors")
+    trained = load_train_dump(killed.run / "trained/5.safetensors")
+    assert (trained.step, trained.batch_digest) == (5, rollout.digest)
+    assert trained.arrays["policy_logprobs"].shape == rollout.batch.arrays["tokens"].shape
+    samples = list(rollout.samples())
+    assert sum(sample.reward for sample in samples) / 16 == killed.metrics()[4]["reward/mean"]
+    for sample in samples:
+        assert sample.prompt["answer"] == {"sorted": "".join(sorted(sample.prompt["text"][:2]))}
+        assert len(sample.output_ids) == len(sample.logprobs) == len(sample.versions) > 0

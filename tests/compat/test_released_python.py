@@ -1,0 +1,47 @@
+"""Python names that the release documented: every call that was valid stays valid."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from .surface import pinned
+
+pytestmark = pytest.mark.timeout(120)
+
+RELEASED = pinned("python")
+POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD", "VAR_POSITIONAL")
+READ_SIGNATURES = """
+import json, sys
+sys.path.append(sys.argv[1])
+from compat.surface import parameters, pinned
+print(json.dumps({name: parameters(name) for name in pinned("python")}))
+"""
+
+
+def test_signatures(tmp_path):
+    """In another process, because importing the trainer patches TorchTitan for the CPU."""
+    command = [sys.executable, "-c", READ_SIGNATURES, Path(__file__).parents[1]]
+    found = json.loads(subprocess.check_output(command, cwd=tmp_path).splitlines()[-1])
+    broken = {name: list(breaks(old or [], found[name] or [])) for name, old in RELEASED.items()}
+    assert {name: why for name, why in broken.items() if why} == {}
+
+
+def breaks(old, new):
+    remaining = {name: (place, kind, default) for place, (name, kind, default) in enumerate(new)}
+    for place, (name, kind, default) in enumerate(old):
+        if name not in remaining:
+            yield f"{name} is gone"
+            continue
+        new_place, new_kind, new_default = remaining.pop(name)
+        if new_kind not in (kind, "POSITIONAL_OR_KEYWORD"):
+            yield f"{name} is now {new_kind}"
+        if kind in POSITIONAL and new_place != place:
+            yield f"{name} has moved"
+        if default not in ("required", new_default):
+            yield f"{name} was {default} and is now {new_default}"
+    for name, (_, _, default) in remaining.items():
+        if default == "required":
+            yield f"{name} is new and required"
