@@ -11,6 +11,9 @@
   which its owner removes.
 * `--enable-deterministic-inference` is what makes SGLang honour a request's `sampling_seed`. It
   is refused for the CPU's attention backend and installs Triton kernels; both are CUDA matters.
+* The `torch_native` attention backend loops over requests in Python. It is batched here.
+* Requests that arrive together each prefill their common prompt. Here the first one does, and the
+  others find it in the prefix cache one pass later.
 
 Importing this module changes nothing and needs no torch; `main` does the work.
 """
@@ -24,7 +27,7 @@ import os
 import sys
 import tempfile
 import types
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +54,12 @@ ARGUMENTS = (
 
 MODEL_MODULES = "sglang/srt/models"
 
+ATTENTION_BATCH_TOKENS = 8192
+"""Cached tokens, padding included, that one attention call gathers for its requests."""
+
+SHARED_PREFIX_TOKENS = 8
+"""A shorter uncached common prefix is not worth another forward pass."""
+
 _libraries: list[Any] = []
 """Op libraries that were defined; a definition goes when its object does."""
 
@@ -63,6 +72,8 @@ def main(argv: Sequence[str]) -> None:
     _define_seed_hash()
     _allow_deterministic_sampling()
     _keep_out_of_shared_memory()
+    _batch_attention()
+    _prefill_shared_prefixes_once()
     # Everything that the children need, before they are forked.
     import sglang.srt.entrypoints.http_server
     import sglang.srt.managers.detokenizer_manager
@@ -142,6 +153,93 @@ def _architectures(argv: Sequence[str]) -> list[str]:
             except (OSError, ValueError):
                 return []
     return []
+
+
+# Attention and prefill ------------------------------------------------------------------------
+
+
+def _batch_attention() -> None:
+    """Use `batched_attention` for causal self-attention without a sliding window."""
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend as Backend
+
+    def batched(loop: Callable[..., Any], *, decoding: bool) -> Callable[..., Any]:
+        def run(self: Any, *args: Any, **options: Any) -> Any:
+            query, output, keys, values, slots, requests, lengths, *extend, encoder_lens = args
+            causal = decoding or options["causal"]
+            if not causal or encoder_lens is not None or options["sliding_window_size"] is not None:
+                return loop(self, *args, **options)
+            new = lengths.new_ones(len(lengths)) if decoding else extend[-1]
+            slots = slots[requests, : int(lengths.max())]
+            return output.copy_(
+                batched_attention(query, keys, values, slots, lengths, new, options["scaling"])
+            )
+
+        return run
+
+    Backend._run_sdpa_forward_decode = batched(Backend._run_sdpa_forward_decode, decoding=True)
+    Backend._run_sdpa_forward_extend = batched(Backend._run_sdpa_forward_extend, decoding=False)
+
+
+def batched_attention(
+    query: Any, keys: Any, values: Any, slots: Any, lengths: Any, new: Any, scale: float
+) -> Any:
+    """Causal attention of R requests over a KV cache; returns [T, heads, dim].
+
+    Request r has `lengths[r]` tokens, stored at `slots[r]` of `keys` and `values` [slots, KV heads,
+    dim]. `query` [T, heads, dim] holds the last `new[r]` tokens of each request in turn.
+    """
+    import torch
+
+    output = query.new_empty(*query.shape[:2], values.shape[-1])
+    query_ends = new.cumsum(0)
+    for n, requests in _attention_batches(lengths, new):
+        from_end, length = torch.arange(-n, 0), lengths[requests, None]
+        columns = torch.arange(int(length.max()))
+        # Pad with the request's own last token: a stale slot may hold a NaN, which no mask hides.
+        cached = slots[requests[:, None], columns.minimum(length - 1)]
+        k, v = (
+            cache.index_select(0, cached.flatten()).unflatten(0, cached.shape).to(query.dtype)
+            for cache in (keys, values)
+        )
+        rows = query_ends[requests, None] + from_end
+        output[rows] = torch.nn.functional.scaled_dot_product_attention(
+            query[rows].transpose(1, 2),
+            k.transpose(1, 2),
+            v.transpose(1, 2),
+            attn_mask=columns <= (length + from_end)[:, None, :, None],
+            scale=scale,
+            enable_gqa=True,
+        ).transpose(1, 2)
+    return output
+
+
+def _attention_batches(lengths: Any, new: Any) -> Iterator[tuple[int, Any]]:
+    """Yield a number of new tokens and the indices of requests that have it, longest first."""
+    longest_first = lengths.argsort(descending=True, stable=True)
+    for n in new.unique().tolist():
+        requests = longest_first[new[longest_first] == n]
+        while len(requests):
+            size = max(1, ATTENTION_BATCH_TOKENS // int(lengths[requests[0]]))
+            yield n, requests[:size]
+            requests = requests[size:]
+
+
+def _prefill_shared_prefixes_once() -> None:
+    """Leave a request in the queue while another one of the same pass computes its prefix."""
+    from sglang.srt.managers.schedule_policy import AddReqResult, PrefillAdder
+
+    add = PrefillAdder.add_one_req
+
+    def add_unless_shared(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
+        tokens, end = req.full_untruncated_fill_ids, req.prefix_len + SHARED_PREFIX_TOKENS
+        reusable = end <= req._compute_max_prefix_len(len(tokens))
+        if reusable and self.tree_cache.supports_prefix_sharing():
+            prefix = tokens[:end]
+            if any(other.full_untruncated_fill_ids[:end] == prefix for other in self.can_run_list):
+                return AddReqResult.CONTINUE
+        return add(self, req, *args, **kwargs)
+
+    PrefillAdder.add_one_req = add_unless_shared
 
 
 # Seeded sampling ------------------------------------------------------------------------------

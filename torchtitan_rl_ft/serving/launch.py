@@ -158,6 +158,7 @@ class SGLangLauncher:
         if self._on_cpu:
             env |= sglang_cpu.ENVIRONMENT
         env["TMPDIR"] = str(scratch)
+        env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")
         env.setdefault("HF_HUB_OFFLINE", "1")  # everything that it loads is a folder here

@@ -1,0 +1,33 @@
+"""The batched attention of CPU engines against one causal attention per request."""
+
+import pytest
+import torch
+
+from torchtitan_rl_ft.platform.sglang_cpu import ATTENTION_BATCH_TOKENS, batched_attention
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [(5, 1), (1, 1), (9, 1)],
+        [(5, 5), (9, 1), (12, 5), (7, 2), (3, 1)],
+        [(4, 1), *[(ATTENTION_BATCH_TOKENS // 16, 1)] * 17],
+    ],
+    ids=["decode", "prefill-after-cached-prefixes", "several-calls"],
+)
+def test_each_request_attends_to_its_own_tokens_only(requests):
+    torch.manual_seed(0)
+    lengths, new = torch.tensor(requests).T
+    slots = torch.randperm(len(lengths) * int(lengths.max())).view(len(lengths), -1).int()
+    keys, values = torch.full((2, slots.numel(), 2, 8), torch.nan)
+    queries, expected = [], []
+    for own, (length, n) in zip(slots, requests, strict=True):
+        q, k, v = (torch.randn(length, heads, 8) for heads in (4, 2, 2))
+        keys[own[:length]], values[own[:length]] = k, v
+        whole = torch.nn.functional.scaled_dot_product_attention(
+            *(x.transpose(0, 1) for x in (q, k, v)), is_causal=True, scale=0.3, enable_gqa=True
+        )
+        queries.append(q[-n:])
+        expected.append(whole.transpose(0, 1)[-n:])
+    found = batched_attention(torch.cat(queries), keys, values, slots, lengths, new, 0.3)
+    torch.testing.assert_close(found, torch.cat(expected))
