@@ -59,7 +59,7 @@ def accuracy(model_path: str, rows: list[dict[str, Any]], max_new_tokens: int) -
     model = AutoModelForCausalLM.from_pretrained(model_path, dtype=torch.float32)
     responses = []
     for start in range(0, len(rows), BATCH):
-        chats = [[{"role": "user", "content": r["question"]}] for r in rows[start : start + BATCH]]
+        chats = [row["prompt"] for row in rows[start : start + BATCH]]
         inputs = tokenizer.apply_chat_template(
             chats, add_generation_prompt=True, padding=True, return_tensors="pt", return_dict=True
         )
@@ -84,7 +84,9 @@ def main() -> int:
 
     print("\nscoring the initial and the exported model with transformers", flush=True)
     config = json.loads((folder / "config.resolved.json").read_bytes())["values"]
-    rows = json.loads((folder / "eval.json").read_bytes())["answers"]
+    held_out = {a["question"] for a in json.loads((folder / "eval.json").read_bytes())["answers"]}
+    data = map(json.loads, Path(config["data"]["path"]).read_text().splitlines())
+    rows = [row for row in data if row["prompt"][-1]["content"] in held_out]
     limit = config["rollout"]["max_response_tokens"]
     before = accuracy(config["model"]["hf_assets_path"], rows, limit)
     after = accuracy(str(folder / "export"), rows, limit)

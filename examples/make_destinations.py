@@ -28,7 +28,10 @@ def main() -> None:
     for origin, destination in rng.sample(trips, ROWS):
         name = rng.choice(NAMES.split())
         sentence = rng.choice(SENTENCES).format(name=name, origin=origin, destination=destination)
-        prompt = f"{sentence} Name only the destination city."
+        prompt = [
+            {"role": "system", "content": "Answer with one word."},
+            {"role": "user", "content": f"{sentence}\nDestination city:"},
+        ]
         print(json.dumps({"prompt": prompt, "answer": destination}))
 
 

@@ -555,7 +555,7 @@ def test_a_job_without_fault_tolerance_has_one_group_and_no_timeout_rule(tmp_pat
 
 
 @pytest.mark.parametrize(
-    "name", [f.name for f in files("torchtitan_rl_ft").joinpath("configs").iterdir()]
+    "name", [f.name for f in files("torchtitan_rl_ft").joinpath("configs").iterdir() if f.is_file()]
 )
 def test_every_shipped_file_passes(report: Reporter, name: str) -> None:
     assert name.endswith(".toml")

@@ -23,6 +23,8 @@ DATA_DEFAULTS: dict[str, Any] = {
     "fault_tolerance.manager_timeout_s": 300,
     "comm.train_timeout_seconds": 300,
     "comm.init_timeout_seconds": 600,
+    # With a real model, the transfer is most of any heal.
+    "fault_tolerance.heal_warn_share": 1.0,
 }
 
 TINY_MODEL_LIMITS = {"rollout.max_prompt_tokens": 256, "rollout.max_response_tokens": 16}

@@ -12,7 +12,7 @@ def compute_score(
     given, wanted = words(solution_str), words(str(ground_truth))
     if given == wanted:
         return {"score": 1.0, "accuracy": 1.0}
-    # An untrained model never gives the answer alone, so it needs partial credit to learn from:
+    # An untrained model rarely gives the answer alone, so it needs partial credit to learn from:
     # the shorter a response that contains the answer, the better.
     contains = bool(given) and set(wanted) <= set(given)
     return {"score": len(wanted) / (len(given) + 1) if contains else 0.0, "accuracy": 0.0}
