@@ -54,10 +54,7 @@ class PolicyExporter:
             except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
                 final = isinstance(e, RoleRefused) and e.status != 503
                 if final or time.monotonic() >= deadline:
-                    raise ExportError(
-                        f"cannot export step {policy.step}: {e}; `torchtitan export` can export a "
-                        "checkpoint instead"
-                    ) from e
+                    raise ExportError(f"cannot export step {policy.step}: {e}") from e
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1
 

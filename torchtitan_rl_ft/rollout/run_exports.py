@@ -37,6 +37,5 @@ class RunExports:
         try:
             await self._exporter.export(policy, target, extra)
         except ExportError as e:
-            remedy = f"`torchtitan export {self._folder.path} OUT` exports a checkpoint"
-            cause = f"step {policy.step} was not exported: {e}; {remedy}"
+            cause = f"{e}; use `torchtitan export {self._folder.path} OUT` to export a checkpoint"
             self._events.emit(Kind.WARN, cause=cause)
