@@ -19,8 +19,6 @@ from torch.nn import functional
 
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
-DROPOUT_UNTIL = int(os.environ.get("PROBE_DROPOUT_UNTIL", "0"))
-
 draws: list[float] = []
 """Of Python's, NumPy's and torch's generator, before the step that runs."""
 
@@ -28,8 +26,8 @@ draws: list[float] = []
 def install() -> None:
     _slow_disk()
     _note_draws()
-    if DROPOUT_UNTIL:
-        _drop_out()
+    if until := int(os.environ.get("PROBE_DROPOUT_UNTIL", "0")):  # a fork has its own environment
+        _drop_out(until)
 
 
 def _slow_disk() -> None:
@@ -53,14 +51,14 @@ def _note_draws() -> None:
     RLFaultTolerantTrainer.seed_step = noting
 
 
-def _drop_out() -> None:
+def _drop_out(until: int) -> None:
     build = RLFaultTolerantTrainer.__init__
 
     def built(self, config) -> None:
         build(self, config)
 
         def dropped(module, args, output):
-            return functional.dropout(output, 0.1 if self.lineage.step < DROPOUT_UNTIL else 0.0)
+            return functional.dropout(output, 0.1 if self.lineage.step < until else 0.0)
 
         for part in self.model_parts:
             part.norm.register_forward_hook(dropped)

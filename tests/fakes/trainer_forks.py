@@ -38,6 +38,8 @@ def start(order: dict) -> int:
         os.closerange(3, 64)
         sys.argv = ["trainer_probe.py"]
         code = trainer_probe.main()
+    except SystemExit as end:
+        code = end.code if isinstance(end.code, int) else int(end.code is not None)
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:

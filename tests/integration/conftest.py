@@ -92,7 +92,7 @@ class ServingRole:
         }
         return self.client.post("/v1/generate", body, deadline_s=70)["samples"]
 
-    def until(self, predicate: Any, timeout_s: float = 60.0) -> float:
+    def until(self, predicate: Any, timeout_s: float = 120.0) -> float:
         """Seconds until `predicate()` holds."""
         start = time.monotonic()
         while not predicate():
@@ -155,7 +155,7 @@ def start_serving(
         return address.url if address is not None and address.pid == process.pid else None
 
     role = ServingRole(folder, model, process, RoleClient("serving", url, TOKEN))
-    end = time.monotonic() + 20
+    end = time.monotonic() + 60
     while url() is None:
         if process.poll() is not None or time.monotonic() > end:
             process.kill()

@@ -36,6 +36,7 @@ COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 CONFIG = "rl_ft_debug.toml"
 SUPERVISOR = "supervisor"
 WATCH_INTERVAL_S = 0.5
+WAIT_S = 150.0  # only guards against a hang: on a busy machine a start takes over a minute
 
 
 class Job:
@@ -111,7 +112,7 @@ class Job:
             )
         return self.processes[name]
 
-    def end(self, name: str = SUPERVISOR, timeout_s: float = 60.0) -> int:
+    def end(self, name: str = SUPERVISOR, timeout_s: float = WAIT_S) -> int:
         """Wait for the exit code of what was started as `name`."""
         try:
             return self.processes[name].wait(timeout=timeout_s)
@@ -165,7 +166,7 @@ class Job:
 
     # Waiting ----------------------------------------------------------------------------
 
-    def wait_for(self, condition: Callable[[], Any], what: str, timeout_s: float = 60.0) -> None:
+    def wait_for(self, condition: Callable[[], Any], what: str, timeout_s: float = WAIT_S) -> None:
         """Until `condition`, while what was started lives."""
         end = time.monotonic() + timeout_s
         while not condition():
@@ -174,10 +175,10 @@ class Job:
             assert time.monotonic() < end, f"waited {timeout_s} s for {what}\n{self.story()}"
             time.sleep(0.1)
 
-    def wait_step(self, step: int, timeout_s: float = 90.0) -> None:
+    def wait_step(self, step: int, timeout_s: float = WAIT_S) -> None:
         self.wait_for(lambda: self.step() >= step, f"step {step}", timeout_s)
 
-    def wait_event(self, kind: Kind, n: int = 1, timeout_s: float = 60.0, **data: Any) -> None:
+    def wait_event(self, kind: Kind, n: int = 1, timeout_s: float = WAIT_S, **data: Any) -> None:
         what = f"{n} {kind} events {data or ''}"
         self.wait_for(lambda: len(self.events(kind, **data)) >= n, what, timeout_s)
 

@@ -22,7 +22,7 @@ def test_a_stalled_rank_is_waited_for_in_the_first_step_only(tmp_path):
         "comm__train_timeout_seconds": TRAIN_TIMEOUT_S,
         "fault_tolerance__process_group_timeout_ms": 2000,
     }
-    with TrainerRun(tmp_path / "run", steps=100_000, groups=1, ranks=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=100_000, groups=1, ranks=2, forked=True, **keys) as run:
         stall = {"act": "sleep", "point": "forward_backward", "rank": 1, "sleep_s": STALL_S}
         run.order(0, **stall, step=1)
         run.start_all()
@@ -54,7 +54,7 @@ def test_a_lighthouse_with_a_smaller_minimum_is_refused_at_once(tmp_path):
     keys = {"fault_tolerance__min_replica_size": 2}
     other = ["--fault_tolerance.min_replica_size", "1"]
     other += ["--fault_tolerance.lighthouse_min_replicas", "1"]
-    with TrainerRun(tmp_path / "run", steps=10, groups=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=10, groups=2, forked=True, **keys) as run:
         run.start("host")
         run.lighthouse_args = other
         run.start("lighthouse")
@@ -72,7 +72,7 @@ def test_a_lighthouse_that_dies_is_waited_for_within_the_limits(tmp_path, retrie
         "fault_tolerance__quorum_timeout_s": timeout_s,
         "fault_tolerance__quorum_retries": retries,
     }
-    with TrainerRun(tmp_path / "run", steps=100_000, groups=1, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=100_000, groups=1, forked=True, **keys) as run:
         run.start_all()
         run.wait_step(2)
         run.kill("lighthouse")

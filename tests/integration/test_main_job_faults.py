@@ -70,7 +70,7 @@ def job(disturbed) -> Job:
 
 def settle(job: Job) -> None:
     """Until both groups train and both engines serve."""
-    job.wait_for(lambda: groups(job) == 2 and serving(job) == set(ENGINES), "a whole job", 90)
+    job.wait_for(lambda: groups(job) == 2 and serving(job) == set(ENGINES), "a whole job")
 
 
 def groups(job: Job) -> int:
@@ -168,7 +168,7 @@ def test_killed_role_is_restarted_alone(job, victim, restarted, longest_stall_s)
     faults.kill(before[victim], whole_tree=victim in ENGINES)
     job.wait_for(lambda: changed(job, before) == restarted, f"{restarted} to be started", 60)
     for name in restarted:
-        job.wait_for(lambda n=name: back(job, n, killed_mono_s), f"{name} to be back", 90)
+        job.wait_for(lambda n=name: back(job, n, killed_mono_s), f"{name} to be back")
     settle(job)
     go_on(job)
     assert changed(job, before) == restarted
@@ -211,7 +211,7 @@ def test_a_trainer_and_an_engine_are_killed_together(job):
         faults.kill(before[name], whole_tree=True)
     job.wait_for(lambda: changed(job, before) == victims, f"{victims} to be started", 60)
     for name in victims:
-        job.wait_for(lambda n=name: back(job, n, killed_mono_s), f"{name} to be back", 90)
+        job.wait_for(lambda n=name: back(job, n, killed_mono_s), f"{name} to be back")
     settle(job)
     go_on(job)
     assert changed(job, before) == victims

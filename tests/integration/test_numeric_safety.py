@@ -33,7 +33,7 @@ def test_a_spike_is_told_with_its_rank_and_a_flipped_bit_is_found_and_healed(tmp
         "recovery__check_for_large_grads": True,
         "recovery__replica_hash_interval": 5,
     }
-    with TrainerRun(tmp_path / "run", steps=90, groups=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=90, groups=2, forked=True, **keys) as run:
         run.start_all(host_args=("--slow-s", "0.15"))
         flip = {"kind": "flip", "replica": 1, "after": 12}
         spike = {"kind": "scale", "replica": 1, "after": 22, "factor": 1e3, "plus": 1e3, "times": 1}
@@ -59,7 +59,7 @@ def test_a_spike_is_told_with_its_rank_and_a_flipped_bit_is_found_and_healed(tmp
 @pytest.mark.row("I5")
 def test_a_group_that_computes_wrong_results_again_and_again_is_named_and_goes(tmp_path):
     keys = {"recovery__rerun_mode": "validate_results"}
-    with TrainerRun(tmp_path / "run", steps=90, groups=3, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=90, groups=3, forked=True, **keys) as run:
         run.start_all(host_args=("--slow-s", "0.15"))
         once = {"kind": "scale", "replica": 1, "after": 3, "factor": 1.5, "times": 1}
         always = {"kind": "scale", "replica": 2, "after": 8, "factor": 1.5}

@@ -92,7 +92,7 @@ class Lives:
 def lives(tmp_path_factory):
     path = tmp_path_factory.mktemp("lives") / "run"
     keys = {"checkpoint__interval": 3, "checkpoint__keep_latest_k": 2}
-    with TrainerRun(path, steps=STEPS, groups=1, **keys) as run:
+    with TrainerRun(path, steps=STEPS, groups=1, forked=True, **keys) as run:
         lives = Lives(run)
         run.env["PROBE_DROPOUT_UNTIL"] = str(DROPOUT_UNTIL)
         lives.live(11)

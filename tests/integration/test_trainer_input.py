@@ -22,7 +22,7 @@ def test_a_quorum_that_never_forms_ends_the_trainer_with_what_is_missing(tmp_pat
         "fault_tolerance__quorum_timeout_s": 4,
         "fault_tolerance__quorum_retries": 1,
     }
-    with TrainerRun(tmp_path / "run", steps=4, groups=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=4, groups=2, forked=True, **keys) as run:
         run.start("host", "lighthouse", "trainer-0")
         assert run.wait_exit("trainer-0", 120) == [ExitCode.FAILED], run.logs()
         (error,) = errors(run, "trainer-0.0.log")
@@ -34,7 +34,7 @@ def test_a_quorum_that_never_forms_ends_the_trainer_with_what_is_missing(tmp_pat
 @pytest.mark.row("H4")
 def test_ranks_that_see_different_checkpoint_folders_are_refused_with_both_paths(tmp_path):
     """Rank 1 is where the run folder is a copy, as on a host that does not mount it."""
-    with TrainerRun(tmp_path / "run", steps=4, groups=1, ranks=2) as run:
+    with TrainerRun(tmp_path / "run", steps=4, groups=1, ranks=2, forked=True) as run:
         run.start("host", "lighthouse")
         copy = tmp_path / "copy"
         shutil.copytree(run.run.path, copy)
