@@ -131,6 +131,28 @@ class Bench:
         return [e for e in self.events.events if e["kind"] == "move"]
 
 
+@pytest.mark.parametrize(("peer_installs", "expected"), [(True, [2, 2]), (False, [4, 0])])
+async def test_a_burst_waits_briefly_for_an_installing_engine(peer_installs, expected) -> None:
+    changes = Changes()
+
+    async def answers_last(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> None:
+        if peer_installs:
+            serving[:] = engines
+        changes.notify()
+        assert await changes.wait_until(lambda: sum(len(e.asked) for e in engines) == 4, 30)
+        await answers(engine, body, take)
+
+    engines = [ScriptedEngine(slot, answers_last) for slot in range(2)]
+    serving = engines[:1]
+    pool: Any = SimpleNamespace(servers=lambda group: serving)
+    router = Router(
+        pool, changes, EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: len(serving) < 2
+    )
+    request = GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], 60.0)
+    await asyncio.gather(*(router.generate(request) for _ in range(4)))
+    assert [len(e.asked) for e in engines] == expected
+
+
 # Continued ------------------------------------------------------------------------------------
 
 

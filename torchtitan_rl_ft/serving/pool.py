@@ -145,6 +145,13 @@ class EnginePool:
         whole = [e for e in ready if e.group.role in ("regular", "frozen")]
         return [*whole, *pairs(ready)]
 
+    def installing(self, name: str) -> bool:
+        """Whether an engine of group `name` is installing a version. Raises GroupUnknown."""
+        names = {g.name for g in chosen(engine_groups(self._shared.rollout), name)}
+        return any(
+            e.group.name in names and e.state is EngineState.INSTALLING for e in self.engines
+        )
+
     async def lend_memory(self, timeout_s: float) -> list[int]:
         """Have every engine give its memory up; slots of those that did. One that would not, or
         is not ready to, is retired, and replaced when the memory is taken back. Raises

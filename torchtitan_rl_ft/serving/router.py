@@ -38,6 +38,9 @@ RETRIED_STATUSES = frozenset({408, 429})
 GATEWAY_RETRY_S = 0.1
 """Before a request that failed is given to the gateway again; doubles."""
 
+INSTALL_GRACE_S = 2.0
+"""How long after the first request for a version others may wait for engines that install it."""
+
 Way = Server | GatewayRoute
 
 
@@ -98,7 +101,8 @@ class Work:
 
 class Router:
     """A group's samples go to one engine in one request, so that they share its prefix cache.
-    `stops`: tokens that end a sample by themselves, by group."""
+    `stops`: tokens that end a sample by themselves, by group. `installing`: whether an engine of a
+    group is installing a version."""
 
     def __init__(
         self,
@@ -110,10 +114,12 @@ class Router:
         stops: Mapping[str, Collection[int]],
         gateway: Gateway | None = None,
         clock: Callable[[], float] = time.monotonic,
+        installing: Callable[[str], bool] = lambda group: False,
     ) -> None:
         self._pool, self._changes, self._events = pool, changes, events
         self._engine_timeout_s, self._interval_tokens = engine_timeout_s, interval_tokens
         self._stops, self._gateway, self._clock = stops, gateway, clock
+        self._installing, self._newest_version, self._grace_end = installing, 0, 0.0
         self.drawn_tokens = 0
         """Received from engines."""
         self.wasted_tokens = 0
@@ -216,12 +222,30 @@ class Router:
             # It may choose the same engine again: until it is told that the engine is gone.
             delay_s = GATEWAY_RETRY_S * 2.0 ** (work.failures - 1)
             await asyncio.sleep(max(0.0, min(delay_s, end - self._clock())))
-        await self._changes.wait_until(lambda: bool(serving()), end - self._clock())
+        await self._await_engines(serving, group, end)
         if self._clock() >= end:
             return None
         if gateway is not None:
             return gateway.route(through())
         return choose(serving(), work.avoid)
+
+    async def _await_engines(
+        self, serving: Callable[[], Sequence[Server]], group: str, end: float
+    ) -> None:
+        """Wait until an engine serves, and briefly for its peers if it is busy. In sync mode all
+        requests of a step arrive when the first engine has the new version; it would get them all.
+        """
+
+        def ready() -> bool:
+            return not self._installing(group) or any(not e.in_flight for e in serving())
+
+        await self._changes.wait_until(lambda: bool(serving()), end - self._clock())
+        now, version = self._clock(), max((e.version or 0 for e in serving()), default=0)
+        if version > self._newest_version:
+            self._newest_version, self._grace_end = version, now + INSTALL_GRACE_S
+        if now < self._grace_end:
+            await self._changes.wait_until(ready, min(self._grace_end - now, (end - now) / 2))
+            await self._changes.wait_until(lambda: bool(serving()), end - self._clock())
 
     async def _ask(
         self,

@@ -122,6 +122,7 @@ class ServingService:
             rollout.stream_interval_tokens,
             {g.name: stop_tokens(launcher.model_path(g)) for g in self._groups},
             self.gateway,
+            installing=self.pool.installing,
         )
 
     def _make_relays(self, setup: RelaySetup) -> Relays:
