@@ -3,6 +3,7 @@
 import copy
 import threading
 import time
+import weakref
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -135,6 +136,16 @@ def test_state_travels_bitwise_and_the_donor_may_go_on(transports):
     got = fetch(joiner, donor.metadata())
     assert torch.equal(got["w"], torch.arange(6.0).view(2, 3))
     assert got["lr"] == 0.25 and got["nested"] == {"steps": [1, "a", None]}
+
+
+def test_the_donor_frees_its_copy_once_every_joiner_has_it(transports):
+    donor, joiner = transports
+    donor.send_checkpoint([1, 2], 3, {"w": torch.ones(1)}, timedelta(seconds=5))
+    freed = threading.Event()
+    weakref.finalize(donor._staged[1]["w"].untyped_storage(), freed.set)
+    for _ in range(2):
+        assert torch.equal(fetch(joiner, donor.metadata())["w"], torch.ones(1))
+    assert freed.wait(10)
 
 
 @pytest.mark.parametrize("step", [2, 4])

@@ -16,6 +16,7 @@ from torch.distributed.distributed_c10d import ReduceOp
 from torchtitan.experiments.torchft.config import FaultTolerance
 from torchtitan.experiments.torchft.manager import TorchFTManager
 
+from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.replica.live_state import LiveState
 from torchtitan_rl_ft.replica.rendezvous import RendezvousClient
 from torchtitan_rl_ft.replica.state_transport import StateTransport
@@ -222,6 +223,8 @@ class ReplicaGroup(TorchFTManager):
                 "could be committed. Start the lighthouse with the configuration of the job"
             )
         must_heal = bool(latest.heal)
+        if must_heal:
+            trim_heap()  # the received copy has been freed
         healed = must_heal and self._manager.errored() is None
         return Quorum(
             participants=self._manager.num_participants(),

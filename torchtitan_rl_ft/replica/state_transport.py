@@ -24,6 +24,8 @@ from torch.distributed._serialization import _streaming_load, _streaming_save
 from torch.utils._pytree import tree_map
 from torchft.checkpointing.transport import CheckpointTransport
 
+from torchtitan_rl_ft.platform.heap import trim_heap
+
 logger = logging.getLogger(__name__)
 
 BUFFER_BYTES = 1024 * 1024
@@ -61,6 +63,7 @@ class StateTransport(CheckpointTransport[Any]):
         self.transfer: Transfer | None = None  # the last state that was fetched
         self._token = token
         self._staged: tuple[int, Any] | None = None
+        self._unserved = 0  # joiners that have not fetched the staged state yet
         self._attempts = 0  # of the donor that are over
         self._changed = threading.Condition()
         self._timeout_s = timeout.total_seconds()
@@ -71,7 +74,8 @@ class StateTransport(CheckpointTransport[Any]):
             timeout = limit_s
 
             def do_GET(self) -> None:
-                transport._serve(self)
+                if transport._serve(self):
+                    trim_heap()
 
             def log_message(self, format: str, *args: Any) -> None:
                 logger.debug(format, *args)
@@ -100,8 +104,9 @@ class StateTransport(CheckpointTransport[Any]):
         self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta
     ) -> None:
         copy = tree_map(_to_host, state_dict)
+        trim_heap()
         with self._changed:
-            self._staged = (step, copy)
+            self._staged, self._unserved = (step, copy), len(dst_ranks)
             self._changed.notify_all()
 
     def disallow_checkpoint(self) -> None:
@@ -133,11 +138,12 @@ class StateTransport(CheckpointTransport[Any]):
         if wait:
             self._thread.join()
 
-    def _serve(self, request: BaseHTTPRequestHandler) -> None:
+    def _serve(self, request: BaseHTTPRequestHandler) -> bool:
+        """Returns whether the state was sent. The copy is dropped after the last joiner."""
         given = request.headers.get("Authorization", "")
         if not hmac.compare_digest(given.encode(), f"Bearer {self._token}".encode()):
             request.send_error(401, "missing or wrong token")
-            return
+            return False
         step = request.path.removeprefix("/state/")
         with self._changed:
             # The joiner may know of the quorum before this donor has copied its state.
@@ -149,11 +155,17 @@ class StateTransport(CheckpointTransport[Any]):
         if staged is None or step != str(staged[0]):
             have = "nothing" if staged is None else f"step {staged[0]}"
             request.send_error(409, f"asked for step {step}, offering {have}")
-            return
+            return False
         request.send_response(200)
         request.send_header("Content-Type", "application/octet-stream")
         request.end_headers()
         _streaming_save(staged[1], request.wfile)
+        with self._changed:
+            if self._staged is staged:
+                self._unserved -= 1
+                if not self._unserved:
+                    self._staged = None
+        return True
 
 
 class BoundedReader(io.RawIOBase):

@@ -23,6 +23,8 @@ from torchtitan_rl_ft.trainer import watch
 
 def main() -> int:
     watch.begin_early()
+    # Huge pages for large host tensors, which are otherwise faulted in 4 kB at a time each step.
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     # Imports make no garbage, and the collector takes a quarter of their time looking for it.
     gc.disable()
     from torchtitan_rl_ft.platform import torchtitan_cpu

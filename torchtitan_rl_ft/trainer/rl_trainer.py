@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import logging
 import math
@@ -34,6 +35,7 @@ from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
 from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.replica.group import ReplicaGroup
 from torchtitan_rl_ft.replica.live_state import LiveState
 from torchtitan_rl_ft.rpc.client import RoleClient
@@ -112,6 +114,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         group = dataclasses.replace(config.fault_tolerance, semi_sync_method=None)
         # The rollout role writes for the run as a whole (observability/metric_sinks.py).
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
+        config = _without_needless_fsdp(config)
         super().__init__(dataclasses.replace(config, fault_tolerance=group, metrics=metrics))
         torchtitan_cpu.prepare_model(self.model_parts)
         self._outer = None
@@ -323,6 +326,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def train(self) -> None:
         """Train until the ledger says stop. Raises SystemExit when the run has failed."""
         self.stepper.attach()
+        trim_heap()  # of the buffers that initialisation and loading used
         lineage = self.lineage
         self.ft_manager.join(self.state, self._token, lineage.step, lineage.batches_committed)
         self.link.tell(lambda: self._beats.start(self.lineage.state, self.clock.phase))
@@ -499,3 +503,21 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if hasattr(self, "ft_manager"):
             self.ft_manager.leave()
         super().close()
+
+
+def _without_needless_fsdp(config: RLFaultTolerantTrainer.Config) -> RLFaultTolerantTrainer.Config:
+    """A single CPU rank in float32 has nothing to shard or cast. FSDP would still copy every
+    parameter and gradient twice per micro-batch, which takes about a third of its time."""
+    training, spec = config.training, config.model_spec
+    needless = (
+        torchtitan_cpu.needed()
+        and os.environ.get("WORLD_SIZE") == "1"
+        and training.dtype == training.mixed_precision_param == "float32"
+        and config.parallelism.spmd_backend == "spmd_types"
+    )
+    if spec is None or not needless:
+        return config
+    unsharded = functools.partial(spec.parallelize_fn, skip_dp=True)
+    return dataclasses.replace(
+        config, model_spec=dataclasses.replace(spec, parallelize_fn=unsharded)
+    )
