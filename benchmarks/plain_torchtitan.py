@@ -31,6 +31,7 @@ from torchtitan_rl_ft.config_registry import base, finished  # noqa: E402
 from torchtitan_rl_ft.journal.views import prefix_views  # noqa: E402
 from torchtitan_rl_ft.trainer.packed_loss import packed_loss  # noqa: E402
 from torchtitan_rl_ft.trainer.packing import pack, plan_rows  # noqa: E402
+from torchtitan_rl_ft.trainer.rl_trainer import without_needless_fsdp  # noqa: E402
 
 SHAPE = [int(v) for v in sys.argv[4:7]]
 
@@ -84,7 +85,7 @@ SECONDS: list[float] = []
 
 
 def main() -> None:
-    ours = finished(base(), Resolved.read(sys.argv[1]))
+    ours = without_needless_fsdp(finished(base(), Resolved.read(sys.argv[1])))
     shared = {f.name for f in dataclasses.fields(TimedTrainer.Config)}
     values = {n: getattr(ours, n) for n in shared if n not in ("dataloader", "checkpoint")}
     values["training"] = dataclasses.replace(values["training"], steps=int(sys.argv[2]))

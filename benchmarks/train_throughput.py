@@ -66,6 +66,7 @@ def plain(folder: Path, steps: int, size: tuple[int, int, int]) -> list[float]:
     out = folder / "seconds.json"
     rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
     env = {**os.environ, **run.env, **rank, "MASTER_PORT": str(free_port())}
+    env.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as in the RL trainer
     command = [sys.executable, str(ROOT / "benchmarks" / "plain_torchtitan.py"), str(folder)]
     command += [str(steps), str(out), *(str(v) for v in size)]
     subprocess.run(command, env=env, check=True, capture_output=True, timeout=300)

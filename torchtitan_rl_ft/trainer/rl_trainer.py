@@ -114,7 +114,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         group = dataclasses.replace(config.fault_tolerance, semi_sync_method=None)
         # The rollout role writes for the run as a whole (observability/metric_sinks.py).
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
-        config = _without_needless_fsdp(config)
+        config = without_needless_fsdp(config)
         super().__init__(dataclasses.replace(config, fault_tolerance=group, metrics=metrics))
         torchtitan_cpu.prepare_model(self.model_parts)
         self._outer = None
@@ -505,7 +505,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         super().close()
 
 
-def _without_needless_fsdp(config: RLFaultTolerantTrainer.Config) -> RLFaultTolerantTrainer.Config:
+def without_needless_fsdp(config: RLFaultTolerantTrainer.Config) -> RLFaultTolerantTrainer.Config:
     """A single CPU rank in float32 has nothing to shard or cast. FSDP would still copy every
     parameter and gradient twice per micro-batch, which takes about a third of its time."""
     training, spec = config.training, config.model_spec
