@@ -142,7 +142,7 @@ def test_the_donor_frees_its_copy_once_every_joiner_has_it(transports):
     donor, joiner = transports
     donor.send_checkpoint([1, 2], 3, {"w": torch.ones(1)}, timedelta(seconds=5))
     freed = threading.Event()
-    weakref.finalize(donor._staged[1]["w"].untyped_storage(), freed.set)
+    weakref.finalize(donor._staged[1][-1].untyped_storage(), freed.set)
     for _ in range(2):
         assert torch.equal(fetch(joiner, donor.metadata())["w"], torch.ones(1))
     assert freed.wait(10)

@@ -3,7 +3,8 @@
 torchft's HTTP transport listens on all interfaces, asks for no credentials and unpickles what it
 receives. This one binds one host, wants the run's token, and loads tensors and plain values only.
 The donor copies its state before it serves it, so a joiner that freezes in the middle of a
-transfer never holds the donor up.
+transfer never holds the donor up. It sends the structure and then one tensor at a time, and frees
+each tensor once every joiner has it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import logging
 import threading
 import time
 import urllib.request
+from collections import deque
 from dataclasses import dataclass
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -21,7 +23,7 @@ from typing import Any
 
 import torch
 from torch.distributed._serialization import _streaming_load, _streaming_save
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_leaves, tree_map_only
 from torchft.checkpointing.transport import CheckpointTransport
 
 from torchtitan_rl_ft.platform.heap import trim_heap
@@ -29,6 +31,7 @@ from torchtitan_rl_ft.platform.heap import trim_heap
 logger = logging.getLogger(__name__)
 
 BUFFER_BYTES = 1024 * 1024
+TRIM_INTERVAL = 64  # tensors sent
 
 
 @dataclass(frozen=True)
@@ -62,8 +65,8 @@ class StateTransport(CheckpointTransport[Any]):
         """Raises OSError when the port is taken."""
         self.transfer: Transfer | None = None  # the last state that was fetched
         self._token = token
-        self._staged: tuple[int, Any] | None = None
-        self._unserved = 0  # joiners that have not fetched the staged state yet
+        self._staged: tuple[int, list[Any]] | None = None
+        self._unserved = 0  # joiners that have not asked for the staged state yet
         self._attempts = 0  # of the donor that are over
         self._changed = threading.Condition()
         self._timeout_s = timeout.total_seconds()
@@ -74,8 +77,11 @@ class StateTransport(CheckpointTransport[Any]):
             timeout = limit_s
 
             def do_GET(self) -> None:
-                if transport._serve(self):
-                    trim_heap()
+                parts = transport._accept(self)
+                while parts:
+                    _streaming_save(parts.popleft(), self.wfile)
+                    if len(parts) % TRIM_INTERVAL == 0:
+                        trim_heap()
 
             def log_message(self, format: str, *args: Any) -> None:
                 logger.debug(format, *args)
@@ -103,7 +109,9 @@ class StateTransport(CheckpointTransport[Any]):
     def send_checkpoint(
         self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta
     ) -> None:
-        copy = tree_map(_to_host, state_dict)
+        structure = tree_map_only(torch.Tensor, lambda _: torch.empty(0), state_dict)
+        tensors = [t for t in tree_leaves(state_dict) if isinstance(t, torch.Tensor)]
+        copy = [structure, *(t.detach().to("cpu", copy=True) for t in tensors)]
         trim_heap()
         with self._changed:
             self._staged, self._unserved = (step, copy), len(dst_ranks)
@@ -127,7 +135,11 @@ class StateTransport(CheckpointTransport[Any]):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(request, timeout=limit_s) as body:
             reader = BoundedReader(body, started_s + limit_s)
-            state = _streaming_load(io.BufferedReader(reader, BUFFER_BYTES), weights_only=True)
+            stream = io.BufferedReader(reader, BUFFER_BYTES)
+            structure = _streaming_load(stream, weights_only=True)
+            state = tree_map_only(
+                torch.Tensor, lambda _: _streaming_load(stream, weights_only=True), structure
+            )
         seconds = time.monotonic() - started_s
         self.transfer = Transfer(metadata, reader.n_bytes, started_s, seconds)
         return state
@@ -138,12 +150,12 @@ class StateTransport(CheckpointTransport[Any]):
         if wait:
             self._thread.join()
 
-    def _serve(self, request: BaseHTTPRequestHandler) -> bool:
-        """Returns whether the state was sent. The copy is dropped after the last joiner."""
+    def _accept(self, request: BaseHTTPRequestHandler) -> deque[Any] | None:
+        """Send the response's headers. Returns the parts of its body, or None after an error."""
         given = request.headers.get("Authorization", "")
         if not hmac.compare_digest(given.encode(), f"Bearer {self._token}".encode()):
             request.send_error(401, "missing or wrong token")
-            return False
+            return None
         step = request.path.removeprefix("/state/")
         with self._changed:
             # The joiner may know of the quorum before this donor has copied its state.
@@ -152,20 +164,18 @@ class StateTransport(CheckpointTransport[Any]):
                 lambda: self._staged is not None or self._attempts != now, self._timeout_s
             )
             staged = self._staged
-        if staged is None or step != str(staged[0]):
-            have = "nothing" if staged is None else f"step {staged[0]}"
-            request.send_error(409, f"asked for step {step}, offering {have}")
-            return False
-        request.send_response(200)
-        request.send_header("Content-Type", "application/octet-stream")
-        request.end_headers()
-        _streaming_save(staged[1], request.wfile)
-        with self._changed:
-            if self._staged is staged:
+            if staged is not None and step == str(staged[0]):
                 self._unserved -= 1
                 if not self._unserved:
                     self._staged = None
-        return True
+        if staged is None or step != str(staged[0]):
+            have = "nothing" if staged is None else f"step {staged[0]}"
+            request.send_error(409, f"asked for step {step}, offering {have}")
+            return None
+        request.send_response(200)
+        request.send_header("Content-Type", "application/octet-stream")
+        request.end_headers()
+        return deque(staged[1])
 
 
 class BoundedReader(io.RawIOBase):
@@ -188,9 +198,3 @@ class BoundedReader(io.RawIOBase):
         buffer[: len(data)] = data
         self.n_bytes += len(data)
         return len(data)
-
-
-def _to_host(value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return value.detach().to("cpu", copy=True)
-    return value
