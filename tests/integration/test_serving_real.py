@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,15 +22,25 @@ import httpx
 import psutil
 import pytest
 import transcript
-from conftest import FAKES, TOKEN, ServingRole, living, serving_role, start_serving, tree_of
+from conftest import (
+    FAKES,
+    TOKEN,
+    ServingRole,
+    end_sessions,
+    living,
+    serving_role,
+    start_serving,
+    tree_of,
+)
 from policies import tiny_model, token_of, write_policy
 from tombstone import Tombstone
 
+from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.footprint import IPC_PREFIXES, SHM
 from torchtitan_rl_ft.observability.events import EventList
 from torchtitan_rl_ft.rpc.client import RoleRefused
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId
 from torchtitan_rl_ft.serving.changes import Changes
 from torchtitan_rl_ft.serving.engine_client import EngineClient
 from torchtitan_rl_ft.serving.requests import GenerateRequest
@@ -282,32 +293,38 @@ def running_requests(role: ServingRole) -> int:
 def test_a_killed_engine_is_replaced_and_loses_no_request(real_serving: ServingRole) -> None:
     first, second = real_serving.engines()
     before = real_serving.status()["version"]
+    drawn = real_serving.status()["drawn_tokens"]
     victims = tree_of(second["pid"])
-    with ThreadPoolExecutor(16) as threads:
+    with ThreadPoolExecutor(16) as threads, ExitStack() as held:
         asked = [
             threads.submit(real_serving.generate, f"kill-{i}", n=4, sampling=LONG)
             for i in range(16)
         ]
-        time.sleep(1.0)
+        real_serving.until(lambda: real_serving.status()["drawn_tokens"] > drawn)
+        real_serving.until(lambda: real_serving.engines()[1]["in_flight"] > 0)
         os.kill(second["pid"], signal.SIGKILL)
         killed = time.monotonic()
         real_serving.until(lambda: real_serving.engines()[1]["state"] != "serving", 5)
         assert time.monotonic() - killed < 1.0
         real_serving.until(lambda: exits_of(real_serving, second["pid"]) != [], 10)
         tombstone = Tombstone(second["url"])
+        # The replacement is held in its start, however long the survivor takes.
+        real_serving.until(lambda: real_serving.engines()[1]["pid"] not in (None, second["pid"]))
+        held.enter_context(faults.stopped(ProcessId.of(real_serving.engines()[1]["pid"])))
         samples = [s for future in asked for s in future.result()]
-    assert len(samples) == 64
-    assert all(len(s["output_ids"]) == 480 for s in samples)
-    # The check at the end of a rollout, versions that are published while the new one boots, and
-    # requests.
-    began = time.monotonic()
-    checked = real_serving.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
-    assert time.monotonic() - began < 5.0
-    assert checked == {"checked": 1, "retired": []}  # the survivor is all there is
-    for step in (7, 8):
-        assert real_serving.publish(step, scale=1 + step / 100, wait="first")["installed"] == [0]
-        assert {s["engine"] for s in real_serving.generate(f"beside-{step}")} == {"engine-0"}
-    real_serving.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
+        assert len(samples) == 64
+        assert all(len(s["output_ids"]) == 480 for s in samples)
+        # The check at the end of a rollout, versions that are published while the new one boots,
+        # and requests.
+        began = time.monotonic()
+        checked = real_serving.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
+        assert time.monotonic() - began < 5.0
+        assert checked == {"checked": 1, "retired": []}  # the survivor is all there is
+        for step in (7, 8):
+            published = real_serving.publish(step, scale=1 + step / 100, wait="first")
+            assert published["installed"] == [0]
+            assert {s["engine"] for s in real_serving.generate(f"beside-{step}")} == {"engine-0"}
+        real_serving.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
     version = real_serving.status()["version"]
     real_serving.until_served(version)
     tombstone.close()
@@ -393,6 +410,10 @@ def test_engines_outlive_a_killed_role_and_versions_go_on(tmp_path: Path) -> Non
             role.process.kill()
             role.process.wait(10)
             assert lost.exception() is not None
+    except BaseException:
+        role.process.kill()
+        end_sessions(tmp_path)  # the engines would outlive a failed test too
+        raise
     finally:
         role.process.kill()
         role.client.close()

@@ -86,12 +86,12 @@ def test_the_time_limit_is_by_one_clock_whatever_the_ranks_say(two_lives):
 def test_stops_at_every_interval_go_on_as_if_uninterrupted(tmp_path):
     """The last one saves nothing: it ends by itself, and only that is switched off."""
     keys = {"recovery__disable_last_saving": True, "checkpoint__interval": 1000}
-    with TrainerRun(tmp_path / "whole", steps=14, groups=1, **keys) as whole:
+    with TrainerRun(tmp_path / "whole", steps=14, groups=1, forked=True, **keys) as whole:
         whole.start_all()
         assert whole.wait_exit("trainer-0") == [0], whole.logs()
         assert steps_of(whole) == list(range(1, 15)) and saved(whole) == []
     with TrainerRun(
-        tmp_path / "parts", steps=16, groups=1, recovery__exit_interval=7, **keys
+        tmp_path / "parts", steps=16, groups=1, recovery__exit_interval=7, forked=True, **keys
     ) as run:
         run.start("lighthouse")
         for last in (7, 14):
@@ -112,7 +112,7 @@ def test_one_group_leaves_at_a_boundary_and_comes_back_while_the_other_goes_on(t
     """What a scheduler of per-group jobs does: it ends one with SIGTERM, and starts it again for
     its exit code."""
     keys = {"recovery__exit_signal_handler": True}
-    with TrainerRun(tmp_path / "run", steps=4000, groups=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=4000, groups=2, forked=True, **keys) as run:
         run.start_all()
         run.wait_for(lambda: run.metrics() and run.metrics()[-1]["participants"] == 2, "both")
         survivor = run.processes["trainer-0"][0].pid
