@@ -8,6 +8,7 @@ from pathlib import Path
 
 EXTENDED = [
     # Whole jobs.
+    "test_model_families_real.py",
     "test_main_job_faults.py::test_a_trainer_and_an_engine_are_killed_together",
     "test_main_job_faults.py::test_stopped_trainer_comes_back",
     "test_main_job_faults.py::test_interrupted_in_a_step_then_killed_then_finished",
