@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 TORCHTITAN = [sys.executable, "-m", "torchtitan_rl_ft"]
-FAULTS = ["kill trainer-1 at step 3", "kill engine-1 at step 7"]
+FAULTS = ["kill trainer-1 at step 2", "kill engine-1 at step 6"]
 MIN_GAIN = 0.5
 BATCH = 25
 
@@ -32,20 +32,21 @@ def train(folder: Path, overrides: list[str]) -> int:
         while job.poll() is None:
             with contextlib.suppress(KeyboardInterrupt):  # the job gets it too, and cleans up
                 shared = shutil.disk_usage("/dev/shm").used - shared_before
-                peak = max(peak, private_memory() + shared)
-                time.sleep(0.5)
+                peak = max(peak, process_memory() + shared)
+                time.sleep(1)
     if job.returncode:
         sys.exit(job.returncode)
     return peak
 
 
-def private_memory() -> int:
-    """Resident anonymous memory of all processes below this one."""
+def process_memory() -> int:
+    """Proportional set size of all processes below this one, without shared memory."""
     total = 0
     for process in psutil.Process().children(recursive=True):
-        with contextlib.suppress(psutil.Error):
-            memory = process.memory_info()
-            total += memory.rss - memory.shared
+        with contextlib.suppress(OSError, KeyError):  # it has ended
+            text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+            kib = dict(re.findall(r"(\w+): +(\d+) kB", text))
+            total += 1024 * (int(kib["Pss"]) - int(kib["Pss_Shmem"]))
     return total
 
 

@@ -69,6 +69,8 @@ def test_wheel_holds_the_package_with_configs_and_schema_and_nothing_else(wheel)
         assert f"torchtitan_rl_ft/configs/{name}" in names
     for path in (ROOT / "torchtitan_rl_ft").rglob("*.json"):
         assert f"{path.relative_to(ROOT)}" in names
+    for name in ("data.jsonl", "reward.py"):
+        assert f"torchtitan_rl_ft/configs/destinations/{name}" in names
     assert "torchtitan_rl_ft/py.typed" in names
     assert "torchtitan_rl_ft/observability/status_page.html" in names
     assert not any("fake" in name for name in names)
