@@ -254,6 +254,10 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
     resolved = _resolve(args.file, args.run_folder, overrides, needed="a job to run")
     _quick_checks(resolved, starting=True)
+    if args.role is None and resolved.sections.data.path and _generates(resolved):
+        from torchtitan_rl_ft.commands.preview import check_data
+
+        check_data(resolved)
     try:
         if args.role is not None and ATTEMPT_ENV not in os.environ:
             from torchtitan_rl_ft.roles import job
@@ -297,7 +301,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
         if report.problems:
             raise ConfigError(report.problems)
         _say(report.summary)
-        if debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY:
+        if _generates(resolved):
             _say(check_inputs(resolved, _warn))
     _say("the configuration is good")
     return ExitCode.DONE
@@ -488,6 +492,10 @@ def _resolve(
             f"(shipped with the package: {', '.join(shipped())})"
         )
     return resolve_overrides(overrides)
+
+
+def _generates(resolved: Resolved) -> bool:
+    return debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY
 
 
 def _quick_checks(resolved: Resolved, *, starting: bool) -> None:

@@ -65,6 +65,18 @@ def test_bad_input_is_one_error(run, command, keys, message):
     assert code == 2 and message in error and "Traceback" not in err
 
 
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        (("--data.answer_key", "result"), "'question', 'answer'"),
+        (("--rollout.max_prompt_tokens", "2"), "the prompts are too long (3 to 5 tokens)"),
+    ],
+)
+def test_a_run_with_bad_data_starts_nothing(run, keys, message):
+    code, _, err = run("run", "job.toml", *keys)
+    assert code == 2 and message in err and not Path("outputs").exists()
+
+
 def test_init_writes_a_short_job_that_works_from_another_folder(run):
     assert run("init", "my job")[0] == 0
     lines = Path("my job/job.toml").read_text().splitlines()

@@ -1,4 +1,4 @@
-"""`torchtitan preview`: opens a job's data and rewards as the rollout role does."""
+"""Opens a job's data and rewards as the rollout role does, for `preview`, `check` and `run`."""
 
 from __future__ import annotations
 
@@ -52,10 +52,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
     ConfigError."""
     with _context(resolved, may_be_missing=True) as context:
         first, found = _data(resolved, context, warn)
-        lengths = found["prompt_tokens"]
-        if lengths["too_long"] == lengths["measured"] == found["rows"]:
-            where = resolved.where("rollout.max_prompt_tokens")
-            raise ConfigError(f"every prompt is too long: raise {where}")
+        _require_usable_prompts(resolved, found)
         plugins.load_filter(resolved.sections.rl.filter, context)
         answer = (
             first.answer[0] if first.answer and isinstance(first.answer, list) else first.answer
@@ -66,6 +63,22 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         f"data: {_rows(found)}; the response {response[:60]!r} to the first prompt gets reward "
         f"{_number(reward)}"
     )
+
+
+def check_data(resolved: Resolved) -> None:
+    """Refuse bad data before a run downloads weights or starts a role. The rollout role reports
+    the warnings. Raises ConfigError."""
+    with _context(resolved) as context:
+        _require_usable_prompts(resolved, _data(resolved, context, lambda warning: None)[1])
+
+
+def _require_usable_prompts(resolved: Resolved, found: dict[str, Any]) -> None:
+    tokens = found["prompt_tokens"]
+    if found["rows"] and tokens["min"] > tokens["limit"]:
+        raise ConfigError(
+            f"the prompts are too long ({tokens['min']} to {tokens['max']} tokens): raise "
+            f"{resolved.where('rollout.max_prompt_tokens')}"
+        )
 
 
 def render(found: dict[str, Any]) -> str:
