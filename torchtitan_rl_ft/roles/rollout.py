@@ -76,6 +76,7 @@ def main(resolved: Resolved) -> int:
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
+    logging.getLogger("httpx").setLevel(logging.WARNING)
     attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
     folder = resolved.run_folder
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
