@@ -1,7 +1,7 @@
 # make run        create the environment, install, train the main job (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test       the core tests, with real kills of every role (about 15 minutes)
-# make test-all   the core and the extended tests (about an hour); see docs/development.md
+# make test-all   the core and the extended tests (about 80 minutes); see docs/development.md
 # make slurm      a job that is preempted and requeued by a real Slurm: 7 minutes, needs its packages
 # make lint       style, types, layers
 #

@@ -32,6 +32,7 @@ EXTENDED = [
     "test_transport_of_job.py",
     # Real trainers.
     "test_exactly_once.py",
+    "test_packed_trainers.py",
     "test_trainer_checkpoints.py",
     "test_replica_loss.py",
     "test_trainer_exits.py",
@@ -50,6 +51,7 @@ EXTENDED = [
     "test_quorum_members.py",
     "test_trainer_groups.py::test_stop_and_resume_goes_on_with_the_same_batches",
     # Real engines.
+    "test_engine_logprobs.py",
     "test_serving_real.py",
     "test_rollout_real.py",
     "test_streamed_requests_real.py",

@@ -399,6 +399,7 @@ def test_a_retained_session_ends_by_itself(job, serving_dies_too):
         first = job.session_record().warden
         process.kill(first)
         job.wait_for(lambda: job.session_record().warden != first, "another warden", 10)
+        job.wait_for(lambda: job.events(Kind.WARN), "the warning, which follows the record", 10)
         assert len(job.events(Kind.WARN)) == 1
     job.kill()
     killed_s = time.monotonic()
