@@ -198,18 +198,20 @@ def batched_attention(
         # Pad with the request's own last token: a stale slot may hold a NaN, which no mask hides.
         cached = slots[requests[:, None], columns.minimum(length - 1)]
         k, v = (
-            cache.index_select(0, cached.flatten()).unflatten(0, cached.shape).to(query.dtype)
+            cache.index_select(0, cached.flatten()).unflatten(0, cached.shape).double()
             for cache in (keys, values)
         )
         rows = query_ends[requests, None] + from_end
-        output[rows] = torch.nn.functional.scaled_dot_product_attention(
-            query[rows].transpose(1, 2),
+        # In float64, so that rounding does not depend on the padding that other requests cause.
+        attended = torch.nn.functional.scaled_dot_product_attention(
+            query[rows].double().transpose(1, 2),
             k.transpose(1, 2),
             v.transpose(1, 2),
             attn_mask=columns <= (length + from_end)[:, None, :, None],
             scale=scale,
             enable_gqa=True,
-        ).transpose(1, 2)
+        )
+        output[rows] = attended.transpose(1, 2).to(output.dtype)
     return output
 
 
