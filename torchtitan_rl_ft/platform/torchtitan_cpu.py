@@ -17,6 +17,8 @@ import psutil
 import torch
 import torch._utils
 
+from torchtitan_rl_ft.platform import gloo
+
 DeviceProperties = namedtuple("DeviceProperties", ["name", "total_memory"])
 
 
@@ -47,6 +49,7 @@ def install() -> None:
     """Make TorchTitan run on the CPU. Does nothing where an accelerator is present; idempotent."""
     if not needed():
         return
+    gloo.use_one_worker()
     module = _cpu_module()
     torch._utils._get_available_device_type = lambda: "cpu"  # type: ignore[assignment]
     original = torch._utils._get_device_module
