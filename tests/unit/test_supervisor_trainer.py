@@ -101,16 +101,23 @@ def test_sigterm_to_the_launcher_ends_the_ranks(folder):
 @pytest.mark.row("H1")
 def test_asked_to_leave_all_ranks_do_so_in_their_own_time(folder):
     """One is told first and ends first; the other is not ended for it."""
+    # sigwait: a Python handler does not interrupt a sleep that begins just after the signal.
     script = """
-        import os, signal, sys, time
-        rank = int(os.environ["RANK"])
-        signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.8 * rank), sys.exit(75)))
-        time.sleep(0.5)
+        import os, pathlib, signal, sys, time
+        rank, run = int(os.environ["RANK"]), pathlib.Path(os.environ["TORCHTITAN_RL_FT_RUN"])
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        (run / f"ready-{rank}").touch()
         if rank == 0:
+            while not (run / "ready-1").exists():
+                time.sleep(0.01)
             os.kill(os.getppid(), signal.SIGTERM)
-        time.sleep(600)
+        signal.sigwait([signal.SIGTERM])
+        time.sleep(0.8 * rank)
+        (run / f"left-{rank}").touch()
+        sys.exit(75)
     """
     assert run(folder, script, graceful=True) == 75
+    assert (folder.path / "left-1").exists()
 
 
 def test_sigint_ends_a_group_that_may_be_asked_to_leave(folder):

@@ -5,9 +5,7 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import sys
-import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,6 +23,7 @@ from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind, read_event
 from torchtitan_rl_ft.observability.jsonl import JsonlTail
 from torchtitan_rl_ft.rpc.client import RoleClient
@@ -65,9 +64,7 @@ def main_inject(path: str, lines: Sequence[str]) -> int:
     ConfigError, OSError."""
     resolved = _job(path)
     folder = resolved.run_folder
-    stop = threading.Event()
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signum, lambda *_: stop.set())
+    stop = stop_event()
     schedule = Schedule(keyed(_faults(lines, resolved)), time.monotonic())
     holds = Holds(folder, lambda name: disk.of(name, resolved))
     me = ProcessId.current()

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
-import signal
 import sys
-import threading
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -20,6 +18,7 @@ from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
@@ -32,9 +31,7 @@ STATUS_TIMEOUT_S = 1.0
 def main(resolved: Resolved) -> int:
     """Inject the plan of `resolved`, until SIGTERM or SIGINT."""
     folder, chaos = resolved.run_folder, resolved.sections.chaos
-    stop = threading.Event()
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signum, lambda *_: stop.set())
+    stop = stop_event()
     attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())

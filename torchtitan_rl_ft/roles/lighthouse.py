@@ -5,9 +5,7 @@ from __future__ import annotations
 import importlib.machinery
 import importlib.util
 import os
-import signal
 import sys
-import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +13,7 @@ from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
@@ -88,9 +87,7 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
 
 def main(resolved: Resolved) -> int:
     """Serve until SIGTERM. The caller's exit code."""
-    stop = threading.Event()
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signum, lambda *_: stop.set())
+    stop = stop_event()
     folder = RunFolder(resolved.sections.job.dump_folder)
     attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
     events = EventLog(
