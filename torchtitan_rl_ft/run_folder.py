@@ -228,6 +228,11 @@ class RunFolder:
         except (FileNotFoundError, ValueError, TypeError):
             return None
 
+    def role_url(self, name: str) -> str | None:
+        """The URL that `name` registered last, if any."""
+        address = self.role(name)
+        return address.url if address is not None else None
+
     def roles(self) -> list[RoleAddress]:
         files = sorted((self.path / "roles").glob("*.json"))
         found = [self.role(f.stem) for f in files]

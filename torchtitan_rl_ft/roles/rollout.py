@@ -132,7 +132,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
         )
         client = ServingClient(
-            session, lambda: _url(folder, "serving"), token, on_awaited=ledger.publish_awaited
+            session, lambda: folder.role_url("serving"), token, on_awaited=ledger.publish_awaited
         )
         driver: RolloutLoop | DumpReplay
         if parts is None:
@@ -457,8 +457,3 @@ def _serving_limit_s(resolved: Resolved) -> float:
         resolved.sections.recovery.batch_wait_timeout_s,
         resolved.sections.rollout.engine_start_timeout_s,
     )
-
-
-def _url(folder: RunFolder, name: str) -> str | None:
-    role = folder.role(name)
-    return role.url if role is not None else None

@@ -179,8 +179,7 @@ class Standbys:
         return address is not None and address.attempt == standby.attempt and address.alive()
 
     def _ask(self, standby: Standby, body: dict[str, Any]) -> None:
-        address = self._folder.role(standby.name)
-        url = address.url if address is not None else None
+        url = self._folder.role_url(standby.name)
         client = RoleClient(standby.name, lambda: url, self._folder.token())
         try:
             client.post("/v1/promote", body, deadline_s=PROMOTE_TIMEOUT_S)

@@ -147,14 +147,9 @@ def _places(resolved: Resolved, session: Session, events: EventLog) -> Places | 
     if resolved.sections.recovery.standby != "from_rollout":
         return None
     folder = resolved.run_folder
-    serving = RoleClient("serving", lambda: _url(folder, "serving"), folder.token())
+    serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
     ranks = resolved.sections.fault_tolerance.ranks_per_group
     return BorrowedPlaces(serving, session.owner.attempt, ranks, events)
-
-
-def _url(folder: RunFolder, role: str) -> str | None:
-    address = folder.role(role)
-    return address.url if address is not None else None
 
 
 def _report(resolved: Resolved, outcome: Outcome) -> None:

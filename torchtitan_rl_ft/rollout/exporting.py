@@ -59,7 +59,8 @@ class PolicyExporter:
             failures += 1
 
     def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> None:
-        with closing(RoleClient("serving", self._serving_url, self.run.token())) as serving:
+        serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.token())
+        with closing(serving):
             answer = serving.get(
                 "/v1/weights", deadline_s=REQUEST_TIMEOUT_S, step=policy.step, token=policy.token
             )
@@ -70,10 +71,6 @@ class PolicyExporter:
         specs = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
         weights = Weights(specs, _verified_tensors(source, manifest))
         write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
-
-    def _serving_url(self) -> str | None:
-        address = self.run.role("serving")
-        return address.url if address is not None else None
 
 
 def _verified_tensors(source: Path, manifest: Manifest) -> Iterator[bytes]:

@@ -24,10 +24,7 @@ def find_run(dump_folder: str) -> RunFolder:
 
 def role_url(run: RunFolder, name: str) -> str | None:
     """The address that role `name` registered last; None while it has none."""
-    if url := os.environ.get(f"TORCHTITAN_RL_FT_{name.upper()}_URL"):
-        return url
-    address = run.role(name)
-    return address.url if address is not None else None
+    return os.environ.get(f"TORCHTITAN_RL_FT_{name.upper()}_URL") or run.role_url(name)
 
 
 def require_roles(run: RunFolder, names: tuple[str, ...]) -> None:

@@ -103,9 +103,4 @@ def _find_serving(settings: HolderSettings) -> Callable[[], str | None]:
     if settings.serving_url:
         return lambda: settings.serving_url
     folder = RunFolder(settings.run_folder)
-
-    def find() -> str | None:
-        role = folder.role("serving")
-        return role.url if role is not None else None
-
-    return find
+    return lambda: folder.role_url("serving")
