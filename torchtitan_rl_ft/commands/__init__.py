@@ -1,1 +1,1 @@
-"""Commands that help to set a job up. They start no engine and no trainer."""
+"""Parts of the `torchtitan` command: its arguments, and the commands that set a job up."""
