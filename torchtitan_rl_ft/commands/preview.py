@@ -28,9 +28,9 @@ from torchtitan_rl_ft.plugins.protocols import (
 )
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
-from torchtitan_rl_ft.roles.rollout import load_tokenizer
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.data_source import DatasetSource
+from torchtitan_rl_ft.rollout.settings import load_tokenizer
 
 Warn = Callable[[str], None]
 

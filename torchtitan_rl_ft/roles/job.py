@@ -109,11 +109,11 @@ def _check_dumps(resolved: Resolved) -> None:
     if debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY:
         return
     from torchtitan_rl_ft.journal.dump_files import DumpInvalid
-    from torchtitan_rl_ft.roles import rollout  # here: no other start needs a tokenizer
+    from torchtitan_rl_ft.rollout import settings  # here: no other start needs a tokenizer
 
-    tokenizer = rollout.load_tokenizer(model_folder(resolved))
+    tokenizer = settings.load_tokenizer(model_folder(resolved))
     try:
-        rollout.dump_source(resolved).check(rollout.model_identity(resolved, tokenizer))
+        settings.dump_source(resolved).check(settings.model_identity(resolved, tokenizer))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
 

@@ -9,7 +9,6 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -19,7 +18,6 @@ from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.profile_steps import parse_steps
-from torchtitan_rl_ft.config.windows import groups_per_batch
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.journal import service as ledger_service
@@ -29,7 +27,6 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.models.hf_config import end_token_ids
 from torchtitan_rl_ft.observability.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.live_ettr import LiveEttr
@@ -37,24 +34,33 @@ from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.roles.exits import exits_of, note_of
 from torchtitan_rl_ft.roles.sinks import sinks_of
-from torchtitan_rl_ft.rollout import plugins, schedule, service
-from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
-from torchtitan_rl_ft.rollout.dumps import ModelIdentity
+from torchtitan_rl_ft.rollout import plugins, service
+from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
 from torchtitan_rl_ft.rollout.evaluation_log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.generation import ServingClient
-from torchtitan_rl_ft.rollout.group_rollout import GroupRollout, Sampling
+from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.judging import Judge
-from torchtitan_rl_ft.rollout.loop import LoopSettings, RolloutLoop
+from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.partials import PartialKeeper
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
 from torchtitan_rl_ft.rollout.protocols import HeldOutSource, PluginContext
-from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
+from torchtitan_rl_ft.rollout.replay import DumpReplay
 from torchtitan_rl_ft.rollout.run_exports import RunExports
-from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
+from torchtitan_rl_ft.rollout.settings import (
+    dump_settings,
+    dump_source,
+    load_tokenizer,
+    loop_settings,
+    model_identity,
+    sampling_settings,
+    serving_limit_s,
+    starvation_watch,
+)
+from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
@@ -150,7 +156,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         await stack.enter_async_context(beating(folder.phases, NAME))
         if mode is DebugMode.ROLLOUT_ONLY:
             await announce_initial_policy(
-                client, model_folder(resolved), folder.weights, _serving_limit_s(resolved)
+                client, model_folder(resolved), folder.weights, serving_limit_s(resolved)
             )
         profiles = _engine_profiles(resolved, client, ledger, events)
         if profiles is not None:
@@ -244,12 +250,12 @@ class _Parts:
     ) -> RolloutLoop:
         """Raises ConfigError when the journal is of another data source."""
         resolved, events = self._resolved, self._events
-        starvation = _starvation(resolved, events)
+        starvation = starvation_watch(resolved, events)
         rollout = GroupRollout(
             client,
             self._tokenizer,
             self._judge,
-            _sampling(resolved),
+            sampling_settings(resolved),
             on_unavailable=starvation.unavailable,
             on_available=starvation.available,
             on_failed=starvation.failed,
@@ -330,102 +336,6 @@ def _exit_code(ledger: Ledger) -> int:
     return ExitCode.REQUEUE if outcome.kind == REQUEUE else ExitCode.DONE
 
 
-# Parts from the configuration ---------------------------------------------------------------
-
-
-def load_tokenizer(model_path: Path) -> Tokenizer:
-    """Raises ConfigError."""
-    file = model_path / "tokenizer.json"
-    if not file.is_file():
-        raise ConfigError(
-            f"the model directory {model_path} has no tokenizer.json: put the model's tokenizer "
-            "there (Hugging Face's fast format), or set model.hf_assets_path to a directory that "
-            "has one"
-        )
-    try:
-        return Tokenizer.from_file(str(file))
-    except Exception as e:  # the library raises plain Exception
-        raise ConfigError(f"{file} is not a tokenizer: {e}") from e
-
-
-def loop_settings(resolved: Resolved) -> LoopSettings:
-    rl, rollout = resolved.sections.rl, resolved.sections.rollout
-    return LoopSettings(
-        rules=schedule.Rules(
-            mode=rl.mode,
-            start_fraction=rl.start_fraction,
-            max_policy_age=rl.max_policy_age,
-            groups_per_step=groups_per_batch(rl, resolved.sections.fault_tolerance),
-            total_steps=int(resolved.get("training.steps")),
-        ),
-        advantage_norm=rl.advantage_norm,
-        loss_norm=rl.loss_norm,
-        newest_version_only=rl.mask_off_policy_prefix,
-        max_group_crashes=rl.max_prompt_failures,
-        max_concurrent_groups=rollout.max_concurrent_groups,
-        max_prompt_tokens=rollout.max_prompt_tokens,
-        drain_timeout_s=rollout.request_timeout_s,
-        final_policy_timeout_s=resolved.sections.recovery.batch_wait_timeout_s,
-        trainers=debug_mode(rollout) is not DebugMode.ROLLOUT_ONLY,
-    )
-
-
-def model_identity(resolved: Resolved, tokenizer: Tokenizer) -> ModelIdentity:
-    """Raises ConfigError."""
-    path = model_folder(resolved)
-    try:
-        return ModelIdentity.of(path, tokenizer)
-    except (OSError, ValueError, KeyError) as e:
-        raise ConfigError(f"{path / 'config.json'} is no model's: {type(e).__name__}: {e}") from e
-
-
-def dump_settings(resolved: Resolved, tokenizer: Tokenizer) -> DumpSettings | None:
-    """None: nothing is dumped. Raises ConfigError."""
-    rollout = resolved.sections.rollout
-    if not rollout.save_debug_rollout_data:
-        return None
-    return DumpSettings(
-        template=rollout.save_debug_rollout_data,
-        run_folder=resolved.run_folder.path,
-        model=model_identity(resolved, tokenizer),
-        run_seed=resolved.sections.rl.seed,
-        required=debug_mode(rollout) is DebugMode.ROLLOUT_ONLY,
-    )
-
-
-def dump_source(resolved: Resolved) -> DumpSource:
-    rl, rollout = resolved.sections.rl, resolved.sections.rollout
-    return DumpSource(
-        template=rollout.load_debug_rollout_data,
-        run_folder=resolved.run_folder.path,
-        total_steps=int(resolved.get("training.steps")),
-        share=rollout.load_debug_rollout_data_subsample,
-        seed=rl.seed,
-        loss_norm=rl.loss_norm,
-        seq_len=int(resolved.get("training.seq_len")),
-    )
-
-
-def _sampling(resolved: Resolved) -> Sampling:
-    rl, rollout = resolved.sections.rl, resolved.sections.rollout
-    end_tokens = end_token_ids(model_folder(resolved))
-    return Sampling(
-        samples=rl.samples_per_prompt,
-        params={
-            "temperature": rollout.temperature,
-            "top_p": rollout.top_p,
-            "top_k": rollout.top_k,
-            "max_new_tokens": rollout.max_response_tokens,
-            "stop_token_ids": list(dict.fromkeys([*rollout.stop_token_ids, *end_tokens])),
-        },
-        run_seed=rl.seed,
-        timeout_s=rollout.request_timeout_s,
-        max_failures=rl.max_prompt_failures,
-        partial_interval_tokens=resolved.sections.recovery.partial_interval_tokens,
-        trace=resolved.sections.observability.trace_samples,
-    )
-
-
 def _engine_profiles(
     resolved: Resolved, client: ServingClient, ledger: Ledger, events: EventLog
 ) -> EngineProfiles | None:
@@ -436,24 +346,3 @@ def _engine_profiles(
     folder = resolved.run_folder.profiles / f"engines_{steps[0]}-{steps[-1]}"
     journal = ledger.journal
     return EngineProfiles(client, steps, folder, lambda: journal.tip.step + 1, events)
-
-
-def _starvation(resolved: Resolved, events: EventLog) -> Starvation:
-    return Starvation(
-        events,
-        unavailable_limit_s=_serving_limit_s(resolved),
-        groups_per_step=groups_per_batch(resolved.sections.rl, resolved.sections.fault_tolerance),
-        mono_s=time.monotonic,
-        warn_silent_s=resolved.sections.rl.warn_silent_s,
-        max_silent_s=resolved.sections.rl.max_silent_s,
-        max_dropped_batches=resolved.sections.rl.max_dropped_batches,
-        max_flat_batches=resolved.sections.rl.max_flat_batches,
-    )
-
-
-def _serving_limit_s(resolved: Resolved) -> float:
-    """Engines may have to start anew: serving is given the time for that."""
-    return max(
-        resolved.sections.recovery.batch_wait_timeout_s,
-        resolved.sections.rollout.engine_start_timeout_s,
-    )
