@@ -11,8 +11,6 @@ parameters and gradients.
 from __future__ import annotations
 
 import argparse
-import contextlib
-import io
 import json
 import sys
 import tempfile
@@ -22,7 +20,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from report import Aim, finish
+from report import Aim, also_written_to, finish
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
@@ -108,14 +106,10 @@ def main() -> int:
         "memory_ratio": Aim(packed_mb / padded_mb, 0.3),
         "gradient_difference": Aim(float((found - expected).norm() / expected.norm()), 1e-5),
     }
-    with contextlib.redirect_stdout(io.StringIO()) as text:
+    with also_written_to(args.out):
         for name, f in figures.items():
             print(f"{name}: {f['positions']} positions, {f['cpu_s']:.1f} s, {f['peak_mb']:.0f} MB")
-        code = finish("packed_rows", figures, aims, verify=args.verify)
-    print(text.getvalue(), end="")
-    if args.out:
-        args.out.write_text(text.getvalue())
-    return code
+        return finish("packed_rows", figures, aims, verify=args.verify)
 
 
 if __name__ == "__main__":

@@ -52,8 +52,8 @@ class SameRows(BaseDataLoader):
         while True:
             step += 1
             batch = made_up_batch(step, 0, list(range(groups)), samples, longest)
-            (samples,) = prefix_views(batch, np.arange(batch.n_samples), 1)
-            (branches,) = plan_rows(batch, samples, self._capacity)
+            (view,) = prefix_views(batch, np.arange(batch.n_samples), 1)
+            (branches,) = plan_rows(batch, view, self._capacity)
             row = pack(batch, branches, self._capacity, fixed=False)
             yield {"input": row.input_BS, "row": row}, row.labels_BSC
 

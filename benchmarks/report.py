@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -29,6 +32,16 @@ def transport_of(events: Iterable[Event]) -> str:
     """By which the policies of a job have reached its engines; empty when it published none."""
     used = [e.data.get("transport", "") for e in events if e.kind == "publish"]
     return next((t for t in reversed(used) if t), "")
+
+
+@contextlib.contextmanager
+def also_written_to(path: Path | None) -> Generator[None]:
+    """When the block ends, print what it printed and write that to `path`."""
+    with contextlib.redirect_stdout(io.StringIO()) as text:
+        yield
+    print(text.getvalue(), end="")
+    if path is not None:
+        path.write_text(text.getvalue())
 
 
 def finish(

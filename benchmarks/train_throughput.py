@@ -1,6 +1,7 @@
 """What torchft, journal and guards cost a training step, against plain TorchTitan.
 
-    python benchmarks/train_throughput.py [--rounds 3] [--steps 12] [--verify]
+    python benchmarks/train_throughput.py [--rounds 3] [--steps 12] [--quick] [--verify]
+        [--out FILE]
 
 One replica group of the RL trainer (real torchft, real ledger, checkpoints off) and TorchTitan's
 base trainer take turns on the same model, rows and loss. Waiting for a batch and publishing a
@@ -19,7 +20,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from report import Aim, finish
+from report import Aim, also_written_to, finish
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT / "tests" / "integration"))
@@ -29,7 +30,7 @@ from torchtitan_rl_ft.host.ports import free_port  # noqa: E402
 
 NOT_COUNTED = ("time/wait_batch_s", "time/publish_s", "time/starting_s", "time/checkpoint_s")
 # prompt groups, samples per group, longest answer; steps of about 0.05 s and over 1 s
-SIZES = {"small": (4, 4, 8), "large": (16, 32, 120)}
+SIZES = {"small": (4, 4, 8), "large": (24, 32, 120)}
 WARM_UP_STEPS = 2
 
 
@@ -69,7 +70,9 @@ def plain(folder: Path, steps: int, size: tuple[int, int, int]) -> list[float]:
     env.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as in the RL trainer
     command = [sys.executable, str(ROOT / "benchmarks" / "plain_torchtitan.py"), str(folder)]
     command += [str(steps), str(out), *(str(v) for v in size)]
-    subprocess.run(command, env=env, check=True, capture_output=True, timeout=300)
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
+    if done.returncode:
+        raise SystemExit(done.stderr)
     return json.loads(out.read_text())[WARM_UP_STEPS:]
 
 
@@ -78,7 +81,14 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--verify", action="store_true")
+    parser.add_argument("--quick", action="store_true", help="one round")
+    parser.add_argument("--out", type=Path, help="also write the results to this text file")
     args = parser.parse_args()
+    with also_written_to(args.out):
+        return compare(1 if args.quick else args.rounds, args.steps, verify=args.verify)
+
+
+def compare(rounds: int, steps: int, *, verify: bool) -> int:
     os.environ["TORCHTITAN_RL_FT_TOKEN"] = TOKEN
     figures: dict[str, float] = {}
     print(
@@ -88,9 +98,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as temp:
         for name, size in SIZES.items():
             base, full, rest = [], [], []
-            for i in range(args.rounds):
-                base += plain(Path(temp) / f"{name}-plain-{i}", args.steps, size)
-                counted, other = ours(Path(temp) / f"{name}-ours-{i}", args.steps, size)
+            for i in range(rounds):
+                base += plain(Path(temp) / f"{name}-plain-{i}", steps, size)
+                counted, other = ours(Path(temp) / f"{name}-ours-{i}", steps, size)
                 full += counted
                 rest += other
             a, b, c = (1000 * statistics.median(v) for v in (base, full, rest))
@@ -106,7 +116,7 @@ def main() -> int:
         "large/added_percent": Aim(figures["large/added_percent"], 2.0),
         "large/plain_ms": Aim(figures["large/plain_ms"], 1000.0, at_most=False),
     }
-    return finish("train_throughput", figures, aims, verify=args.verify)
+    return finish("train_throughput", figures, aims, verify=verify)
 
 
 if __name__ == "__main__":
