@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
-from .harness import JOB, TOKEN
+from .harness import JOB, TOKEN, read_lines
 
 JSON_ROUTES = {
     "supervisor": ["/api/status", "/api/events?after=0", "/health"],
@@ -67,12 +67,13 @@ def text_of(url, *arguments):
 
 
 def resume(workspace):
-    """Resume, lose a role, stop at SIGTERM, then finish with the session that was kept."""
+    """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept."""
     seen = Observed()
     workspace.start(*JOB)
     workspace.wait_for(
         lambda: workspace.step() > 8 and workspace.metrics()[-1]["participants"] == 2
     )
+    heal_a_group(workspace)
     workspace.output("chaos", "run", "kill rollout")
     workspace.wait_steps(3)
     observe(workspace, seen)
@@ -89,6 +90,19 @@ def resume(workspace):
     seen.documents["metrics.jsonl"] = workspace.metrics()[8:]
     seen.documents["finished: report --json"] = workspace.json("report", "run")
     return seen
+
+
+def heal_a_group(workspace):
+    """Reports list recoveries only after a heal, and groups that start together need none."""
+
+    def heals():
+        return sum(event["kind"] == "heal" for event in read_lines(workspace.run / "events.jsonl"))
+
+    before = heals()
+    workspace.output("chaos", "run", "kill trainer-1")
+    workspace.wait_for(lambda: heals() > before)
+    workspace.wait_steps(2)
+    workspace.wait_for(lambda: workspace.metrics()[-1]["participants"] == 2)
 
 
 def observe(workspace, seen):
