@@ -17,7 +17,7 @@ from torchtitan_rl_ft.chaos.injector import Injector
 from torchtitan_rl_ft.chaos.job_plan import misfit, numbered
 from torchtitan_rl_ft.chaos.memory import Memory
 from torchtitan_rl_ft.chaos.plan import Fault, FaultInvalid, parse_command
-from torchtitan_rl_ft.chaos.role import NAME, status_of
+from torchtitan_rl_ft.chaos.role import NAME, status_of, url_of
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -158,7 +158,7 @@ def _refuse_late(schedule: Schedule) -> None:
 def _serving(folder: RunFolder) -> RoleClient | None:
     """None: engines are found by the events alone."""
     try:
-        return RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
+        return RoleClient("serving", lambda: url_of(folder), folder.token())
     except FileNotFoundError:  # the job of another user or machine
         return None
 

@@ -22,7 +22,7 @@ from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 
 NAME = "chaos"
 STATUS_TIMEOUT_S = 1.0
@@ -35,7 +35,7 @@ def main(resolved: Resolved) -> int:
     attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())
-    serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
+    serving = RoleClient("serving", lambda: url_of(folder), folder.token())
     try:
         plan = JobPlan.of(chaos)
         targets = Targets(folder, numbered(resolved), lambda: status_of(serving), seed=chaos.seed)
@@ -75,6 +75,10 @@ def _behind_proxies(resolved: Resolved) -> Resolved:
     values["rollout"]["engine_python"] = str(script)
     why = "chaos: engines behind proxies, for a black hole"
     return Resolved(values, {**resolved.origins, "rollout.engine_python": why})
+
+
+def url_of(folder: RunFolder) -> str | None:
+    return folder.role_url("serving")
 
 
 def status_of(serving: RoleClient) -> Mapping[str, Any] | None:
