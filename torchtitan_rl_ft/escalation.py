@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.restarts import RestartLimits
 
 
 class Rung(StrEnum):
@@ -113,27 +114,6 @@ NO_RESTART_HELPS = {
     Fault.NUMERIC: "stopped on numeric grounds, a restart would not help",
     Fault.WRONG_RESULT: "another group found its results wrong, it is not started again",
 }
-
-
-@dataclass(frozen=True)
-class RestartLimits:
-    """At most `max_restarts` of one role within `window_s`; the first at once, then with
-    pauses that double from `backoff_s` to `backoff_max_s`."""
-
-    max_restarts: int
-    window_s: float
-    backoff_s: float = 1.0
-    backoff_max_s: float = 30.0
-
-    def recent(self, now_s: float, restarts_s: Sequence[float]) -> int:
-        """How many of `restarts_s` are within the window."""
-        return sum(now_s - t <= self.window_s for t in restarts_s)
-
-    def delay_s(self, recent: int) -> float:
-        """Pause before the next start after `recent` restarts within the window."""
-        if recent == 0:
-            return 0.0
-        return min(self.backoff_s * 2 ** (recent - 1), self.backoff_max_s)
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,8 @@ _SECTIONS = frozenset({"data", "export"})
 _KEYS = frozenset(
     {
         "model.revision",
+        "recovery.below_minimum_timeout_s",
+        "recovery.parked_retry_s",
         "rl.eval_interval",
         "rl.reward_timeout_s",
         "rl.reward_weights",

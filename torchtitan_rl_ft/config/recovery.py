@@ -16,10 +16,18 @@ class RecoverySection:
     """With auto_continue_train: refuse to start fresh."""
 
     role_max_restarts: int = 3
-    """Restarts of one role within role_restart_window_s before the job ends."""
+    """Restarts of one role within role_restart_window_s before it is parked. 0: a role is
+    restarted only by `torchtitan scale`."""
 
     role_restart_window_s: float = 600.0
     """See role_max_restarts."""
+
+    parked_retry_s: float = 30.0
+    """Pause before a parked role or engine is tried again. It doubles up to eight times this."""
+
+    below_minimum_timeout_s: float = 300.0
+    """How long parked processes may keep the job below fault_tolerance.min_replica_size or
+    rollout.min_engines, or without a required role, before it saves and ends."""
 
     batch_wait_timeout_s: float = 600.0
     """How long a trainer waits for a sealed batch before it ends."""

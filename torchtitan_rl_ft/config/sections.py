@@ -347,7 +347,7 @@ class RolloutSection:
     """Limit for an engine to come up."""
 
     engine_max_restarts: int = 3
-    """Starts of one engine within engine_restart_window_s before its slot is given up."""
+    """Starts of one engine within engine_restart_window_s before its slot is parked."""
 
     engine_restart_window_s: float = 600.0
     """See engine_max_restarts."""

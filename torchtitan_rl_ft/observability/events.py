@@ -32,6 +32,8 @@ class Kind(StrEnum):
     EXIT = "exit"  # a process ended; data: pid, returncode, signal; cause
     RESTART = "restart"  # started again; phase: the rung (escalation.py); data: attempt, delay_s
     ESCALATE = "escalate"  # a rung is used up or skipped; phase: the next one; cause; data: subject
+    PARK = "park"  # phase: parked, recovered, removed; cause; data: subject, delay_s
+    SCALE = "scale"  # a replica group or engine, by request; phase: added, removed; data: subject
     TRANSITION = "transition"  # a state machine moved; data: subject, old, new; cause
     ANOMALY = "anomaly"  # a number far from those of the steps before; cause; data: what, value
     FAULT = "fault"  # something was found broken; data: subject; cause

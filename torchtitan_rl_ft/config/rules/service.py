@@ -63,7 +63,8 @@ def health_times(job: Job) -> Iterator[str]:
 
 def recovery(job: Job) -> Iterator[str]:
     recovery = job.resolved.sections.recovery
-    yield from job.not_negative("recovery", "role_max_restarts")
+    yield from job.not_negative("recovery", "role_max_restarts", "below_minimum_timeout_s")
+    yield from job.positive("recovery", "parked_retry_s")
     yield from job.positive(
         "recovery", "role_restart_window_s", "batch_wait_timeout_s", "max_numeric_refusals"
     )

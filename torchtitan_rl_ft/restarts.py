@@ -1,0 +1,125 @@
+"""The restart policy of every supervised process: roles, ranks, engines and their helpers.
+
+A process that fails is restarted while its budget lasts. After that it is parked: the job goes
+on without it and retries it with growing pauses until it works again. The job ends only when
+parked processes keep it below a minimum for too long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+MAX_PARKED_DOUBLINGS = 3
+"""The pause of a parked process grows to eight times its first value."""
+
+
+@dataclass(frozen=True)
+class RestartLimits:
+    """At most `max_restarts` within `window_s`: the first at once, the others after pauses that
+    double from `backoff_s` to `backoff_max_s`. The pauses of a parked process double from
+    `parked_retry_s`. With `max_restarts = 0` a process is retried only on request."""
+
+    max_restarts: int
+    window_s: float
+    backoff_s: float = 1.0
+    backoff_max_s: float = 30.0
+    parked_retry_s: float = 30.0
+
+    def recent(self, now_s: float, restarts_s: Sequence[float]) -> int:
+        """How many of `restarts_s` are within the window."""
+        return sum(now_s - t <= self.window_s for t in restarts_s)
+
+    def delay_s(self, recent: int) -> float:
+        """Pause before the next start after `recent` restarts within the window."""
+        if recent == 0:
+            return 0.0
+        return min(self.backoff_s * 2.0 ** min(recent - 1, 64), self.backoff_max_s)
+
+
+@dataclass(frozen=True)
+class Retry:
+    """When to start a failed process again. `delay_s` is None for "only on request"."""
+
+    delay_s: float | None
+    parked: bool = False
+    reason: str = ""
+    """Why the process is parked."""
+
+
+class RestartPolicy:
+    """The restart history of one process. All times are on one monotonic clock."""
+
+    def __init__(self, limits: RestartLimits) -> None:
+        self.limits = limits
+        self.parked = False
+        """True from the failure that exceeds the budget until `recovered`, retries included."""
+
+        self._restarts_s: list[float] = []
+        self._times_parked = 0
+        self._wake: asyncio.Event | None = None
+
+    def failed(self, now_s: float) -> Retry:
+        """Record a failure and decide on the next start."""
+        limits = self.limits
+        recent = [t for t in self._restarts_s if now_s - t <= limits.window_s]
+        self._restarts_s = [*recent, now_s]
+        if not self.parked and not recent:
+            self._times_parked = 0
+        if not self.parked and len(recent) < limits.max_restarts:
+            return Retry(limits.delay_s(len(recent)))
+        self.parked = True
+        delay_s = limits.parked_retry_s * 2.0 ** min(self._times_parked, MAX_PARKED_DOUBLINGS)
+        self._times_parked += 1
+        reason = f"{limits.max_restarts} restarts within {limits.window_s:g} s are used up"
+        return Retry(delay_s if limits.max_restarts else None, parked=True, reason=reason)
+
+    def recovered(self) -> bool:
+        """The process does useful work again. Returns whether it was parked."""
+        was_parked, self.parked = self.parked, False
+        return was_parked
+
+    @property
+    def waiting(self) -> bool:
+        """The process is parked and no retry is running."""
+        return self.parked and self._wake is not None and not self._wake.is_set()
+
+    async def pause(self, retry: Retry) -> None:
+        """Sleep until the next start is due, or until `retry_now`."""
+        self._wake = asyncio.Event()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(retry.delay_s):
+                    await self._wake.wait()
+        finally:
+            self._wake = None
+
+    def retry_now(self) -> None:
+        """End the current pause, if there is one."""
+        if self._wake is not None:
+            self._wake.set()
+
+
+class Minimum:
+    """How many processes of one kind the job needs, and how long it may lack them."""
+
+    def __init__(self, count: int, timeout_s: float) -> None:
+        self.count, self.timeout_s = count, timeout_s
+        self._below_since_s = math.inf
+
+    def expired(self, members: Sequence[RestartPolicy], now_s: float) -> bool:
+        """Whether the job has to end. Call it periodically.
+
+        A retry that is running at the timeout may finish: a large model needs minutes to start.
+        If too few members will ever be retried, there is nothing to wait for.
+        """
+        if sum(not m.parked for m in members) >= self.count:
+            self._below_since_s = math.inf
+            return False
+        self._below_since_s = min(self._below_since_s, now_s)
+        in_time = now_s - self._below_since_s < self.timeout_s
+        possible = sum(not m.waiting or (in_time and m.limits.max_restarts > 0) for m in members)
+        return possible < self.count
