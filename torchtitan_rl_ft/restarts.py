@@ -58,6 +58,9 @@ class RestartPolicy:
         self.parked = False
         """True from the failure that exceeds the budget until `recovered`, retries included."""
 
+        self.on_request = False
+        """While parked: only `retry_now` starts it again."""
+
         self._restarts_s: list[float] = []
         self._times_parked = 0
         self._wake: asyncio.Event | None = None
@@ -71,11 +74,18 @@ class RestartPolicy:
             self._times_parked = 0
         if not self.parked and len(recent) < limits.max_restarts:
             return Retry(limits.delay_s(len(recent)))
-        self.parked = True
+        reason = f"{limits.max_restarts} restarts within {limits.window_s:g} s are used up"
+        if limits.max_restarts == 0:
+            return self.give_up(reason)
+        self.parked, self.on_request = True, False
         delay_s = limits.parked_retry_s * 2.0 ** min(self._times_parked, MAX_PARKED_DOUBLINGS)
         self._times_parked += 1
-        reason = f"{limits.max_restarts} restarts within {limits.window_s:g} s are used up"
-        return Retry(delay_s if limits.max_restarts else None, parked=True, reason=reason)
+        return Retry(delay_s, parked=True, reason=reason)
+
+    def give_up(self, reason: str) -> Retry:
+        """Park the process after a failure that every restart would repeat."""
+        self.parked = self.on_request = True
+        return Retry(None, parked=True, reason=reason)
 
     def recovered(self) -> bool:
         """The process does useful work again. Returns whether it was parked."""
@@ -121,5 +131,5 @@ class Minimum:
             return False
         self._below_since_s = min(self._below_since_s, now_s)
         in_time = now_s - self._below_since_s < self.timeout_s
-        possible = sum(not m.waiting or (in_time and m.limits.max_restarts > 0) for m in members)
+        possible = sum(not m.waiting or (in_time and not m.on_request) for m in members)
         return possible < self.count

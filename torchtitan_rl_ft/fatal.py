@@ -1,0 +1,41 @@
+"""The error that ends a supervised job, as a file that every role can read.
+
+Any role may declare it. The supervisor then restarts nothing, and each trainer group saves its
+last commit. It is a file because the ledger may be the part that failed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import asdict, dataclass
+
+from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+
+FILE = ".fatal.json"
+
+
+@dataclass(frozen=True)
+class Fatal:
+    exit_code: int
+    cause: str
+
+
+def declare(folder: RunFolder, exit_code: int, cause: str) -> bool:
+    """An earlier declaration stays. Returns False if the file cannot be written."""
+    with contextlib.suppress(OSError):
+        if declared(folder) is None:
+            write_atomic(folder.path / FILE, json.dumps(asdict(Fatal(exit_code, cause))).encode())
+        return True
+    return False
+
+
+def declared(folder: RunFolder) -> Fatal | None:
+    try:
+        return Fatal(**json.loads((folder.path / FILE).read_bytes()))
+    except FileNotFoundError:
+        return None
+
+
+def clear(folder: RunFolder) -> None:
+    (folder.path / FILE).unlink(missing_ok=True)
