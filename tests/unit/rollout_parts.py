@@ -15,8 +15,6 @@ from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch, 
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import EOS, tiny_tokenizer
 from torchtitan_rl_ft.observability.events import EventList, Kind
-from torchtitan_rl_ft.rewards.functions import InProcessReward
-from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.evaluation_log import EvaluationLog
@@ -48,8 +46,7 @@ def context(seed: int = 0) -> PluginContext:
 
 
 def judge_of(reward, group_filter=None, *, timeout_s: float) -> Judge:
-    term = Term("reward", "tests:reward", InProcessReward(reward, timeout_s))
-    return Judge(WeightedRewards([term]), group_filter)
+    return Judge(reward, group_filter, timeout_s=timeout_s)
 
 
 class ScriptedServing:
@@ -121,6 +118,7 @@ class Host:
         start_fraction: float = 0.5,
         reward=reward,
         group_filter=None,
+        judge: Judge | None = None,
         source=None,
         max_prompt_tokens: int = 16,
         max_failures: int = 3,
@@ -157,7 +155,7 @@ class Host:
         self.rollout = GroupRollout(
             serving,
             TOKENIZER,
-            judge_of(reward, group_filter, timeout_s=10.0),
+            judge or judge_of(reward, group_filter, timeout_s=10.0),
             Sampling(
                 samples,
                 {"temperature": 1.0},

@@ -86,13 +86,13 @@ class FaultToleranceSection:
     count windows (semi-sync only)."""
 
     should_quantize: bool = False
-    """Quantize the outer all-reduce; refused, see docs (semi-sync only)."""
+    """Send pseudo-gradients as 8-bit integers, about a quarter of float32 (semi-sync only)."""
 
     fragment_sync_delay: int = 0
-    """Inner steps between issuing and applying a fragment's sync; 0, the only legal value."""
+    """Inner steps between sending a fragment and merging the result (semi-sync only)."""
 
     fragment_update_alpha: float = 0.0
-    """Share of the local parameters kept at a sync; 0, the only legal value."""
+    """Share of its local parameters that a group keeps in a merge, 0 to 1 (semi-sync only)."""
 
     module_fqns_per_model_fragment: list[list[str]] = field(default_factory=list)
     """Modules of each fragment of the outer sync; every parameter in one (semi-sync only)."""
@@ -215,6 +215,14 @@ class RLSection:
 
     reward_workers: int = 0
     """Worker processes for each reward. 0: one per core, from 2 to 8."""
+
+    isolate_rewards: bool = False
+    """Run every reward and the filter in worker processes, where a crash costs no restart of the
+    rollout role. They then share no state with the data source or each other."""
+
+    max_reward_failures: int = 8
+    """The job stops when a reward or the filter has failed on this many prompts before its first
+    success. 0: only max_dropped_batches applies."""
 
     filter: str = ""
     """module:name or file.py:name of a filter of prompt groups (docs/rollout.md)."""

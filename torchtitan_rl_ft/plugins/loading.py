@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import hashlib
 import importlib
 import importlib.util
 import inspect
 import os
 import sys
 import traceback
+from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -60,9 +62,32 @@ def describe_error(error: BaseException) -> str:
     return f"{text} ({Path(frames[-1].filename).name}:{frames[-1].lineno})"
 
 
-def _import(spec: PluginSpec) -> ModuleType:
+def fingerprint(specs: Sequence[str]) -> str:
+    """Changes when a spec changes, or the file that it names."""
+    digest = hashlib.sha256()
+    for spec in specs:
+        digest.update(spec.encode() + _source(PluginSpec.parse(spec)))
+    return digest.hexdigest()
+
+
+def _source(spec: PluginSpec) -> bytes:
+    _search_working_folder()
+    try:
+        if spec.is_file:
+            return Path(spec.location).read_bytes()
+        found = importlib.util.find_spec(spec.location)
+        return Path(found.origin).read_bytes() if found and found.origin else b""
+    except (Exception, SystemExit):  # imports the user's parent packages; `find` reports errors
+        return b""
+
+
+def _search_working_folder() -> None:
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
+
+
+def _import(spec: PluginSpec) -> ModuleType:
+    _search_working_folder()
     if spec.is_file:
         return _import_file(Path(spec.location).resolve())
     return importlib.import_module(spec.location)

@@ -9,6 +9,8 @@ from typing import Any, Protocol, runtime_checkable
 
 from tokenizers import Tokenizer
 
+PROMPT_CHARS = 120
+
 _OPTIONAL = ("columns", "raw", "origin")  # stored only when a source sets them
 
 
@@ -49,6 +51,12 @@ class Prompt:
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Prompt:
         return cls(**{k: data[k] for k in cls.__dataclass_fields__ if k in data})
+
+
+def describe_prompt(prompt: Prompt) -> str:
+    text = prompt.question
+    shown = text if len(text) <= PROMPT_CHARS else f"{text[:PROMPT_CHARS]}..."
+    return f"prompt {shown!r} ({prompt.origin or f'number {prompt.index}'})"
 
 
 @dataclass(frozen=True)
@@ -115,8 +123,8 @@ class Reward(Protocol):
     out of the loss. An exception counts as a failure of the prompt. `close()`, if there is one,
     is called at the end.
 
-    This holds for a reward named `module:name`. One named `file.py:name` runs in worker
-    processes, where an exception leaves the response unjudged (docs/rewards.md).
+    This holds for a reward named `module:name`. Named `file.py:name`, or with rl.isolate_rewards,
+    it runs in worker processes, where an exception leaves the response unjudged (docs/rewards.md).
     """
 
     def __call__(self, prompt: Prompt, response: Response) -> Any: ...

@@ -8,23 +8,37 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins.guard import Launch
+from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
 from torchtitan_rl_ft.rewards.conventions import NATIVE
 from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerRefused, WorkerTimeout
 from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rewards.threads import DaemonThreads
 
 logger = logging.getLogger(__name__)
 
 MAX_DEFAULT_WORKERS = 8
+THREADS = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's default executor
+
+Start = Callable[[Prompt, Launch], Awaitable[asyncio.Future[Any]]]
+"""Starts an in-process call: `CallGuard.start` for one function, or `unguarded`."""
+
+
+async def unguarded(prompt: Prompt, launch: Launch) -> asyncio.Future[Any]:
+    return launch()
 
 
 class RewardFailed(Exception):
     """An in-process reward or the filter raised, was late, or returned something invalid."""
+
+    partial = False
+    """The reward did score another response of the group."""
 
 
 class RewardFunction(Protocol):
@@ -42,30 +56,61 @@ class InProcessReward:
 
     convention: str = NATIVE.name
 
-    def __init__(self, reward: Reward, timeout_s: float) -> None:
-        """`timeout_s` limits the calls for one group together."""
-        self._reward, self._timeout_s = reward, timeout_s
+    def __init__(self, reward: Reward, timeout_s: float, start: Start = unguarded) -> None:
+        """`timeout_s` limits the calls for one group together, from when they start."""
+        self._reward, self._timeout_s, self._start = reward, timeout_s, start
         called = reward if inspect.isroutine(reward) else reward.__call__
         self._is_async = inspect.iscoroutinefunction(called)
+        self._threads, self._free_threads = DaemonThreads(), asyncio.Semaphore(THREADS)
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
+        run = self._on_loop if self._is_async else self._in_thread
         try:
-            async with asyncio.timeout(self._timeout_s):
-                return [Score.of(value) for value in await self._called(prompt, responses)]
+            scores = await run(prompt, responses)
         except TimeoutError as e:
             raise RewardFailed(f"no reward within {self._timeout_s:g} s") from e
-        except Exception as e:  # the user's code
-            raise RewardFailed(f"{type(e).__name__}: {e}") from e
+        if errors := [score.error for score in scores if score.error]:
+            failure = RewardFailed(errors[0])
+            failure.partial = len(errors) < len(scores)
+            raise failure
+        return scores
 
-    async def _called(self, prompt: Prompt, responses: Sequence[Response]) -> list[Any]:
-        if self._is_async:
-            return list(await asyncio.gather(*(self._reward(prompt, r) for r in responses)))
-        return await asyncio.to_thread(lambda: [self._reward(prompt, r) for r in responses])
+    async def _on_loop(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
+        async def score(response: Response) -> Score:
+            try:
+                return Score.of(await self._reward(prompt, response))
+            except (Exception, SystemExit) as e:  # the user's code
+                return _failed(e)
+
+        call = await self._start(prompt, lambda: asyncio.gather(*map(score, responses)))
+        async with asyncio.timeout(self._timeout_s):
+            return await call
+
+    async def _in_thread(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
+        def score_all() -> list[Score]:
+            scores = []
+            try:
+                for response in responses:
+                    scores.append(Score.of(self._reward(prompt, response)))
+            except BaseException as e:  # the user's code
+                scores.append(_failed(e))
+            return scores
+
+        async with self._free_threads:
+            call = await self._start(prompt, lambda: self._threads.submit(score_all))
+            async with asyncio.timeout(self._timeout_s):
+                return await asyncio.shield(call)  # the thread goes on, and the guard must know
 
     async def close(self) -> None:
+        self._threads.close()
         close = getattr(self._reward, "close", None)
         if callable(close) and inspect.isawaitable(result := close()):
             await result
+
+
+def _failed(error: BaseException) -> Score:
+    logger.info("the reward failed", exc_info=error)
+    return Score(error=describe_error(error))
 
 
 @dataclass(frozen=True)
@@ -81,13 +126,16 @@ class WorkerSettings:
     """The last committed step."""
 
 
-class WorkerReward:
-    """A function in worker processes. A call that hangs, exits or raises fails only its own
-    responses."""
+class PluginWorkers:
+    """The worker processes of one function. `key` is "rl.reward" or "rl.filter"."""
 
-    def __init__(self, spec: str, context: PluginContext, settings: WorkerSettings) -> None:
-        self._spec, self._tokenizer, self._settings = spec, context.tokenizer, settings
+    def __init__(
+        self, key: str, spec: str, context: PluginContext, settings: WorkerSettings
+    ) -> None:
+        self._name, self._settings = f"{key} = {spec!r}", settings
         setup = {
+            "key": key,
+            "timeout_s": settings.timeout_s,
             "spec": spec,
             "seed": context.seed,
             "model_path": str(context.model_path),
@@ -99,16 +147,48 @@ class WorkerReward:
             size=settings.workers or max(2, min(MAX_DEFAULT_WORKERS, cores)),
             timeout_s=settings.timeout_s,
         )
-        self.convention, self._batched = NATIVE.name, False
 
-    async def start(self) -> None:
-        """Import the function in a first worker and learn its convention. Raises ConfigError."""
+    async def greeting(self) -> dict[str, Any]:
+        """Import the function in a first worker. Raises ConfigError."""
         try:
-            greeting = await self.pool.start()
+            return await self.pool.start()
         except WorkerRefused as e:
             raise ConfigError(str(e)) from e
         except WorkerDied as e:
-            raise ConfigError(f"rl.reward = {self._spec!r} cannot be imported: {e}") from e
+            raise ConfigError(f"{self._name} cannot be imported: {e}") from e
+
+    async def ask(self, request: dict[str, Any]) -> dict[str, Any]:
+        """The worker's answer, which has "error" if the call failed."""
+        try:
+            try:
+                answer = await self.pool.ask(request)
+            except WorkerDied:  # it may have been killed from outside
+                answer = await self.pool.ask(request)
+        except WorkerTimeout:
+            limit_s = self._settings.timeout_s
+            return {"error": f"timed out after {limit_s:g} s (rl.reward_timeout_s)"}
+        except WorkerDied as e:
+            return {"error": str(e)}
+        if "error" in answer:
+            logger.info("%s:\n%s", self._name, answer["traceback"])
+        return answer
+
+    async def close(self) -> None:
+        await self.pool.close()
+
+
+class WorkerReward(PluginWorkers):
+    """A reward in worker processes. A call that hangs, exits or raises fails only its own
+    responses."""
+
+    def __init__(self, spec: str, context: PluginContext, settings: WorkerSettings) -> None:
+        super().__init__("rl.reward", spec, context, settings)
+        self._tokenizer = context.tokenizer
+        self.convention, self._batched = NATIVE.name, False
+
+    async def start(self) -> None:
+        """Import the function and learn its convention. Raises ConfigError."""
+        greeting = await self.greeting()
         self.convention, self._batched = greeting["convention"], greeting["batched"]
 
     async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
@@ -122,18 +202,7 @@ class WorkerReward:
         return [score for scores in await asyncio.gather(*calls) for score in scores]
 
     async def _call(self, request: dict[str, Any], responses: Sequence[Response]) -> list[Score]:
-        try:
-            answer = await self.pool.ask({**request, "responses": list(map(asdict, responses))})
-        except WorkerTimeout:
-            error = f"timed out after {self._settings.timeout_s:g} s (rl.reward_timeout_s)"
-        except WorkerDied as e:
-            error = str(e)
-        else:
-            if "scores" in answer:
-                return [Score(**score) for score in answer["scores"]]
-            error = answer["error"]
-            logger.info("reward %s:\n%s", self._spec, answer["traceback"])
-        return [Score(error=error)] * len(responses)
-
-    async def close(self) -> None:
-        await self.pool.close()
+        answer = await self.ask({**request, "responses": list(map(asdict, responses))})
+        if "error" in answer:
+            return [Score(error=answer["error"])] * len(responses)
+        return [Score(**score) for score in answer["scores"]]

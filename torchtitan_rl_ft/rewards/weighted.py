@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import logging
 from collections import Counter
@@ -14,13 +15,22 @@ from typing import TYPE_CHECKING, Any
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
 from torchtitan_rl_ft.plugins import loading
-from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
+from torchtitan_rl_ft.plugins.guard import CallGuard
+from torchtitan_rl_ft.plugins.protocols import (
+    PluginContext,
+    Prompt,
+    Response,
+    Reward,
+    describe_prompt,
+)
 from torchtitan_rl_ft.rewards.conventions import NATIVE, detect
+from torchtitan_rl_ft.rewards.failure_limit import FailureLimit
 from torchtitan_rl_ft.rewards.functions import (
     InProcessReward,
     RewardFunction,
     WorkerReward,
     WorkerSettings,
+    unguarded,
 )
 from torchtitan_rl_ft.rewards.scores import Score, weighted_sum
 
@@ -31,8 +41,6 @@ logger = logging.getLogger(__name__)
 
 WARN_FIRST_FAILURES = 4
 """Prompts per function whose failure is a warning; after them, the 8th, the 16th and so on."""
-
-PROMPT_CHARS = 120
 
 
 @dataclass(frozen=True)
@@ -55,19 +63,38 @@ class Judged:
 
 
 class WeightedRewards:
-    def __init__(self, terms: list[Term], warn: Callable[[str], None] = logger.warning) -> None:
-        self.terms, self._warn = terms, warn
+    def __init__(
+        self,
+        terms: list[Term],
+        warn: Callable[[str], None] = logger.warning,
+        limit: FailureLimit | None = None,
+    ) -> None:
+        self.terms, self._warn, self._limit = terms, warn, limit
         self._failures: Counter[str] = Counter()
 
-    async def judge(self, prompt: Prompt, responses: Sequence[Response]) -> Judged:
-        """Raises RewardFailed."""
-        results = await asyncio.gather(*(t.function.scores(prompt, responses) for t in self.terms))
+    async def judge(
+        self, prompt: Prompt, responses: Sequence[Response], *, held_out: bool = False
+    ) -> Judged:
+        """Raises RewardFailed, Quarantined, RewardBroken."""
+        results = await asyncio.gather(
+            *(self._scores(t, prompt, responses, held_out) for t in self.terms)
+        )
         scores = {term.name: found for term, found in zip(self.terms, results, strict=True)}
         for term in self.terms:
             if errors := [score.error for score in scores[term.name] if score.error]:
                 self._report(term, prompt, errors[0])
         weights = [term.weight for term in self.terms]
         return Judged([weighted_sum(each, weights) for each in zip(*results, strict=True)], scores)
+
+    async def _scores(
+        self, term: Term, prompt: Prompt, responses: Sequence[Response], held_out: bool
+    ) -> list[Score]:
+        call = functools.partial(term.function.scores, prompt, responses)
+        if self._limit is None:
+            return await call()
+        return await self._limit.watch(
+            _label(term.spec), prompt, call, error_of=_group_error, held_out=held_out
+        )
 
     def _report(self, term: Term, prompt: Prompt, error: str) -> None:
         self._failures[term.name] += 1
@@ -83,10 +110,13 @@ class WeightedRewards:
                 stack.push_async_callback(term.function.close)
 
 
-def describe_prompt(prompt: Prompt) -> str:
-    text = prompt.question
-    shown = text if len(text) <= PROMPT_CHARS else f"{text[:PROMPT_CHARS]}..."
-    return f"prompt {shown!r} ({prompt.origin or f'number {prompt.index}'})"
+def _label(spec: str) -> str:
+    return f"rl.reward = {spec!r}"
+
+
+def _group_error(scores: Sequence[Score]) -> str | None:
+    """The first error, if the function failed for every response."""
+    return scores[0].error if all(score.error for score in scores) else None
 
 
 async def open_rewards(
@@ -94,6 +124,9 @@ async def open_rewards(
     context: PluginContext,
     warn: Callable[[str], None],
     step: Callable[[], int] = lambda: 0,
+    *,
+    guard: CallGuard | None = None,
+    limit: FailureLimit | None = None,
 ) -> WeightedRewards:
     """Load `rl.reward`. `warn` gets the failures of calls. Raises ConfigError."""
     rl, rollout = resolved.sections.rl, resolved.sections.rollout
@@ -101,11 +134,14 @@ async def open_rewards(
     weights = rl.reward_weights or [1.0] * len(specs)
     args = _slime_args(resolved, context)
     settings = WorkerSettings(rl.reward_timeout_s, rl.reward_workers, args, step)
-    rewards = WeightedRewards([], warn)
+    rewards = WeightedRewards([], warn, limit)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
-            if _runs_in_process(spec):
-                function = InProcessReward(load_reward(spec, context), rollout.request_timeout_s)
+            if not rl.isolate_rewards and _runs_in_process(spec):
+                start = functools.partial(guard.start, _label(spec)) if guard else unguarded
+                function = InProcessReward(
+                    load_reward(spec, context), rollout.request_timeout_s, start
+                )
             else:
                 function = WorkerReward(spec, context, settings)
                 await function.start()

@@ -1,13 +1,15 @@
-"""The process that calls one reward function, in its main thread. It speaks the JSON lines of
+"""The process that calls one reward or filter, in its main thread. It speaks the JSON lines of
 `pool.py`; `functions.py` is the other end."""
 
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import inspect
 import json
 import os
 import sys
+import threading
 import traceback
 from dataclasses import asdict
 from pathlib import Path
@@ -19,13 +21,16 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.plugin_spec import PluginSpec
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.rewards.conventions import SIGNATURES, Call, detect
+from torchtitan_rl_ft.plugins.stacks import intercept_exit
+from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, Call, detect
 from torchtitan_rl_ft.rewards.scores import Score
 
 MAX_ERROR_CHARS = 500
+DUMP_AT = 0.9
+"""Share of its time limit after which a call's stack is logged, before the pool kills it."""
 
 
-class Worker:
+class RewardWorker:
     def __init__(self, spec: str, seed: int, model_path: str, args: dict[str, Any]) -> None:
         """Raises ConfigError."""
         self._loop = asyncio.new_event_loop()  # one for all calls: clients may be bound to it
@@ -34,28 +39,26 @@ class Worker:
         self._function: Any = loading.find("rl.reward", spec)
         self._options = {k: _typed(v) for k, v in PluginSpec.parse(spec).options.items()}
         if inspect.isclass(self._function):
-            tokenizer = Tokenizer.from_file(f"{model_path}/tokenizer.json")
-            context = PluginContext(seed, tokenizer, Path(model_path))
+            context = _context(seed, model_path)
             self._function, self._options = loading.load("rl.reward", spec, context), {}
-        convention = detect(self._function) if callable(self._function) else None
+        # As in the rollout process, a `module:name` plug-in may name its parameters freely.
+        default = None if PluginSpec.parse(spec).is_file else NATIVE
+        convention = (detect(self._function) or default) if callable(self._function) else None
         if convention is None:
             raise ConfigError(
                 f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters "
                 f"{SIGNATURES}"
             )
         self.convention = convention
+        self.greeting = {"convention": convention.name, "batched": convention.batched}
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         request["prompt"] = Prompt.from_json(request["prompt"])
         request["responses"] = [Response(**response) for response in request["responses"]]
         call = Call(**request, args=self._args, options=self._options)
-        try:
-            result = self._awaited(self.convention.call(self._function, call))
-            results = result if self.convention.batched else [result]
-            return {"scores": [asdict(Score.of(each)) for each in results]}
-        except Exception as e:  # the user's code
-            error = f"raised {loading.describe_error(e)}"[:MAX_ERROR_CHARS]
-            return {"error": error, "traceback": traceback.format_exc()[-20 * MAX_ERROR_CHARS :]}
+        result = self._awaited(self.convention.call(self._function, call))
+        results = result if self.convention.batched else [result]
+        return {"scores": [asdict(Score.of(each)) for each in results]}
 
     def close(self) -> None:
         if callable(close := getattr(self._function, "close", None)):
@@ -65,6 +68,35 @@ class Worker:
         return self._loop.run_until_complete(result) if inspect.isawaitable(result) else result
 
 
+class FilterWorker:
+    def __init__(self, spec: str, seed: int, model_path: str) -> None:
+        """Raises ConfigError."""
+        self._filter = loading.load("rl.filter", spec, _context(seed, model_path))
+        if not callable(self._filter):
+            raise ConfigError(f"rl.filter = {spec!r} cannot be called")
+        self.greeting: dict[str, Any] = {}
+
+    def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+        reason = self._filter(Prompt.from_json(request["prompt"]), request["rewards"])
+        return {"reason": None if reason is None else str(reason)}
+
+
+def _context(seed: int, model_path: str) -> PluginContext:
+    tokenizer = Tokenizer.from_file(f"{model_path}/tokenizer.json")
+    return PluginContext(seed, tokenizer, Path(model_path))
+
+
+def _answer(worker: RewardWorker | FilterWorker, line: str, timeout_s: float) -> dict[str, Any]:
+    faulthandler.dump_traceback_later(min(DUMP_AT * timeout_s, threading.TIMEOUT_MAX), file=2)
+    try:
+        return worker.answer(json.loads(line))
+    except Exception as e:  # the user's code
+        error = f"raised {loading.describe_error(e)}"[:MAX_ERROR_CHARS]
+        return {"error": error, "traceback": traceback.format_exc()[-20 * MAX_ERROR_CHARS :]}
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
 def _typed(option: str) -> Any:
     try:
         return json.loads(option)
@@ -72,21 +104,27 @@ def _typed(option: str) -> Any:
         return option
 
 
-def main() -> None:
+def serve(key: str, timeout_s: float, args: dict[str, Any], **plugin: Any) -> None:
     # The function and its subprocesses must neither read requests nor print into the answers.
     requests, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     try:
-        worker = Worker(**json.loads(sys.argv.pop()))
+        worker = FilterWorker(**plugin) if key == "rl.filter" else RewardWorker(**plugin, args=args)
     except ConfigError as e:
         print(json.dumps({"error": str(e)}), file=answers)
         return
-    convention = worker.convention
-    print(json.dumps({"convention": convention.name, "batched": convention.batched}), file=answers)
+    print(json.dumps(worker.greeting), file=answers)
     for line in requests:
-        print(json.dumps(worker.answer(json.loads(line))), file=answers)
-    worker.close()
+        print(json.dumps(_answer(worker, line, timeout_s)), file=answers)
+    if isinstance(worker, RewardWorker):
+        worker.close()
+
+
+def main() -> None:
+    faulthandler.enable()
+    with intercept_exit(lambda status: faulthandler.dump_traceback(2)):
+        serve(**json.loads(sys.argv.pop()))
 
 
 if __name__ == "__main__":

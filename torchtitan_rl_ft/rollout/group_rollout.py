@@ -13,6 +13,8 @@ import numpy as np
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.journal.drop_kinds import FILTER, GENERATION, REWARD
+from torchtitan_rl_ft.plugins.guard import Quarantined
+from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_log
 from torchtitan_rl_ft.rollout.generation import (
     UNAVAILABLE_RETRY_S,
@@ -126,6 +128,7 @@ class GroupRollout:
         `name` names the group in request ids. Waits while serving is unavailable. Every try goes
         on from what is `unfinished`, unless `why_useless` of its oldest version says why not, or
         nothing came of it. With `version`, a try fails if any other policy version answered.
+        Raises RewardBroken.
         """
         sampling = self._sampling.greedy if greedy else self._sampling
         input_ids = self.encode(prompt)
@@ -154,6 +157,8 @@ class GroupRollout:
                 self._on_unavailable(str(e))
                 await pause(unavailable, longest_s=UNAVAILABLE_RETRY_S)
                 unavailable += 1
+            except Quarantined as e:
+                return Dropped(f"{REWARD} failed: {e}", failures)
             except (GenerationFailed, RewardFailed) as e:
                 failures += 1
                 self._on_failed(str(e))
@@ -162,6 +167,8 @@ class GroupRollout:
                 if failures >= sampling.max_failures:
                     kind = GENERATION if isinstance(e, GenerationFailed) else REWARD
                     reason = f"{kind} failed {failures} times, the last one: {e}"
+                    if kind == REWARD:
+                        reason += f", on {describe_prompt(prompt)}"
                     return Dropped(reason, failures)
                 await pause(failures - 1)
 
@@ -212,9 +219,9 @@ class GroupRollout:
             )
             for g in generated
         ]
-        judged = await self._judge.judge(prompt, responses)
+        judged = await self._judge.judge(prompt, responses, held_out=not filtered)
         rewards = judged.rewards
-        reason = self._judge.reason_to_drop(prompt, rewards) if filtered else None
+        reason = await self._judge.filter(prompt, rewards) if filtered else None
         if reason is not None:
             return Dropped(f"{FILTER}: {reason}")
         samples = [

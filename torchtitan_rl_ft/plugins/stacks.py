@@ -1,0 +1,51 @@
+"""Captures and shortens the stack of a plug-in that ends its process."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NoReturn
+
+MAX_FRAMES = 12
+
+_THREAD = re.compile(r"^(?=(?:Current thread|Thread) 0x)", re.MULTILINE)
+_FRAME = re.compile(r'File "(.*)", line (\S+) in (.*)')
+_CALLERS = "/torchtitan_rl_ft/rewards/"
+_OWN = "/torchtitan_rl_ft/plugins/"
+
+
+@contextlib.contextmanager
+def intercept_exit(before: Callable[[int], None]) -> Iterator[None]:
+    """Make `os._exit` call `before` first, except in forked children. Python has no hook for it."""
+    real_exit, pid = os._exit, os.getpid()
+
+    def _exit(status: int) -> NoReturn:
+        if os.getpid() == pid:
+            before(status)
+        real_exit(status)
+
+    os._exit = _exit
+    try:
+        yield
+    finally:
+        os._exit = real_exit
+
+
+def summarize(dump: str) -> str:
+    """One line from faulthandler's output: the cause and the plug-in's frames, innermost first."""
+    header, *threads = _THREAD.split(dump)
+    cause = re.sub(r"Timeout \((.*)\)!", r"blocked the process for \1", " ".join(header.split()))
+    stacks = [_plugin_frames(thread) for thread in threads if _CALLERS in thread]
+    # A plug-in may also crash in a thread of its own.
+    stacks += [_plugin_frames(thread) for thread in threads if thread.startswith("Current")]
+    frames = next(filter(None, stacks), [])
+    return f"{cause} at {' <- '.join(frames[:MAX_FRAMES])}" if frames else cause
+
+
+def _plugin_frames(thread: str) -> list[str]:
+    frames = itertools.takewhile(lambda frame: _CALLERS not in frame[0], _FRAME.findall(thread))
+    return [f"{Path(file).name}:{n} in {name}" for file, n, name in frames if _OWN not in file]

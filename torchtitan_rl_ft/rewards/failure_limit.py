@@ -1,0 +1,137 @@
+"""Stops the job when a reward or the filter fails on every prompt."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.plugins.guard import Quarantined
+from torchtitan_rl_ft.plugins.history import PluginHistory
+from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
+from torchtitan_rl_ft.rewards.functions import RewardFailed
+
+T = TypeVar("T")
+
+POLL_S = 0.05
+
+
+class RewardBroken(ConfigError):
+    """A reward or the filter fails on every prompt; a restart would not help."""
+
+
+@dataclass(frozen=True)
+class Limits:
+    initial: int
+    """Failed prompts for a function that has never succeeded. 0: `later` applies."""
+
+    later: int
+    """Failed prompts in a row for any function."""
+
+    tries: int
+    """How often a prompt is tried after RewardFailed."""
+
+    grace_s: float
+    """Failures tend to return first, so calls in progress get this long to succeed."""
+
+
+@dataclass
+class _Streak:
+    running: int = 0
+    prompts: int = 0
+    tries: Counter[tuple[int, int]] = field(default_factory=Counter)
+
+
+class FailureLimit:
+    def __init__(self, history: PluginHistory, limits: Limits) -> None:
+        self._history, self._limits = history, limits
+        self._streaks: defaultdict[str, _Streak] = defaultdict(_Streak)
+        self._verdict = ""
+        for suspect in history.suspects.values():
+            count = history.crash_streaks[suspect.function]
+            if suspect.error and count >= self._limit(suspect.function):
+                self._verdict = self._message(
+                    suspect.function, count, suspect.prompt, suspect.error
+                )
+
+    async def watch(
+        self,
+        function: str,
+        prompt: Prompt,
+        call: Callable[[], Awaitable[T]],
+        *,
+        error_of: Callable[[T], str | None] = lambda result: None,
+        held_out: bool = False,
+    ) -> T:
+        """Make the call and count its outcome. A failure on a held-out prompt does not count.
+        Raises RewardBroken, or what `call` raises."""
+        if self._verdict:
+            raise RewardBroken(self._verdict)
+        try:
+            result = await self._run(function, call)
+        except (RewardFailed, Quarantined) as e:
+            # The rollout loop limits dropped prompts; only the early stop is decided here.
+            if not held_out and self._is_initial(function):
+                await self._raised(function, prompt, e)
+            raise
+        if (error := error_of(result)) is None:
+            self._succeeded(function)
+        elif not held_out:
+            await self._failed(function, prompt, error)
+        return result
+
+    def close(self) -> None:
+        """After a stop, the function was at fault and not the prompts: the next job starts anew."""
+        if self._verdict:
+            self._history.forget()
+
+    async def _run(self, function: str, call: Callable[[], Awaitable[T]]) -> T:
+        self._streaks[function].running += 1
+        try:
+            return await call()
+        finally:
+            self._streaks[function].running -= 1
+
+    async def _raised(self, function: str, prompt: Prompt, e: RewardFailed | Quarantined) -> None:
+        if isinstance(e, Quarantined):
+            await self._failed(function, prompt, e.error)
+        elif e.partial:
+            self._succeeded(function)
+        else:
+            tries = self._streaks[function].tries
+            tries[prompt.epoch, prompt.index] += 1
+            if tries[prompt.epoch, prompt.index] == self._limits.tries:
+                await self._failed(function, prompt, str(e))
+
+    def _succeeded(self, function: str) -> None:
+        self._streaks[function].prompts = 0
+        self._history.add_success(function)
+
+    async def _failed(self, function: str, prompt: Prompt, error: str) -> None:
+        streak = self._streaks[function]
+        streak.prompts += 1
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._limits.grace_s):
+                while streak.running and streak.prompts >= self._limit(function):
+                    await asyncio.sleep(POLL_S)
+        if streak.prompts >= self._limit(function):
+            message = self._message(function, streak.prompts, describe_prompt(prompt), error)
+            self._verdict = self._verdict or message
+            raise RewardBroken(self._verdict)
+
+    def _is_initial(self, function: str) -> bool:
+        return bool(self._limits.initial) and function not in self._history.proven
+
+    def _limit(self, function: str) -> int:
+        return self._limits.initial if self._is_initial(function) else self._limits.later
+
+    def _message(self, function: str, count: int, prompt: str, error: str) -> str:
+        key = "rl.max_reward_failures" if self._is_initial(function) else "rl.max_dropped_batches"
+        return (
+            f"{function} failed on {count} prompts in a row. On {prompt}: "
+            f"{' '.join(error.split())}. Fix the function, or raise {key} if this is expected"
+        )
