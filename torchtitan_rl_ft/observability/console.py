@@ -48,6 +48,8 @@ def step_line(view: RunState) -> str:
         parts.append(f"engines {view.engines_serving}/{view.engines}")
     if isinstance(step_s := view.metrics.get("time/step_s"), int | float):
         parts.append(f"{step_s:.2f} s")
+    if view.parked.names:
+        parts.append("degraded")
     return "  ".join(parts)
 
 

@@ -1,4 +1,4 @@
-"""ETTR in the lines of `metrics.jsonl`."""
+"""ETTR, and whether the job is degraded, in the lines of `metrics.jsonl`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from torchtitan_rl_ft.observability.live_ettr import LiveEttr
 KEYS = (
     *("ettr/strict", "ettr/paper", "ettr/strict_window", "ettr/paper_window"),
     *("ettr/strict_fault_free", "ettr/paper_fault_free", "ettr/undisturbed_step_s"),
+    "degraded",
 )
 
 
@@ -35,5 +36,6 @@ class EttrMetrics:
         values = (
             *(last.strict, last.paper, last.strict_window, last.paper_window),
             *(ettr.strict.fault_free, ettr.paper.fault_free, ettr.step_s),
+            int(measured.degraded),
         )
         return {k: None if v is None else round(v, 6) for k, v in zip(KEYS, values, strict=True)}

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.observability.run_state import RunState
 @dataclass(frozen=True)
 class Health:
     ok: bool
-    state: str  # starting, ok, stalled, ended
+    state: str  # starting, ok, degraded, stalled, ended
     reason: str
 
     def to_json(self) -> dict[str, str | bool]:
@@ -35,7 +35,8 @@ def health(state: RunState, now_mono_s: float, limits: HealthLimits) -> Health:
         return Health(False, "stalled", "; ".join([reason, *_missing(state)]))
     waits_s = max(0.0, now_mono_s - state.progress_mono_s)
     if waits_s <= limits.stall_s:
-        return Health(True, "ok" if state.under_way else "starting", state.phase())
+        working = "degraded" if state.parked.names else "ok"
+        return Health(True, working if state.under_way else "starting", state.phase())
     reason = f"nothing was done for {waits_s:.0f} s, since step {state.step}"
     return Health(False, "stalled", "; ".join([reason, *_missing(state)]))
 
@@ -48,7 +49,7 @@ def _missing(state: RunState) -> list[str]:
     if state.groups and not state.groups_alive:
         found.append("no trainer group is up")
     for role in state.members.roles.values():
-        if role.state in ("ended", "restarting"):
+        if role.state in ("ended", "restarting", "parked"):
             found.append(
                 f"{role.name} is {role.state}" + (f": {role.reason}" if role.reason else "")
             )

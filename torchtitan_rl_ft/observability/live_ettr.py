@@ -16,6 +16,7 @@ from torchtitan_rl_ft.observability.events import as_event, read_line
 from torchtitan_rl_ft.observability.jsonl import JsonlTail
 from torchtitan_rl_ft.observability.life_accounts import LifeAccounts
 from torchtitan_rl_ft.observability.life_offset import last_life_offset
+from torchtitan_rl_ft.observability.parked import Parked
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +38,7 @@ class Measured:
     start_s: float | None = None  # of the life, on the monotonic clock
     window_s: float = 0.0  # of the samples
     problem: str | None = None  # why there is nothing newer
+    degraded: bool = False  # a process is parked
 
 
 class LiveEttr:
@@ -54,6 +56,7 @@ class LiveEttr:
         self._tail: JsonlTail | None = None  # none before the first look
         self._window_s, self._every_s, self._clock_s = window_s, every_s, clock_s
         self._life = LifeAccounts(max(LEAST_KEPT_S, 2 * every_s), least_s=every_s)
+        self._parked = Parked()
         self._due_s = float("-inf")
         self._thread: threading.Thread | None = None
         self.measured = Measured()
@@ -95,15 +98,23 @@ class LiveEttr:
         grown = False
         for lines in self._tail.blocks():
             grown = True
-            for event in filter(None, map(as_event, lines)):
-                self._life.add(event)
+            for line in lines:
+                if (event := as_event(line)) is not None:
+                    self._life.add(event)
+                    self._parked.add(line)
         if not grown:
             self._life.rest()
         if (settled := self._life.settled()) is None:
             return Measured(start_s=self._life.start_s)
         every_s = max(self._every_s, (settled.end_s - settled.start_s) / MOST_SAMPLES)
         samples = settled.samples(self._window_s, every_s)
-        return Measured(settled.ettr(), samples, self._life.start_s, self._window_s)
+        return Measured(
+            settled.ettr(),
+            samples,
+            self._life.start_s,
+            self._window_s,
+            degraded=bool(self._parked.names),
+        )
 
 
 def measured_json(found: Measured, most_outages: int = 100) -> dict[str, Any]:

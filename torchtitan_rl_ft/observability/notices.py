@@ -27,6 +27,14 @@ def notice(line: Mapping[str, Any]) -> str | None:
         return _death(subject, cause, data)
     if kind == Kind.RESTART:
         return f"{subject} is started again, attempt {data.get('attempt')}"
+    if kind == Kind.PARK and line.get("phase") == "parked":
+        delay_s = data.get("delay_s")
+        retry = "by `torchtitan scale`" if delay_s is None else f"in {delay_s:g} s"
+        return f"{subject} is parked: {cause}; next try {retry}"
+    if kind == Kind.PARK and line.get("phase") == "recovered":
+        return f"{subject} has recovered"
+    if kind == Kind.SCALE:
+        return f"{subject} was {line.get('phase')}"
     if kind == Kind.STOP:
         who = "the job" if data.get("replica_id") is None else f"trainer-{data['replica_id']}"
         return f"{who} stops after step {line.get('step')}: {cause}"

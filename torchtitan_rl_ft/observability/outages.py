@@ -89,6 +89,9 @@ class Outages:
                 self._spawn(event)
             case Kind.PROMOTE:
                 self._promote(event)
+            case Kind.SCALE if event.phase == "removed":
+                self._done(subject_of(event), event.mono_s)
+                del self._subjects[subject_of(event)]
             case Kind.READY:
                 self._ready(event)
             case Kind.TRANSITION:

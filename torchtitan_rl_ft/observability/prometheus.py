@@ -25,7 +25,7 @@ MOST_KEYS = 300
 
 ENGINE_STATES = (
     "starting", "standby", "stale", "installing", "serving", "paused", "suspect", "draining",
-    "retired", "restarting", "lent", "unknown", "ended",
+    "retired", "restarting", "lent", "unknown", "ended", "parked",
 )  # fmt: skip
 
 
@@ -59,6 +59,7 @@ class RunCollector:
         info.add_metric([self._run], 1)
         yield info
         yield _gauge("healthy", "1 while the job starts or makes progress", self._health().ok)
+        yield _gauge("degraded", "1 while a role or engine is parked", bool(state.parked.names))
         yield _gauge("step", "last committed step", state.step)
         yield _gauge("target_steps", "steps of the whole job", state.total_steps)
         yield _gauge("elapsed_seconds", "since the start of this life", state.elapsed_s(now_s))

@@ -18,7 +18,7 @@ STARTING = "starting"
 BETWEEN_VERSIONS = frozenset({"stale", "installing", "paused"})
 """States of an engine on its way from serving one version to serving the next."""
 
-NOT_UP = frozenset({STARTING, "retired", "ended", "restarting", "lent", "unknown"})
+NOT_UP = frozenset({STARTING, "retired", "ended", "restarting", "parked", "lent", "unknown"})
 """States of an engine in which it is of no use yet, or no more."""
 
 MOST_MEMBERS = 4096
@@ -47,7 +47,7 @@ class Member:
     name: str
     state: str = STARTING
     """Of a role: starting, up, restarting, ended. Of an engine: as in serving/states.py, or ended,
-    restarting, lent, unknown."""
+    restarting, lent, unknown. Of both: parked."""
 
     pid: int | None = None
     phase: str | None = None
@@ -124,6 +124,11 @@ class Members:
                 self._exit(name, line, mono_s)
             case Kind.RESTART:
                 self._restart(name, line, mono_s)
+            case Kind.PARK if line.get("phase") == "parked":
+                self._member(name).enter("parked", mono_s)
+            case Kind.SCALE if line.get("phase") == "removed":
+                self.roles.pop(name, None)
+                self.engines.pop(name, None)
             case Kind.FAULT:
                 if (member := self._known(name)) is not None:
                     member.reason = reason_of(line.get("cause"))

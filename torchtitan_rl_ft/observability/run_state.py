@@ -18,11 +18,13 @@ from typing import Any
 from torchtitan_rl_ft.observability.curve import Curve
 from torchtitan_rl_ft.observability.events import Kind
 from torchtitan_rl_ft.observability.fault_count import FaultCount
+from torchtitan_rl_ft.observability.parked import Parked
 from torchtitan_rl_ft.observability.run_members import (
     BETWEEN_VERSIONS,
     NOT_UP,
     SERVING,
     Members,
+    kind_of,
     reason_of,
 )
 
@@ -91,6 +93,7 @@ class RunState:
     groups_issued: int = 0
     dropped: Counter[str] = field(default_factory=Counter)  # prompt groups by reason
     members: Members = field(default_factory=Members)
+    parked: Parked = field(default_factory=Parked)
     metrics: dict[str, Any] = field(default_factory=dict)
     curves: dict[str, Curve] = field(default_factory=lambda: {name: Curve() for name in CURVES})
     eval_curve: Curve = field(default_factory=Curve)
@@ -98,6 +101,9 @@ class RunState:
     routine: deque[dict[str, Any]] = field(default_factory=lambda: deque(maxlen=MOST_ROUTINE))
     last_event: int = 0  # number of the last one in `events` and `routine`, from 1
     outcome: str | None = None
+
+    def __post_init__(self) -> None:
+        self._configured = self.groups, self.engines
 
     def add_event(self, line: Mapping[str, Any]) -> None:
         """Raises KeyError, TypeError, ValueError, AttributeError for a line that is no event of
@@ -134,6 +140,11 @@ class RunState:
             self.step = int(data["to_step"] if kind is Kind.SUPERSEDE else line.get("step", 0))
             self.sealed_step = max(self.sealed_step, self.step)
             self.commits += kind is Kind.COMMIT
+        elif kind is Kind.SCALE and kind_of(subject) == "trainer":
+            self.groups = int(data["count"])
+        elif kind is Kind.SCALE:
+            self.engines = int(data["count"])
+        self.parked.add(line)
         self.members.add(line)
         if kind in TOLD and not _every_step(kind, line):
             self._tell(line)
@@ -159,6 +170,7 @@ class RunState:
         self.members.begin(line, reattached=self.reattached)
         self.work_begun, self.batches_sealed, self.commits = False, 0, 0
         self.dumped = set()
+        self.groups, self.engines = self._configured
 
     def _drop(self, line: Mapping[str, Any]) -> None:
         data = line.get("data", {})
@@ -230,7 +242,9 @@ class RunState:
         if self.outcome is not None:
             return self.outcome
         if self.under_way:
-            return "training" if self.groups else "rolling out"
+            work = "training" if self.groups else "rolling out"
+            parked = ", ".join(self.parked.names)
+            return f"{work}, degraded ({parked} parked)" if parked else work
         if self.engines and (phase := self._engine_phase()):
             return phase
         if not self.batches_sealed or not self.groups:
@@ -263,6 +277,8 @@ class RunState:
         return {
             "phase": self.phase(),
             "outcome": self.outcome,
+            "degraded": bool(self.parked.names),
+            "parked": self.parked.names,
             "started_wall_s": self.started_wall_s,
             "elapsed_s": round(self.elapsed_s(now_mono_s), 1),
             "progress_age_s": _age_s(self.progress_mono_s, now_mono_s),

@@ -99,6 +99,13 @@ class Slot:
             self.away.append(Segment(self.away_s, at_s))
         self.away_s = None
 
+    def scaled(self, added: bool, at_s: float) -> None:
+        """The time between a slot's removal and its return is no downtime."""
+        if added:
+            self.back(at_s)
+        elif self.away_s is None:
+            self.away_s = at_s
+
     def shown(self, until_s: float) -> list[Segment]:
         """Phases or states, the present one included."""
         if self.open_ is None or until_s <= self.open_[1]:
@@ -147,7 +154,9 @@ class Slots:
             since_s = self._start_s if early and self._start_s is not None else event.mono_s
             self.slots[name] = Slot(name, role, since_s, self._ranks.get(role, 1.0))
         slot = self.slots[name]
-        if role == "trainer":
+        if event.kind is Kind.SCALE:
+            slot.scaled(event.phase == "added", event.mono_s)
+        elif role == "trainer":
             self._trainer(slot, event)
         else:
             self._engine(slot, event)
