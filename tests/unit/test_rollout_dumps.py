@@ -15,6 +15,7 @@ from journal_cases import split
 from rollout_parts import MEMBER, TOKENIZER, Host, ScriptedServing
 from safetensors.numpy import load_file
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.journal.dump_files import (
     SAMPLE_INDICES,
     DumpInvalid,
@@ -240,18 +241,18 @@ async def test_a_restarted_role_dumps_what_was_sealed_and_goes_on(tmp_path):
     assert sorted(e["step"] for e in again.kinds("dump")) == [1, 2, 3]  # told again
 
 
-async def test_a_source_that_ends_too_early_ends_the_run(tmp_path):
-    class Two:
+async def test_a_source_that_fills_no_batch_is_an_error(tmp_path):
+    class One:
         def next(self, n):
             from torchtitan_rl_ft.rollout.protocols import Prompt
 
             self.given = getattr(self, "given", 0)
-            count = min(n, 3 - self.given)
+            count = min(n, 1 - self.given)
             first, self.given = self.given, self.given + count
             return [Prompt("12>", "12", 0, first + i) for i in range(count)]
 
-    with pytest.raises(Exception, match="no more prompts"):
-        await rollout_only(tmp_path, steps=2, source=Two())
+    with pytest.raises(ConfigError, match="1 prompts do not fill a batch"):
+        await rollout_only(tmp_path, steps=2, source=One())
 
 
 # Disks --------------------------------------------------------------------------------------

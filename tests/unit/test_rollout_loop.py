@@ -361,8 +361,8 @@ async def test_exhausted_source_is_a_clear_end(tmp_path):
     async with Running(host) as ended:
         host.publish()
         await host.train()
-        with pytest.raises(RolloutStalled, match="no more prompts"):
-            await asyncio.wait_for(ended, 5)
+        await asyncio.wait_for(ended, 5)
+        assert (host.ledger.outcome.kind, host.journal.tip.step) == ("done", 1)
 
 
 async def test_failing_source_is_a_clear_end(tmp_path, caplog):

@@ -13,9 +13,10 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG, TOO_OLD
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import ExitNote
@@ -38,7 +39,7 @@ from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 
 logger = logging.getLogger(__name__)
 
-ENDS_THE_ROLE = (JournalError, RolloutStalled, OSError)
+ENDS_THE_ROLE = (ConfigError, JournalError, RolloutStalled, OSError)
 """Not the fault of one group. An OSError: events cannot be written."""
 
 TICK_S = 1.0  # limits are looked at this often when nothing happens
@@ -236,7 +237,7 @@ class RolloutLoop:
         room = schedule.wanted(self._rules, policy, planned) - len(self._accepted)
         self._issue(room - len(self._tasks) - len(self._queue))
         self._start(room)
-        self._check_exhausted()
+        self._end_with_data(policy)
         self._enter("rollout" if self._tasks else "waiting_for_trainers")
 
     def _policy(self) -> schedule.Policy | None:
@@ -250,14 +251,17 @@ class RolloutLoop:
             served.version, served.step, served.token, self._journal.tokens
         )
 
+    def _choose(self, version: int) -> schedule.Choice:
+        waiting = [schedule.Waiting(i, g.min_version) for i, g in self._accepted.items()]
+        return schedule.choose(self._rules, waiting, version)
+
     def _seal_next(self, policy: schedule.Policy) -> bool:
         """Seal the next batch if its groups are there; True when it was."""
         planned = len(self._journal.plan)
         if planned >= self._rules.total_steps or (self._dumps is not None and self._dumps.full):
             return False
         version = schedule.version_at(policy, planned)
-        waiting = [schedule.Waiting(i, g.min_version) for i, g in self._accepted.items()]
-        choice = schedule.choose(self._rules, waiting, version)
+        choice = self._choose(version)
         for group_id in choice.too_old:
             age = version - self._accepted.pop(group_id).min_version
             self._drop(group_id, f"{TOO_OLD}: policy age {age}, at most {self._rules.max_age}")
@@ -307,22 +311,22 @@ class RolloutLoop:
             for group_id, group in zip(ids, groups, strict=True):
                 self._queue.append(PromptGroup(group_id, group.key, group.prompt))
 
-    def _check_exhausted(self) -> None:
-        """Raises RolloutStalled when a batch that is left to seal cannot be filled any more."""
-        busy = self._tasks or self._queue
-        if self._settings.trainers:
-            busy = busy or self._journal.sealed_ahead
-        left = self._rules.total_steps - len(self._journal.plan)
-        if (
-            self._exhausted
-            and not busy
-            and left
-            and len(self._accepted) < self._rules.groups_per_step
-        ):
-            raise RolloutStalled(
-                f"the data source has no more prompts, and {left} of {self._rules.total_steps} "
-                "steps are left: lower training.steps or give it more"
-            )
+    def _end_with_data(self, policy: schedule.Policy) -> None:
+        """Make the last sealed step the run's last one when no further batch can be filled.
+        Raises ConfigError when the data does not fill a single batch."""
+        planned, rules = len(self._journal.plan), self._rules
+        busy = self._tasks or self._queue or policy.step < planned
+        if not self._exhausted or busy or planned >= rules.total_steps:
+            return
+        if self._choose(policy.version).seal:
+            return
+        rest = f"{len(self._accepted)} prompts do not fill a batch of {rules.groups_per_step}"
+        if planned == 0:
+            raise ConfigError(f"the data ran out: {rest}; add data or lower rl.groups_per_step")
+        cause = f"the data ran out after step {planned} of {rules.total_steps}, so the job ends"
+        self._events.emit(Kind.WARN, cause=f"{cause}; the last {rest}" if self._accepted else cause)
+        self._rules = replace(rules, total_steps=planned)
+        self.wake()
 
     def _start(self, room: int) -> None:
         """Start tasks for queued prompts, so that at most `room` are in flight."""

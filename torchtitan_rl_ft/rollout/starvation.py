@@ -15,6 +15,10 @@ class RolloutStalled(Exception):
     """No sample can be had; the message says why."""
 
 
+class NothingToLearn(RolloutStalled):
+    """Data, reward or filter give no usable samples. A restart would only reset the count."""
+
+
 class Starvation:
     """Counts what goes wrong in a row; warns at growing distances; `check` ends it.
 
@@ -137,7 +141,7 @@ class Starvation:
                 f"serving gave no answer for {self._limit_s:g} s, the last error: {self._reason}"
             )
         if self._drops >= self._max_dropped:
-            raise RolloutStalled(
+            raise NothingToLearn(
                 f"{self._drops} prompt groups in a row were dropped, the last: {self._reason}"
             )
         if self._max_silent_s and self._silent_since is not None:
@@ -145,7 +149,7 @@ class Starvation:
             if silent_s >= self._max_silent_s:
                 raise RolloutStalled(f"{self._silence(silent_s)} (rl.max_silent_s)")
         if self._max_flat_batches and self._flat_batches >= self._max_flat_batches:
-            raise RolloutStalled(
+            raise NothingToLearn(
                 f"{self._flat_batches} batches in a row without a signal: all rewards of each "
                 "prompt group are equal or missing (rl.max_flat_batches)"
             )
