@@ -234,10 +234,11 @@ class RLCheckpointManager(CheckpointManager):
 
     # Saving -----------------------------------------------------------------------------
 
-    def save_for_exit(self, step: int) -> None:
+    def save_for_exit(self, step: int, duty: SaveDuty | None = None) -> None:
         """Save the state of `step` as one to go on from: whole, whatever the last save of a run
-        leaves out, and durable on return. Nothing to do when that step is saved."""
-        self._exiting = True
+        leaves out, and durable on return. Nothing to do when that step is saved. `duty`
+        replaces the bound one."""
+        self._exiting, self._duty = True, duty or self._duty
         try:
             self.save(step)
             self.finish(wait=True)

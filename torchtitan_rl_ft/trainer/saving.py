@@ -42,6 +42,10 @@ class Saving:
         if not self.link.all_agree(finite):
             self.save_failed(step, "parameters are not finite")
             return False
+        return self.claim()
+
+    def claim(self) -> bool:
+        """Whether this group is the one that saves the state."""
         return self.stepper.may_save()
 
     def marker(self) -> Marker:
