@@ -59,7 +59,9 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
     resolved = _resolve(args.file, args.run_folder, overrides, needed="a job to run")
-    _quick_checks(resolved, starting=True)
+    # The supervisor has checked the job, and may have scaled it past its replica_groups.
+    if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
+        _quick_checks(resolved, starting=True)
     if args.role is None and resolved.sections.data.path and _generates(resolved):
         from torchtitan_rl_ft.commands.preview import check_data
 
@@ -143,6 +145,22 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     with _session_errors(), while_read():
         status.main_status(_target(args.target, overrides), args.json)
+    return ExitCode.DONE
+
+
+def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands.scale import scale
+    from torchtitan_rl_ft.rpc.client import RoleUnreachable
+
+    if overrides:
+        raise ConfigError("torchtitan scale takes no keys: use --replica-groups and --engines")
+    try:
+        lines = scale(RunFolder(args.run), args.replica_groups, args.engines)
+    except RoleUnreachable as e:
+        _say(f"error: {e}")
+        return ExitCode.FAILED
+    with while_read():
+        print("\n".join(lines))
     return ExitCode.DONE
 
 
@@ -281,6 +299,7 @@ _COMMANDS = {
     "init": _init,
     "preview": _preview,
     "status": _status,
+    "scale": _scale,
     "stop": _stop,
     "export": _export,
     "chaos": _chaos,

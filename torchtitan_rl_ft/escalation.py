@@ -6,12 +6,12 @@ of here, is climbed over. docs/faults.md shows both tables.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.restarts import RestartLimits
+from torchtitan_rl_ft.restarts import RestartLimits as RestartLimits  # its path in release 0.1.0
+from torchtitan_rl_ft.restarts import RestartPolicy, Retry
 
 
 class Rung(StrEnum):
@@ -20,6 +20,7 @@ class Rung(StrEnum):
     IN_PROCESS = "in_process"
     ROLE = "role"
     GROUP = "group"
+    PARKED = "parked"
     JOB = "job"
 
 
@@ -72,8 +73,14 @@ REMEDIES = (
         "`restart`, phase `group`",
     ),
     Remedy(
+        Rung.PARKED,
+        "the job goes on without the process and retries it with growing pauses",
+        "`recovery.below_minimum_timeout_s`, only while the job is below a minimum",
+        "`park`, phase `parked`, then `recovered` or `removed`",
+    ),
+    Remedy(
         Rung.JOB,
-        "the job ends; started again, it goes on from checkpoint and journal",
+        "the job saves and ends; started again, it goes on from checkpoint and journal",
         "whoever starts it: the exit code says whether that helps",
         "`escalate`, phase `job`, and `run`, phase `end`",
     ),
@@ -97,14 +104,9 @@ RULES = (
     Rule(Fault.MEMORY, Rung.ROLE, "the process would keep its fragmented or leaked memory"),
     Rule(Fault.DEVICE, Rung.ROLE, "every later call on that context fails"),
     Rule(Fault.STARVED, Rung.ROLE, "the state is good; a wait in process has just been too long"),
-    Rule(Fault.CONFIG, Rung.JOB, "exit code 2: every restart meets it again"),
-    Rule(Fault.NUMERIC, Rung.JOB, "exit code 3: every restart meets it again"),
-    Rule(
-        Fault.WRONG_RESULT,
-        Rung.JOB,
-        "exit code 4: not started again on that machine; the job goes on while "
-        "`fault_tolerance.min_replica_size` groups are left",
-    ),
+    Rule(Fault.CONFIG, Rung.PARKED, "exit code 2: retried only on request"),
+    Rule(Fault.WRONG_RESULT, Rung.PARKED, "exit code 4: retried only on request"),
+    Rule(Fault.NUMERIC, Rung.JOB, "exit code 3: every group meets it again"),
 )
 
 FIRST_RUNG = {rule.fault: rule.first for rule in RULES}
@@ -114,15 +116,6 @@ NO_RESTART_HELPS = {
     Fault.NUMERIC: "stopped on numeric grounds, a restart would not help",
     Fault.WRONG_RESULT: "another group found its results wrong, it is not started again",
 }
-
-
-@dataclass(frozen=True)
-class Step:
-    """The rung to take. `reason`: why no lower one, empty when it is the fault's first."""
-
-    rung: Rung
-    delay_s: float = 0.0
-    reason: str = ""
 
 
 def fault_of_exit(returncode: int | None) -> Fault:
@@ -135,28 +128,12 @@ def fault_of_exit(returncode: int | None) -> Fault:
     return Fault.PROCESS if returncode is None else codes.get(returncode, Fault.PROCESS)
 
 
-def next_step(
-    fault: Fault,
-    *,
-    limits: Mapping[Rung, RestartLimits],
-    restarts_s: Mapping[Rung, Sequence[float]],
-    now_s: float,
-) -> Step:
-    """Pure. `limits`: the rungs that there are for whoever asks (the job is always one).
-    `restarts_s`: when each was taken before, on the clock of `now_s`."""
-    if (reason := NO_RESTART_HELPS.get(fault)) is not None:
-        return Step(Rung.JOB, reason=reason)
+def retry_at(rung: Rung, fault: Fault, policy: RestartPolicy, now_s: float) -> Retry:
+    """Record `fault` in the `policy` of `rung`. A parked retry means: go to the next rung."""
     rungs = list(Rung)
-    reasons: list[str] = []
-    for rung in rungs[rungs.index(FIRST_RUNG[fault]) : -1]:
-        if rung not in limits:
-            continue
-        bound = limits[rung]
-        recent = bound.recent(now_s, restarts_s.get(rung, ()))
-        if recent < bound.max_restarts:
-            return Step(rung, bound.delay_s(recent), "; ".join(reasons))
-        reasons.append(f"{recent} restarts within {bound.window_s:g} s are used up")
-    return Step(Rung.JOB, reason="; ".join(reasons))
+    if rungs.index(FIRST_RUNG[fault]) > rungs.index(rung):
+        return policy.give_up(NO_RESTART_HELPS.get(fault, fault))
+    return policy.failed(now_s)
 
 
 def tables() -> str:

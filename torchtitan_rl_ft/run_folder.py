@@ -134,6 +134,11 @@ class RunFolder:
         return self.path / "config.resolved.json"
 
     @property
+    def control(self) -> Path:
+        """Holds the URL at which the running supervisor takes `torchtitan scale`."""
+        return self.path / ".control"
+
+    @property
     def events(self) -> Path:
         return self.path / "events.jsonl"
 

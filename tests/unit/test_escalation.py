@@ -5,19 +5,20 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from test_restart_policy import failed_at
 
 from torchtitan_rl_ft.escalation import (
     FIRST_RUNG,
     Fault,
-    RestartLimits,
     Rung,
     fault_of_exit,
-    next_step,
+    retry_at,
     tables,
 )
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.regroup import RESTARTING
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
+from torchtitan_rl_ft.restarts import RestartLimits
 from torchtitan_rl_ft.roles.regrouping import JOIN_TIMEOUT_S, RankState, decide
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 from torchtitan_rl_ft.trainer.inprocess import fault_of
@@ -26,7 +27,7 @@ from torchtitan_rl_ft.trainer.stepper import HealFailed, NumericStop
 
 DOCS = Path(__file__).parents[2] / "docs"
 TWO = RestartLimits(max_restarts=2, window_s=100.0)
-ALL = {Rung.IN_PROCESS: TWO, Rung.ROLE: TWO, Rung.GROUP: TWO}
+ALL = (Rung.IN_PROCESS, Rung.ROLE, Rung.GROUP)
 
 
 def test_the_page_shows_the_table():
@@ -38,30 +39,28 @@ def test_every_fault_has_a_first_rung():
 
 
 @pytest.mark.parametrize(
-    ("fault", "limits", "used", "rung"),
+    ("fault", "used", "rung"),
     [
-        (Fault.STEP, ALL, {}, Rung.IN_PROCESS),
-        (Fault.STEP, ALL, {Rung.IN_PROCESS: [950.0]}, Rung.IN_PROCESS),
-        (Fault.STEP, ALL, {Rung.IN_PROCESS: [950.0, 960.0]}, Rung.ROLE),
-        (Fault.STEP, ALL, {Rung.IN_PROCESS: [850.0, 960.0]}, Rung.IN_PROCESS),  # one is too old
-        (Fault.STEP, ALL, dict.fromkeys((Rung.IN_PROCESS, Rung.ROLE), [950.0, 960.0]), Rung.GROUP),
-        (Fault.STEP, ALL, dict.fromkeys(ALL, [950.0, 960.0]), Rung.JOB),
-        (Fault.STEP, {Rung.GROUP: TWO}, {}, Rung.GROUP),  # rungs that there are not
-        (Fault.STEP, {}, {}, Rung.JOB),
-        (Fault.PEER_RANK, ALL, {}, Rung.IN_PROCESS),
-        (Fault.PROCESS, ALL, {}, Rung.ROLE),
-        (Fault.WEDGED, ALL, {}, Rung.ROLE),
-        (Fault.MEMORY, ALL, {}, Rung.ROLE),
-        (Fault.DEVICE, ALL, {}, Rung.ROLE),
-        (Fault.STARVED, ALL, {}, Rung.ROLE),
-        (Fault.CONFIG, ALL, {}, Rung.JOB),
-        (Fault.NUMERIC, ALL, {}, Rung.JOB),
+        (Fault.STEP, {}, Rung.IN_PROCESS),
+        (Fault.STEP, {Rung.IN_PROCESS: [950.0]}, Rung.IN_PROCESS),
+        (Fault.STEP, {Rung.IN_PROCESS: [950.0, 960.0]}, Rung.ROLE),
+        (Fault.STEP, {Rung.IN_PROCESS: [850.0, 960.0]}, Rung.IN_PROCESS),  # one is too old
+        (Fault.STEP, dict.fromkeys((Rung.IN_PROCESS, Rung.ROLE), [950.0, 960.0]), Rung.GROUP),
+        (Fault.STEP, dict.fromkeys(ALL, [950.0, 960.0]), None),
+        (Fault.PEER_RANK, {}, Rung.IN_PROCESS),
+        (Fault.PROCESS, {}, Rung.ROLE),
+        (Fault.WEDGED, {}, Rung.ROLE),
+        (Fault.MEMORY, {}, Rung.ROLE),
+        (Fault.DEVICE, {}, Rung.ROLE),
+        (Fault.STARVED, {}, Rung.ROLE),
+        (Fault.CONFIG, {}, None),
+        (Fault.NUMERIC, {}, None),
     ],
 )
-def test_next_rung(fault, limits, used, rung):
-    step = next_step(fault, limits=limits, restarts_s=used, now_s=1000.0)
-    assert step.rung is rung
-    assert bool(step.reason) == (rung is Rung.JOB and bool(limits)) or used
+def test_the_lowest_rung_that_restarts(fault, used, rung):
+    retries = {r: retry_at(r, fault, failed_at(used.get(r, []), TWO), 1000.0) for r in ALL}
+    assert next((r for r in ALL if not retries[r].parked), None) is rung
+    assert all(bool(retry.reason) == retry.parked for retry in retries.values())
 
 
 @pytest.mark.parametrize(

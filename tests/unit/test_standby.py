@@ -9,13 +9,15 @@ import time
 from pathlib import Path
 
 import pytest
+from test_restart_policy import failed_at
 from test_supervisor_keeper import FOREVER, Job, end_all, sh
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.observability.events import EventList, Kind
 from torchtitan_rl_ft.observability.jsonl import read_jsonl
+from torchtitan_rl_ft.restarts import RestartLimits
 from torchtitan_rl_ft.roles.job import role_specs
-from torchtitan_rl_ft.roles.lifecycle import Action, Duty, RestartLimits, after_exit
+from torchtitan_rl_ft.roles.lifecycle import Action, Duty, after_exit
 from torchtitan_rl_ft.roles.standby import FirstCommit, OwnPlaces, Standbys, choose
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -50,8 +52,8 @@ def test_the_first_ready_and_free_one_is_chosen(standbys, chosen):
     [
         (-9, [], False, Action.RESTART),
         (0, [], False, Action.RESTART),
-        (-9, [999.0, 998.0], False, Action.ABANDON),
-        (ExitCode.CONFIG, [], False, Action.ABANDON),
+        (-9, [999.0, 998.0], False, Action.PARK),
+        (ExitCode.CONFIG, [], False, Action.PARK),
         (-15, [], True, Action.STOPPED),
     ],
 )
@@ -61,8 +63,7 @@ def test_a_standby_that_cannot_be_kept_does_not_end_the_run(returncode, restarts
         returncode,
         ending=ending,
         now_s=1000.0,
-        restarts_s=restarts_s,
-        limits=RestartLimits(max_restarts=2, window_s=100.0),
+        policy=failed_at(restarts_s, RestartLimits(max_restarts=2, window_s=100.0)),
     )
     assert verdict.action is action
 
@@ -233,11 +234,11 @@ def test_a_standby_and_its_group_die_together(start, tmp_path):
     ready(job, not_pid=pid)
 
 
-def test_a_standby_that_does_not_come_up_is_given_up_and_the_run_goes_on(start, tmp_path):
+def test_a_standby_that_does_not_come_up_is_parked_and_the_run_goes_on(start, tmp_path):
     broken = ("standby-0", "standby", sh("exit 1"))
     job = start([("rollout", "driver", sh("sleep 2")), broken], max_restarts=1)
     job.wait_for(Kind.EXIT, "standby-0", n=2)
-    assert job.wait_for(Kind.WARN, "standby-0").cause.startswith("given up")
+    assert job.wait_for(Kind.PARK, "standby-0").data["delay_s"] == 30
     assert job.outcome()[0] == ExitCode.DONE
     assert len(job.events(Kind.SPAWN, "standby-0")) == 2
 

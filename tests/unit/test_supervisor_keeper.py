@@ -22,7 +22,9 @@ HARNESS = textwrap.dedent(
     from torchtitan_rl_ft.host import process
     from torchtitan_rl_ft.roles.keeper import RoleKeeper
     from torchtitan_rl_ft.roles.role_spec import RoleSpec
-    from torchtitan_rl_ft.roles.lifecycle import Duty, RestartLimits
+    from torchtitan_rl_ft.roles.lifecycle import Duty
+    from torchtitan_rl_ft.roles.minimums import Minimums
+    from torchtitan_rl_ft.restarts import RestartLimits
     from torchtitan_rl_ft.roles.exits import GracefulExit
     from torchtitan_rl_ft.roles.standby import Standbys
     from torchtitan_rl_ft.run_folder import RunFolder
@@ -41,7 +43,11 @@ HARNESS = textwrap.dedent(
         graceful = limits_s and GracefulExit(ask, limit_s=limits_s[0], hurry_limit_s=limits_s[1])
         keeper = RoleKeeper(
             folder, specs, events, env=dict(os.environ),
-            limits=RestartLimits(job.get("max_restarts", 2), 60.0, job.get("backoff_s", 0.05)),
+            limits=RestartLimits(
+                job.get("max_restarts", 2), 60.0, job.get("backoff_s", 0.05),
+                parked_retry_s=job.get("parked_retry_s", 30.0),
+            ),
+            minimums=Minimums(1, 300.0),
             cleanup_timeout_s=job.get("cleanup_timeout_s", 6.0),
             worker_end_timeout_s=job.get("worker_end_timeout_s", 60.0),
             look_over_interval_s=0.2,
@@ -191,7 +197,9 @@ def test_a_group_that_crashes_at_its_start_is_started_after_longer_pauses_alone(
         max_restarts=4,
         backoff_s=0.2,
     )
-    assert job.outcome()[0] == ExitCode.FAILED
+    job.wait_for(Kind.PARK, "trainer-0")
+    job.process.send_signal(signal.SIGTERM)
+    assert job.outcome()[0] == ExitCode.INTERRUPTED
     starts = [e.mono_s for e in job.events(Kind.SPAWN, "trainer-0")]
     ends = [e.mono_s for e in job.events(Kind.EXIT, "trainer-0")]
     pauses = [begin - end for end, begin in zip(ends, starts[1:], strict=False)]
@@ -204,6 +212,22 @@ def test_exit_that_no_restart_mends_ends_the_run_with_that_code(start, code):
     job = start([("trainer-0", "worker", sh(f"exit {code}")), ("rollout", "driver", FOREVER)])
     assert job.outcome()[0] == code
     assert job.events(Kind.RESTART) == []
+
+
+def test_an_optional_role_is_retried_with_growing_pauses_until_it_stays_up(start):
+    inspector = sh("test $TORCHTITAN_RL_FT_ATTEMPT -gt 3 && exec sleep 600")
+    roles = [("inspector", "helper", inspector), ("rollout", "driver", FOREVER)]
+    job = start(roles, max_restarts=1, parked_retry_s=1.0)
+    job.wait_for(Kind.PARK, "inspector", n=3, timeout_s=30)
+    told = [(e.phase, e.data.get("delay_s")) for e in job.events(Kind.PARK)]
+    assert told == [("parked", 1.0), ("parked", 2.0), ("recovered", None)]
+
+
+def test_one_misconfigured_group_is_parked_without_a_retry(start):
+    job = start([("trainer-0", "worker", FOREVER), ("trainer-1", "worker", sh("exit 2"))])
+    assert job.wait_for(Kind.PARK, "trainer-1").data["delay_s"] is None
+    job.process.send_signal(signal.SIGTERM)
+    assert job.outcome()[0] == ExitCode.INTERRUPTED
 
 
 @pytest.mark.row("I5")

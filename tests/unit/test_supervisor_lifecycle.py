@@ -1,18 +1,18 @@
 """What an exit means, as a table."""
 
 import pytest
+from test_restart_policy import failed_at
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe
-from torchtitan_rl_ft.roles.lifecycle import Action, Duty, RestartLimits, after_exit
+from torchtitan_rl_ft.restarts import RestartLimits
+from torchtitan_rl_ft.roles.lifecycle import Action, Duty, after_exit
 
 LIMITS = RestartLimits(max_restarts=3, window_s=100.0, backoff_s=1.0, backoff_max_s=3.0)
 
 
 def verdict(duty, returncode, restarts_s=(), ending=False, now_s=1000.0):
-    return after_exit(
-        duty, returncode, ending=ending, now_s=now_s, restarts_s=restarts_s, limits=LIMITS
-    )
+    return after_exit(duty, returncode, failed_at(restarts_s, LIMITS), ending=ending, now_s=now_s)
 
 
 @pytest.mark.parametrize(
@@ -24,10 +24,10 @@ def verdict(duty, returncode, restarts_s=(), ending=False, now_s=1000.0):
         (Duty.DRIVER, 1, False, Action.RESTART),
         (Duty.WORKER, -9, False, Action.RESTART),
         (Duty.SERVICE, -11, False, Action.RESTART),
-        (Duty.WORKER, ExitCode.CONFIG, False, Action.FAIL),
-        (Duty.SERVICE, ExitCode.CONFIG, False, Action.FAIL),
+        (Duty.WORKER, ExitCode.CONFIG, False, Action.PARK),
+        (Duty.SERVICE, ExitCode.CONFIG, False, Action.PARK),
         (Duty.WORKER, ExitCode.NUMERIC, False, Action.FAIL),
-        (Duty.WORKER, ExitCode.WRONG_RESULT, False, Action.EXPELLED),
+        (Duty.WORKER, ExitCode.WRONG_RESULT, False, Action.PARK),
         (Duty.WORKER, 0, True, Action.FINISHED),
         (Duty.WORKER, 1, True, Action.STOPPED),
         (Duty.WORKER, ExitCode.CONFIG, True, Action.STOPPED),
@@ -42,6 +42,7 @@ def test_action(duty, returncode, ending, action):
 @pytest.mark.parametrize("code", [ExitCode.CONFIG, ExitCode.NUMERIC])
 def test_code_that_no_restart_mends_becomes_the_exit_code_of_the_run(code):
     assert verdict(Duty.WORKER, code).exit_code == code
+    assert verdict(Duty.WORKER, code).delay_s is None
 
 
 @pytest.mark.parametrize(
@@ -50,7 +51,7 @@ def test_code_that_no_restart_mends_becomes_the_exit_code_of_the_run(code):
         ([], Action.RESTART, 0.0),
         ([999.0], Action.RESTART, 1.0),
         ([990.0, 999.0], Action.RESTART, 2.0),
-        ([980.0, 990.0, 999.0], Action.FAIL, 0.0),
+        ([980.0, 990.0, 999.0], Action.PARK, 30.0),
         ([100.0, 200.0, 300.0, 999.0], Action.RESTART, 1.0),  # old ones do not count
         ([900.0], Action.RESTART, 1.0),  # exactly as old as the window
         ([899.9], Action.RESTART, 0.0),

@@ -14,11 +14,11 @@ import pytest
 import pytest_asyncio
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.escalation import RestartLimits
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
 from torchtitan_rl_ft.host.phase_limits import Limits
 from torchtitan_rl_ft.observability.events import EventList, EventLog, Kind
+from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.roles.job import role_specs
 from torchtitan_rl_ft.roles.lifecycle import Action, Duty, after_exit
@@ -201,6 +201,6 @@ def test_the_run_has_an_inspector_when_asked_and_goes_on_without_it(tmp_path):
     sections.recovery.run_workload_inspector_server = True
     assert "inspector" in [s.name for s in role_specs(sections, folder)]
     limits = RestartLimits(max_restarts=1, window_s=100.0)
-    times = {"ending": False, "now_s": 10.0, "limits": limits}
-    assert after_exit(Duty.HELPER, 1, restarts_s=[], **times).action is Action.RESTART
-    assert after_exit(Duty.HELPER, 1, restarts_s=[9.0], **times).action is Action.STOPPED
+    times = {"ending": False, "now_s": 10.0, "policy": RestartPolicy(limits)}
+    assert after_exit(Duty.HELPER, 1, **times).action is Action.RESTART
+    assert after_exit(Duty.HELPER, 1, **times).action is Action.PARK

@@ -164,6 +164,17 @@ def _add_session_commands(commands: Any, common: dict[str, Any]) -> None:
     status.add_argument("target", nargs="?", metavar="TARGET", help=target_help)
     status.add_argument("--json", action="store_true", help="everything, as JSON")
 
+    scale = commands.add_parser(
+        "scale",
+        help="grow or shrink a running job, and retry what is parked",
+        description="Change the size of the job that runs in RUN, and retry its parked roles and "
+        "engines now. Groups leave at a step boundary; the batch size stays the same.",
+        allow_abbrev=False,
+    )
+    scale.add_argument("run", metavar="RUN", help="a run folder")
+    scale.add_argument("--replica-groups", type=int, metavar="N", help="trainer groups to run")
+    scale.add_argument("--engines", type=int, metavar="N", help="engines to run")
+
     stop = commands.add_parser(
         "stop",
         help="end a job and its serving session",

@@ -16,8 +16,8 @@ class RecoverySection:
     """With auto_continue_train: refuse to start fresh."""
 
     role_max_restarts: int = 3
-    """Restarts of one role within role_restart_window_s before it is parked. 0: a role is
-    restarted only by `torchtitan scale`."""
+    """Restarts of one role within role_restart_window_s before it is parked. 0: the first
+    failure of a trainer group or a required role ends the job."""
 
     role_restart_window_s: float = 600.0
     """See role_max_restarts."""

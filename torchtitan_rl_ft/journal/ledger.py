@@ -132,14 +132,15 @@ class Ledger:
     def ask_exit(self, reason: str, replica_id: int | None = None) -> Literal["exit", "leave"]:
         """The whole job shall stop at the next step boundary or, when enough others hold the
         state, the one group. May be asked again and again. Raises JournalError, OSError."""
-        if replica_id is not None and self._ask_leave(replica_id, reason):
+        if replica_id is not None and self.ask_leave(replica_id, reason):
             return "leave"
         self._exits.ask(reason)
         self.try_exit()
         self._notify()
         return "exit"
 
-    def _ask_leave(self, replica_id: int, reason: str) -> bool:
+    def ask_leave(self, replica_id: int, reason: str) -> bool:
+        """Let a group leave at its next step boundary. False if too few others hold the state."""
         views = {m.uuid: m for m in self._members.views() if m.alive}
         groups: dict[int, set[str]] = {}
         for uuid, view in views.items():
@@ -185,7 +186,7 @@ class Ledger:
         return tip.fresh or self._checkpoints.saved(tip)
 
     def fail(self, reason: str) -> None:
-        """The journal itself broke: stop the run without writing any more."""
+        """The job has failed, perhaps in the journal: stop the run without writing any more."""
         if self._outcome is None:
             self._outcome = Outcome("failed", reason)
         self._notify()

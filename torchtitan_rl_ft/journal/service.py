@@ -31,6 +31,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         "live": service.live,
         "refused": service.refused,
         "exit": service.exit,
+        "leave": service.leave,
         "unusable": service.unusable,
     }
     return [
@@ -153,6 +154,9 @@ class _Service:
             attempt=str(body.get("attempt", "")),
         )
         return {"action": action}
+
+    def leave(self, body: Answer) -> Answer:
+        return {"granted": self._ledger.ask_leave(int(body["replica_id"]), str(body["reason"]))}
 
     def exit(self, body: Answer) -> Answer:
         replica_id = body.get("replica_id")

@@ -149,10 +149,7 @@ def _refuse_stranger(folder: RunFolder, session: Session) -> None:
 
 def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     """The roles that `torchtitan run` keeps up, each as its own command."""
-    trainers = [
-        _spec(folder, f"trainer-{g}", "trainer", Duty.WORKER, ["--fault_tolerance.replica_id", g])
-        for g in range(sections.fault_tolerance.replica_groups)
-    ]
+    trainers = [trainer_spec(folder, g) for g in range(sections.fault_tolerance.replica_groups)]
     mode = debug_mode(sections.rollout)
     specs = [_spec(folder, "rollout", "rollout", Duty.DRIVER)]
     if mode is not DebugMode.TRAIN_ONLY:
@@ -166,6 +163,11 @@ def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     if sections.chaos.enable:
         specs.append(_spec(folder, "chaos", "chaos", Duty.SERVICE))
     return specs
+
+
+def trainer_spec(folder: RunFolder, replica_id: int) -> RoleSpec:
+    keys: list[str | int] = ["--fault_tolerance.replica_id", replica_id]
+    return _spec(folder, f"trainer-{replica_id}", "trainer", Duty.WORKER, keys)
 
 
 def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpec]:

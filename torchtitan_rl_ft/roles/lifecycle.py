@@ -1,14 +1,14 @@
-"""What a role's exit means: finished, start it again, or end the run. Pure decisions."""
+"""What a role's exit means: finished, restart, park, or end the run. No effects."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from torchtitan_rl_ft.escalation import Fault, RestartLimits, Rung, fault_of_exit, next_step
+from torchtitan_rl_ft.escalation import Fault, Rung, fault_of_exit, retry_at
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe
+from torchtitan_rl_ft.restarts import RestartPolicy
 
 COMPLETE = (ExitCode.DONE, ExitCode.REQUEUE)
 """Ends of a role that has done its part, at least for now."""
@@ -23,44 +23,42 @@ class Duty(StrEnum):
     HELPER = "helper"  # a fault, but the run goes on without it
     STANDBY = "standby"  # a fault; the run goes on without it
 
+    @property
+    def optional(self) -> bool:
+        return self in (Duty.HELPER, Duty.STANDBY)
+
+    @property
+    def rung(self) -> Rung:
+        return Rung.GROUP if self is Duty.WORKER else Rung.ROLE
+
 
 class Action(StrEnum):
     FINISHED = "finished"  # nothing to do
     STOPPED = "stopped"  # it was told to, or the run ends anyway
-    EXPELLED = "expelled"  # not started again here; the run goes on without it
     RESTART = "restart"  # start it again after delay_s
+    PARK = "park"  # go on without it if the minimums allow, and retry it after delay_s
     DONE = "done"  # end the run: complete
     FAIL = "fail"  # end the run with exit_code
-    ABANDON = "abandon"  # the run goes on without it
 
 
 @dataclass(frozen=True)
 class Verdict:
     action: Action
     reason: str
-    delay_s: float = 0.0
+    delay_s: float | None = 0.0
+    """None: only on request."""
+
     exit_code: int = ExitCode.DONE
-    rung: Rung | None = None
-    """RESTART, FAIL: what is tried."""
+    """Of the run, if this exit ends it now or later."""
 
 
 def after_exit(
-    duty: Duty,
-    returncode: int | None,
-    *,
-    ending: bool,
-    now_s: float,
-    restarts_s: Sequence[float],
-    limits: RestartLimits,
+    duty: Duty, returncode: int | None, policy: RestartPolicy, *, ending: bool, now_s: float
 ) -> Verdict:
-    """Decide on a role that has ended.
+    """Decide on a role that has ended, and record a failure in its `policy`.
 
-    The driver's code REQUEUE is the run's; a worker's: its group has left at a step boundary, and
-    comes back when it is started from outside.
-
-    `returncode` is negative for a signal, None when nobody told us (an adopted role); `ending`
-    tells that the run's outcome is settled; `restarts_s` are the times of the role's earlier
-    restarts on the clock of `now_s`.
+    `returncode` is negative for a signal, and None for an adopted role. `ending`: the run's
+    outcome is settled, or the role is no longer wanted.
     """
     if ending and (returncode not in COMPLETE or duty is not Duty.WORKER):
         return Verdict(Action.STOPPED, "the run is ending")
@@ -72,24 +70,12 @@ def after_exit(
         return Verdict(Action.DONE, "to be started again", exit_code=ExitCode.REQUEUE)
     if returncode == ExitCode.REQUEUE and duty is Duty.WORKER:
         return Verdict(Action.FINISHED, "it has left at a step boundary")
-    if returncode == ExitCode.WRONG_RESULT and duty is Duty.WORKER:
-        return Verdict(
-            Action.EXPELLED,
-            "another group found its results wrong, so it is not started again on this machine",
-            exit_code=ExitCode.WRONG_RESULT,
-            rung=Rung.JOB,
-        )
     fault = fault_of_exit(returncode)
-    rung = Rung.GROUP if duty is Duty.WORKER else Rung.ROLE
-    step = next_step(fault, limits={rung: limits}, restarts_s={rung: restarts_s}, now_s=now_s)
-    if step.rung is Rung.JOB and duty is Duty.HELPER:
-        return Verdict(Action.STOPPED, f"{step.reason}, the run goes on without it")
-    if step.rung is Rung.JOB:
-        code = ExitCode.FAILED if fault is Fault.PROCESS else ExitCode(returncode or 0)
-        if duty is Duty.STANDBY:
-            return Verdict(Action.ABANDON, step.reason)
-        return Verdict(Action.FAIL, step.reason, exit_code=code, rung=step.rung)
-    reason = describe(returncode)
-    if returncode == ExitCode.DONE:
-        reason = "it ended although the run goes on"
-    return Verdict(Action.RESTART, reason, delay_s=step.delay_s, rung=step.rung)
+    retry = retry_at(duty.rung, fault, policy, now_s)
+    if not retry.parked:
+        reason = "it ended although the run goes on" if returncode == 0 else describe(returncode)
+        return Verdict(Action.RESTART, reason, retry.delay_s)
+    code = ExitCode.FAILED if fault is Fault.PROCESS else ExitCode(returncode or 0)
+    restarts_off = policy.limits.max_restarts == 0 and fault is not Fault.WRONG_RESULT
+    fails = not duty.optional and (restarts_off or fault is Fault.NUMERIC)
+    return Verdict(Action.FAIL if fails else Action.PARK, retry.reason, retry.delay_s, code)

@@ -12,9 +12,10 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.escalation import RestartLimits, Rung, fault_of_exit, next_step
+from torchtitan_rl_ft.escalation import Rung, fault_of_exit, retry_at
 from torchtitan_rl_ft.host import phase_file, process, regroup
 from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.run_folder import RunFolder
 
 JOIN_TIMEOUT_S = 30.0
@@ -64,35 +65,32 @@ class Regrouping:
     free_port: Callable[[], int]
     generation: int = 0
     _since_s: float | None = None
-    _restarts_s: list[float] = field(default_factory=list)
+    _attempt: int = 1
     _killed: set[int] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self._policy = RestartPolicy(self.limits)
 
     def may_restart(self, rank: int, returncode: int) -> bool:
         """Whether a rank that has ended is started again alone; else its group ends."""
         if rank in self._killed and returncode == -signal.SIGKILL:
             return True  # in consequence of an end that was counted
-        now_s = time.monotonic()
-        step = next_step(
-            fault_of_exit(returncode),
-            limits={Rung.ROLE: self.limits},
-            restarts_s={Rung.ROLE: self._restarts_s},
-            now_s=now_s,
-        )
-        if step.rung is not Rung.ROLE:
+        retry = retry_at(Rung.ROLE, fault_of_exit(returncode), self._policy, time.monotonic())
+        if retry.parked:
             self.events.emit(
                 Kind.ESCALATE,
                 phase=Rung.GROUP,
-                cause=f"{step.reason}: {process.describe(returncode)}",
+                cause=f"{retry.reason}: {process.describe(returncode)}",
                 subject=f"{self.name}.{rank}",
             )
             return False
-        self._restarts_s.append(now_s)
+        self._attempt += 1
         self.events.emit(
             Kind.RESTART,
             phase=Rung.ROLE,
             cause=process.describe(returncode),
             subject=f"{self.name}.{rank}",
-            attempt=len(self._restarts_s) + 1,
+            attempt=self._attempt,
             delay_s=0.0,  # the others wait for it
         )
         return True
@@ -110,7 +108,7 @@ class Regrouping:
                 phase=Rung.ROLE,
                 cause=f"did not come to generation {self.generation + 1}: {states[rank].phase}",
                 subject=f"{self.name}.{rank}",
-                attempt=len(self._restarts_s) + 1,
+                attempt=self._attempt,
                 delay_s=0.0,
             )
             process.kill(ranks[rank].id, signal.SIGKILL)

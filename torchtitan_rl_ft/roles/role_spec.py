@@ -25,3 +25,8 @@ class RoleSpec:
 
     env: Mapping[str, str] = field(default_factory=dict)
     """What its environment has beside that of all roles."""
+
+
+def replica_id(name: str) -> int:
+    """Of the role "trainer-N"."""
+    return int(name.rpartition("-")[2])

@@ -33,6 +33,10 @@ from torchtitan_rl_ft.observability.live_ettr import LiveEttr
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.roles.exits import exits_of, note_of
+from torchtitan_rl_ft.roles.rollout_failures import (
+    end_job_if_deterministic,
+    stop_trainers_when_fatal,
+)
 from torchtitan_rl_ft.roles.sinks import sinks_of
 from torchtitan_rl_ft.rollout import plugins, service
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
@@ -162,7 +166,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         if profiles is not None:
             profiles.begin(ledger.changed)
             stack.callback(profiles.cancel)
-        await driver.run()
+        await _drive(driver, ledger, folder)
         if profiles is not None:
             await profiles.finish(sections.rollout.cleanup_timeout)
         await _linger(ledger, sections.recovery.batch_wait_timeout_s)
@@ -175,6 +179,19 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     if mode is not DebugMode.NONE and code == ExitCode.DONE:
         folder.remove_scratch()
     return code
+
+
+async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFolder) -> None:
+    if ATTEMPT_ENV not in os.environ:  # no supervisor
+        return await driver.run()
+    watching = asyncio.create_task(stop_trainers_when_fatal(folder, ledger))
+    try:
+        await driver.run()
+    except Exception as e:
+        end_job_if_deterministic(folder, e, ledger.journal.tip.step)
+        raise
+    finally:
+        watching.cancel()
 
 
 async def _close_judge(judge: Judge, limit_s: float, events: EventLog) -> None:

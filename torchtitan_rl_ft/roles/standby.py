@@ -6,15 +6,16 @@ The contract is in docs/architecture.md, "Standby trainers".
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.observability.events import EventSink, Kind, read_event
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
+from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.roles.progress import FirstCommit
+from torchtitan_rl_ft.roles.role_spec import replica_id
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -25,7 +26,6 @@ SETTLE_TIMEOUT_S = 60.0
 """How long the start of the next standby waits for the first commit of the promoted group."""
 
 KILL_TIMEOUT_S = 5.0
-_POLL_S = 0.25
 
 
 @dataclass
@@ -76,23 +76,6 @@ class OwnPlaces:
         pass
 
 
-class FirstCommit:
-    """Tells when a group (no place: any) has reported a commit since this object was made."""
-
-    def __init__(self, events: Path, place: str) -> None:
-        self._place = place
-        self._tail = JsonlTail(events, may_begin_anew=True, from_end=True, parse=read_event)
-        self._since_mono_s = time.monotonic()
-
-    def seen(self) -> bool:
-        return any(
-            line.get("name") == (self._place or line.get("name"))
-            and (line.get("kind"), line.get("phase")) == (Kind.PHASE, "report")
-            and line.get("mono_s", 0.0) >= self._since_mono_s
-            for line in self._tail.read()
-        )
-
-
 class Standbys:
     """The standbys of one run. A standby counts nowhere: not as a worker, not in the quorum."""
 
@@ -137,7 +120,7 @@ class Standbys:
             self._events.emit(Kind.WARN, cause=f"no place for {standby.name}: {e}", subject=place)
             return None
         placed, attempt = time.monotonic(), self._folder.next_attempt(place)
-        body = {"replica_id": _replica_id(place), "attempt": attempt, "devices": devices}
+        body = {"replica_id": replica_id(place), "attempt": attempt, "devices": devices}
         try:
             await asyncio.to_thread(self._ask, standby, body)
         except (RoleRefused, RoleUnreachable) as e:
@@ -167,10 +150,9 @@ class Standbys:
     async def under_way(self, place: str = "") -> None:
         """Until the promoted group has committed, or any group of a job that starts: a start
         meanwhile would share the cores with them. Bounded."""
-        commit = FirstCommit(self._folder.events, place)
-        end = time.monotonic() + self._settle_timeout_s
-        while not commit.seen() and time.monotonic() < end:
-            await asyncio.sleep(_POLL_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._settle_timeout_s):
+                await FirstCommit(self._folder.events, place).wait()
         if place:
             await self._places.settle(place)
 
@@ -192,7 +174,3 @@ class Standbys:
             rank = log.parent.name.removeprefix(standby.name)  # ".1", or nothing
             if not rank or rank.startswith("."):
                 self._folder.link_log(place + rank, attempt, log)
-
-
-def _replica_id(place: str) -> int:
-    return int(place.rpartition("-")[2])

@@ -24,14 +24,16 @@ from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.observability.reward_curve import save_png
 from torchtitan_rl_ft.observability.summary import Summary, render
+from torchtitan_rl_ft.restarts import RestartLimits
 from torchtitan_rl_ft.roles import exits, job, transport, watcher
 from torchtitan_rl_ft.roles.keeper import RoleKeeper
-from torchtitan_rl_ft.roles.lifecycle import RestartLimits
 from torchtitan_rl_ft.roles.loans import BorrowedPlaces
+from torchtitan_rl_ft.roles.minimums import Minimums
 from torchtitan_rl_ft.roles.outcome import Outcome
 from torchtitan_rl_ft.roles.report import SUPERVISOR as NAME
 from torchtitan_rl_ft.roles.report import summary_of
 from torchtitan_rl_ft.roles.role_spec import RoleSpec
+from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.roles.showing import show
 from torchtitan_rl_ft.roles.standby import Places, Standbys
@@ -111,14 +113,21 @@ async def _supervise(
     resolved: Resolved, specs: Sequence[RoleSpec], session: Session, events: EventLog
 ) -> Outcome:
     sections, folder = resolved.sections, resolved.run_folder
-    recovery = sections.recovery
+    recovery, ft = sections.recovery, sections.fault_tolerance
     env = job.role_env(folder, dict(os.environ), session)
     keeper = RoleKeeper(
         folder,
         specs,
         events,
         env=env,
-        limits=RestartLimits(recovery.role_max_restarts, recovery.role_restart_window_s),
+        limits=RestartLimits(
+            recovery.role_max_restarts,
+            recovery.role_restart_window_s,
+            parked_retry_s=recovery.parked_retry_s,
+        ),
+        minimums=Minimums(
+            ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s
+        ),
         cleanup_timeout_s=sections.rollout.cleanup_timeout,
         worker_end_timeout_s=recovery.batch_wait_timeout_s,
         session=session,
@@ -130,7 +139,8 @@ async def _supervise(
     shown = asyncio.create_task(show(resolved, events))
     watching = asyncio.create_task(watch.run())
     try:
-        outcome = await keeper.run()
+        async with Scaler(resolved, keeper, env[TOKEN_ENV]).listening():
+            outcome = await keeper.run()
         if outcome.exit_code == ExitCode.REQUEUE:
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import itertools
 import logging
 import os
 import socket
@@ -28,18 +29,20 @@ from torch.distributed.tensor._redistribute import clear_redistribute_planner_ca
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
-from torchtitan_rl_ft.escalation import Fault, RestartLimits, Rung, next_step
+from torchtitan_rl_ft.escalation import Fault, Rung, retry_at
 from torchtitan_rl_ft.host import regroup
 from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.replica.group import MinimumMismatch
+from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
 from torchtitan_rl_ft.trainer import watch
 from torchtitan_rl_ft.trainer.addresses import RunNotUp
 from torchtitan_rl_ft.trainer.checkpoint_folder import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
+from torchtitan_rl_ft.trainer.last_save import JobFailed
 from torchtitan_rl_ft.trainer.model_spec import ModelConfigError
 from torchtitan_rl_ft.trainer.presence import event_sink
 from torchtitan_rl_ft.trainer.rerun import WrongResult
@@ -120,7 +123,7 @@ class InProcess:
     ) -> None:
         """`events`: of the group's first rank, which speaks for it. `renamed`: asked at a fault
         for `group` and `events`."""
-        self._train, self._limits = train, limits
+        self._train, self._policy = train, RestartPolicy(limits)
         self._group, self._phases, self._file, self._events = group, phases, file, events
         self._renamed = renamed
         self._generation = int(os.environ.get(regroup.GENERATION_ENV, "0"))
@@ -129,36 +132,30 @@ class InProcess:
     def run(self) -> None:
         """Train to the end. Raises what ends the process: the error that no restart in process
         mends, or the one after the last."""
-        restarts_s: list[float] = []
-        while True:
+        for attempt in itertools.count(1):
             try:
                 self._train()
                 return
+            except JobFailed:
+                raise
             except Exception as e:
-                now_s = time.monotonic()
-                self._decide(e, restarts_s, now_s)
-                restarts_s.append(now_s)
+                self._decide(e, attempt)
                 # Its frames hold the trainer: model, process groups, manager.
                 traceback.clear_frames(e.__traceback__)
             self._begin_again()
 
-    def _decide(self, error: Exception, restarts_s: list[float], now_s: float) -> None:
+    def _decide(self, error: Exception, attempt: int) -> None:
         """Raises `error` when the next rung is another one."""
         if self._renamed is not None:
             self._group, self._events = self._renamed()
         fault = fault_of(error)
-        step = next_step(
-            fault,
-            limits={Rung.IN_PROCESS: self._limits},
-            restarts_s={Rung.IN_PROCESS: restarts_s},
-            now_s=now_s,
-        )
+        retry = retry_at(Rung.IN_PROCESS, fault, self._policy, time.monotonic())
         cause = f"{type(error).__name__}: {error}"
-        if step.rung is not Rung.IN_PROCESS:
+        if retry.parked:
             self._events.emit(
                 Kind.ESCALATE,
-                phase=Rung.JOB if step.rung is Rung.JOB and fault.ends_the_job else Rung.ROLE,
-                cause=f"{step.reason or fault}: {cause}",
+                phase=Rung.JOB if fault.ends_the_job else Rung.ROLE,
+                cause=f"{retry.reason}: {cause}",
                 subject=self._group,
                 fault=fault,
             )
@@ -169,7 +166,7 @@ class InProcess:
             phase=Rung.IN_PROCESS,
             cause=cause,
             subject=self._group,
-            attempt=len(restarts_s) + 1,
+            attempt=attempt,
             delay_s=0.0,  # others wait for this group: the first rung has no pause
             fault=fault,
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -13,8 +12,8 @@ from benchmarks.simulator.parameters import Symptom
 from benchmarks.simulator.strategies.base import Steps, restart_job
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-from torchtitan_rl_ft.escalation import RestartLimits
 from torchtitan_rl_ft.host import phase_limits
+from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.roles.lifecycle import Action, Duty, after_exit
 from torchtitan_rl_ft.serving import verdict
 
@@ -57,7 +56,7 @@ class RoleIsolated:
     """After which groups that hang with a silent one give the step up."""
 
     def __post_init__(self) -> None:
-        self._restarts_s: defaultdict[str, list[float]] = defaultdict(list)
+        self._policies: dict[str, RestartPolicy] = {}
         self._last: dict[str, int] = {}  # the newest fault of each role: it alone ends the outage
         self._faults = 0
         self._trainer_unnoticed_s = {s: detection.trainer_s(self.phase_limits, s) for s in Symptom}
@@ -88,21 +87,14 @@ class RoleIsolated:
         if epoch != job.epoch or not self._newest(role, number):
             return
         job.restarting()
-        decision = after_exit(
-            Duty.WORKER,
-            KILLED,
-            ending=False,
-            now_s=job.env.now,
-            restarts_s=self._restarts_s[role],
-            limits=self.restart_limits,
-        )
+        policy = self._policies.setdefault(role, RestartPolicy(self.restart_limits))
+        decision = after_exit(Duty.WORKER, KILLED, policy, ending=False, now_s=job.env.now)
         if decision.action is not Action.RESTART:
-            # The job ends; whoever started it starts it again, and the journal is still there.
-            self._restarts_s.clear()
+            # Parking is not modelled: a spent budget costs a job restart, with the journal kept.
+            self._policies.clear()
             yield from restart_job(job, self.job_s, rollouts_kept=True)
             return
-        self._restarts_s[role].append(job.env.now)
-        yield job.env.timeout(decision.delay_s + self.trainer_s)
+        yield job.env.timeout((decision.delay_s or 0.0) + self.trainer_s)
         if epoch == job.epoch and self._newest(role, number):
             job.group_back(fault.index)
 

@@ -1,0 +1,35 @@
+"""`torchtitan scale`: ask a job's supervisor for another size."""
+
+from __future__ import annotations
+
+import contextlib
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
+
+TIMEOUT_S = 30.0
+
+
+def scale(folder: RunFolder, replica_groups: int | None, engines: int | None) -> list[str]:
+    """Returns what was accepted, as lines. Raises ConfigError, RoleUnreachable."""
+    try:
+        supervisor = folder.role("supervisor")
+        url, token = folder.control.read_text(), folder.token()
+    except OSError:
+        supervisor, url, token = None, "", ""
+    if supervisor is None or not supervisor.alive():
+        raise ConfigError(
+            f"no job is running in {folder.path}: name the job.dump_folder of a `torchtitan run` "
+            "that you started on this host"
+        )
+    body = {"replica_groups": replica_groups, "engines": engines}
+    with contextlib.closing(RoleClient("the supervisor", lambda: url, token)) as client:
+        try:
+            answer = client.post("/v1/scale", body, deadline_s=TIMEOUT_S)
+        except RoleRefused as e:
+            raise (ConfigError if e.status < 500 else RoleUnreachable)(str(e)) from None
+    changes = answer["changes"].items()
+    lines = [f"{what.replace('_', ' ')}: {old} -> {new}" for what, (old, new) in changes]
+    lines += [f"retrying {name}" for name in answer["retried"]]
+    return lines or ["no role is waiting for a retry; any parked engines are retried now"]

@@ -1,0 +1,47 @@
+"""Which errors of the rollout role end the job at once, and how its ledger learns of that."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+
+from torchtitan_rl_ft import fatal
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.roles.exits import note_of
+from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.session_folder import Owner
+
+POLL_S = 0.5
+
+
+def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> None:
+    """An error is deterministic if its type says so, or if the previous start of the role met
+    the same one at the same step. I/O errors may pass, so they are always retried."""
+    note = note_of(folder, Owner.from_environment(), ".rollout_error.json")
+    if note is None:
+        return
+    message = (
+        str(error) if isinstance(error, ConfigError | RolloutStalled) else describe_error(error)
+    )
+    io_error = isinstance(error, OSError) or isinstance(error.__cause__, OSError)
+    repeated = not io_error and note.read() == (step, message)
+    if repeated or isinstance(error, ConfigError | NothingToLearn):
+        code = ExitCode.CONFIG if isinstance(error, ConfigError) else ExitCode.FAILED
+        log = folder.log_file("rollout", int(os.environ[ATTEMPT_ENV]))
+        trace = last_lines(log) if repeated else []
+        fatal.declare(folder, code, "\n".join([f"rollout: {message}", f"log: {log}", *trace]))
+    else:
+        with contextlib.suppress(OSError):
+            note.write(step, message)
+
+
+async def stop_trainers_when_fatal(folder: RunFolder, ledger: Ledger) -> None:
+    while (found := fatal.declared(folder)) is None:
+        await asyncio.sleep(POLL_S)
+    ledger.fail(found.cause)

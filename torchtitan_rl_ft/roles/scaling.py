@@ -1,0 +1,138 @@
+"""The supervisor's side of `torchtitan scale`: adds and removes replica groups and engines."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections.abc import AsyncIterator
+from typing import Any
+
+from aiohttp import web
+
+from torchtitan_rl_ft.config.automatic import data_parallel_parts
+from torchtitan_rl_ft.config.model_folder import has_trainers
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.roles.job import trainer_spec
+from torchtitan_rl_ft.roles.keeper import RoleKeeper
+from torchtitan_rl_ft.roles.role_spec import replica_id
+from torchtitan_rl_ft.roles.supervised import Role
+from torchtitan_rl_ft.rpc import server
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import write_atomic
+
+logger = logging.getLogger(__name__)
+
+ANSWER_TIMEOUT_S = 5.0
+ASK_AGAIN_S = 0.5
+
+
+def why_refused(job: Resolved, groups: int) -> str | None:
+    """Why `job` cannot run with so many replica groups."""
+    ft, rl = job.sections.fault_tolerance, job.sections.rl
+    samples = rl.groups_per_step * rl.samples_per_prompt
+    most = samples // data_parallel_parts(1, ft.ranks_per_group, job.values["parallelism"])
+    if not has_trainers(job):
+        return "this job has no trainers (rollout.debug_mode)"
+    if not ft.enable and groups != 1:
+        return "this job was started without fault_tolerance.enable"
+    if groups < ft.min_replica_size:
+        return f"ask for at least fault_tolerance.min_replica_size = {ft.min_replica_size}"
+    if groups > most:
+        return f"a batch of {samples} samples gives work to at most {most} groups"
+    if job.sections.rollout.placement == "colocated" and groups > ft.replica_groups:
+        return f'with rollout.placement = "colocated", ask for at most {ft.replica_groups}'
+    return None
+
+
+class Scaler:
+    def __init__(self, job: Resolved, keeper: RoleKeeper, token: str) -> None:
+        self._job, self._keeper, self._token = job, keeper, token
+
+    @contextlib.asynccontextmanager
+    async def listening(self) -> AsyncIterator[None]:
+        """Serve `POST /v1/scale` on loopback, behind the run's token."""
+        app = server.make_app(self._token, [web.post("/v1/scale", self._scale)])
+        url, runner = await server.start(app, grace_s=0.5)
+        try:
+            write_atomic(self._job.run_folder.control, url.encode())
+            yield
+        finally:
+            self._job.run_folder.control.unlink(missing_ok=True)
+            await runner.cleanup()
+
+    async def _scale(self, request: web.Request) -> web.Response:
+        """A refused request changes nothing."""
+        body = await server.json_body(request)
+        groups, engines = body.get("replica_groups"), body.get("engines")
+        if any(n is not None and type(n) is not int for n in (groups, engines)):
+            raise server.RequestError(400, "replica_groups and engines must be integers")
+        if self._keeper.ending:
+            raise server.RequestError(409, "the job is ending")
+        if groups is not None and (why := why_refused(self._job, groups)):
+            raise server.RequestError(400, f"cannot scale to {groups} replica groups: {why}")
+        changes = {}
+        if engines is not None:
+            changes["engines"] = [await self._scale_engines(engines), engines]
+        if groups is not None:
+            changes["replica_groups"] = [len(self._groups()), groups]
+            self._scale_groups(groups)
+        retried = self._keeper.retry_parked()
+        if engines is None:
+            self._keeper.start_task(self._try("serving", "/v1/scale", {"engines": None}))
+        return web.json_response({"changes": changes, "retried": retried})
+
+    async def _scale_engines(self, count: int) -> int:
+        """Returns the previous count."""
+        try:
+            return (await self._post("serving", "/v1/scale", {"engines": count}))["previous"]
+        except RoleRefused as e:
+            raise server.RequestError(e.status, str(e)) from e
+        except RoleUnreachable as e:
+            raise server.RequestError(503, f"{e}: try again when the serving role is up") from e
+
+    def _groups(self) -> list[Role]:
+        return [w for w in self._keeper.workers if not (w.leaving or w.gone.is_set())]
+
+    def _scale_groups(self, count: int) -> None:
+        """Parked groups leave first, then the highest ids. New groups take the lowest free ids."""
+        groups = sorted(self._groups(), key=lambda w: (w.policy.parked, replica_id(w.name)))
+        for role in groups[count:]:
+            role.leaving = True
+            role.policy.retry_now()  # so that its keeper sees that it is not wanted
+            self._keeper.start_task(self._remove(role))
+        used = {replica_id(w.name) for w in self._keeper.workers if w in groups or w.leaving}
+        free = (n for n in itertools.count() if n not in used)
+        for _ in range(len(groups), count):
+            role = self._keeper.add(trainer_spec(self._job.run_folder, next(free)))
+            role.emit(Kind.SCALE, phase="added", count=count)
+
+    async def _remove(self, role: Role) -> None:
+        """Keep asking: the ledger forgets in a restart, and declines while too few other groups
+        hold the newest state."""
+        body = {"replica_id": replica_id(role.name), "reason": "removed by torchtitan scale"}
+        while not role.gone.is_set():
+            await self._try("rollout", "/v1/ledger/leave", body)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ASK_AGAIN_S):
+                    await role.gone.wait()
+        self._keeper.forget(role)
+        if role.policy.parked:
+            role.emit(Kind.PARK, phase="removed")
+        role.emit(Kind.SCALE, phase="removed", count=len(self._groups()))
+
+    async def _try(self, role: str, path: str, body: dict[str, Any]) -> None:
+        try:
+            await self._post(role, path, body)
+        except (RoleRefused, RoleUnreachable) as e:
+            logger.warning("%s: %s", path, e)
+
+    async def _post(self, role: str, path: str, body: dict[str, Any]) -> Any:
+        def post() -> Any:
+            client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._token)
+            with contextlib.closing(client):
+                return client.post(path, body, deadline_s=ANSWER_TIMEOUT_S)
+
+        return await asyncio.to_thread(post)
