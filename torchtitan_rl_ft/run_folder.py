@@ -13,6 +13,7 @@ Layout (`job.dump_folder` is the run folder itself):
     model/                 the tiny model directory, when the job makes its own
     profiles/              traces of profilers, step_N/ (observability.profile_steps)
     phases/                where each rank stands (see host/phase_file.py), and learned limits
+    plugins/               reward and filter calls in progress, and quarantined prompts
     roles/<name>.json      address, pid and start time of each role that is up
     chaos.json             faults that were injected on purpose (chaos-command-*: by the command)
     chaos/                 what the injector needs

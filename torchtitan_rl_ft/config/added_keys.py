@@ -10,6 +10,8 @@ _KEYS = frozenset(
         "recovery.below_minimum_timeout_s",
         "recovery.parked_retry_s",
         "rl.eval_interval",
+        "rl.isolate_rewards",
+        "rl.max_reward_failures",
         "rl.reward_timeout_s",
         "rl.reward_weights",
         "rl.reward_workers",

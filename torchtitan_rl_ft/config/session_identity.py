@@ -86,6 +86,8 @@ MUTABLE_KEYS = frozenset(
         "fault_tolerance.manager_timeout_s",
         "fault_tolerance.max_commit_retries",
         "rl.eval_interval",
+        "rl.isolate_rewards",
+        "rl.max_reward_failures",
         "rl.reward_timeout_s",
         "rl.reward_workers",
         # Health times, the session's own keys, the trainer's publish buffer. Engines are the same

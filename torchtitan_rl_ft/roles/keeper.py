@@ -17,6 +17,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import phase_file, process
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy, Retry
 from torchtitan_rl_ft.roles.exits import GracefulExit
 from torchtitan_rl_ft.roles.lifecycle import COMPLETE, Action, Duty, Verdict, after_exit
@@ -181,6 +182,10 @@ class RoleKeeper:
 
     def _judge(self, role: Role, returncode: int | None) -> Verdict:
         ending, now_s = not self._wanted(role), time.monotonic()
+        restartable = not ending and self._limits.max_restarts > 0
+        if restartable and role.child and died_in_call(self._folder, role.child.id):
+            # Not charged to the budget: the next start finds the prompt and drops it.
+            return Verdict(Action.RESTART, "it died in a reward or filter call")
         return after_exit(role.spec.duty, returncode, role.policy, ending=ending, now_s=now_s)
 
     async def _wait_for_exit(self, role: Role) -> int | None:

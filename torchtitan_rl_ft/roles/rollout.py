@@ -31,7 +31,6 @@ from torchtitan_rl_ft.observability.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.live_ettr import LiveEttr
 from torchtitan_rl_ft.observability.otel import export_events
-from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.roles.exits import exits_of, note_of
 from torchtitan_rl_ft.roles.rollout_failures import (
     end_job_if_deterministic,
@@ -47,7 +46,7 @@ from torchtitan_rl_ft.rollout.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.generation import ServingClient
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
-from torchtitan_rl_ft.rollout.judging import Judge
+from torchtitan_rl_ft.rollout.judging import Judge, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.partials import PartialKeeper
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
@@ -256,10 +255,8 @@ class _Parts:
 
     async def open_judge(self, stack: contextlib.AsyncExitStack, step: Callable[[], int]) -> None:
         """Load the rewards and the filter; `stack` closes them. Call this before `loop`."""
-        rl, rollout = self._resolved.sections.rl, self._resolved.sections.rollout
-        group_filter = plugins.load_filter(rl.filter, self._context)
-        rewards = await open_rewards(self._resolved, self._context, self._warn, step)
-        self._judge = Judge(rewards, group_filter)
+        rollout = self._resolved.sections.rollout
+        self._judge = await open_judge(self._resolved, self._context, self._warn, step)
         stack.push_async_callback(_close_judge, self._judge, rollout.cleanup_timeout, self._events)
 
     def loop(

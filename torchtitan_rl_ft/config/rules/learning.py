@@ -53,7 +53,7 @@ def plug_ins(job: Job) -> Iterator[str]:
     if len(rl.reward_weights) not in (0, len(rewards)):
         yield job.broken("give one weight for each reward", "rl.reward_weights", "rl.reward")
     yield from job.positive("rl", "reward_timeout_s")
-    yield from job.not_negative("rl", "reward_workers", "eval_interval")
+    yield from job.not_negative("rl", "reward_workers", "max_reward_failures", "eval_interval")
 
 
 def _plug_in(job: Job, path: str, text: str) -> Iterator[str]:
