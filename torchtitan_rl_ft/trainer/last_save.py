@@ -16,6 +16,7 @@ from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.trainer.addresses import role_url
 from torchtitan_rl_ft.trainer.checkpoint import RLCheckpointManager
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
+from torchtitan_rl_ft.trainer.refusals import TooManyRefusals
 from torchtitan_rl_ft.trainer.saving import Saving
 from torchtitan_rl_ft.trainer.stepper import NumericStop
 
@@ -24,7 +25,15 @@ class JobFailed(Exception):
     """The supervised job has failed, so what this rank waits for will not come."""
 
 
-BETWEEN_STEPS = (JobFailed, NoQuorum, BatchWaitTimeout, RoleUnreachable, RoleRefused, NumericStop)
+BETWEEN_STEPS = (
+    JobFailed,
+    NoQuorum,
+    BatchWaitTimeout,
+    RoleUnreachable,
+    RoleRefused,
+    NumericStop,
+    TooManyRefusals,
+)
 """Errors that leave model and optimizer as of the last commit."""
 
 
