@@ -18,6 +18,7 @@ from torchtitan.experiments.torchft.manager import TorchFTManager
 
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.replica.live_state import LiveState
+from torchtitan_rl_ft.replica.manager import Manager
 from torchtitan_rl_ft.replica.rendezvous import RendezvousClient
 from torchtitan_rl_ft.replica.state_transport import StateTransport
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV
@@ -114,6 +115,9 @@ class ReplicaGroup(TorchFTManager):
         self._client: RendezvousClient | None = None
         self._transport: StateTransport | None = None
         self._load_s = 0.0
+        self.while_waiting: Callable[[], None] = lambda: None
+        """Called periodically during a long wait for a quorum; it raises to give up."""
+
         self.quorum_id = 0
         """Of the last quorum, as the lighthouse numbers it."""
         self.collective_failed = False
@@ -156,7 +160,8 @@ class ReplicaGroup(TorchFTManager):
             port=c.heal_port,
             place=c.replica_id * c.ranks_per_group + rank,
         )
-        self._manager = torchft.Manager(
+        self._manager = Manager(
+            while_waiting=self.while_waiting,
             pg=_process_group(c),
             min_replica_size=c.min_replica_size,
             load_state_dict=None,

@@ -37,6 +37,7 @@ def main() -> int:
     from torchtitan_rl_ft.trainer import rl_trainer, standby  # noqa: F401  TorchTitan's, early
     from torchtitan_rl_ft.trainer.addresses import RunNotUp
     from torchtitan_rl_ft.trainer.checkpoint_folder import FoldersDiffer
+    from torchtitan_rl_ft.trainer.last_save import JobFailed
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError
     from torchtitan_rl_ft.trainer.rerun import WrongResult
     from torchtitan_rl_ft.trainer.stepper import NumericStop
@@ -59,6 +60,9 @@ def main() -> int:
     except NoQuorum as e:
         print(f"torchtitan: error: {e}", file=sys.stderr)
         return ExitCode.FAILED
+    except JobFailed as e:
+        print(f"torchtitan: the job has failed: {e}", file=sys.stderr, flush=True)
+        os._exit(ExitCode.FAILED)  # a normal exit would join the thread that waits for a quorum
     except NumericStop as e:
         print(f"torchtitan: numeric stop: {e}", file=sys.stderr)
         return ExitCode.NUMERIC
