@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 import torchft
-from torch.distributed.distributed_c10d import ReduceOp
+from torch.distributed.distributed_c10d import AllToAllOptions, ReduceOp
 from torchtitan.experiments.torchft.config import FaultTolerance
 from torchtitan.experiments.torchft.manager import TorchFTManager
 
@@ -280,6 +280,26 @@ class ReplicaGroup(TorchFTManager):
             return lambda: None
         work = self._manager.allreduce(tensor, reduce_op=ReduceOp.SUM)
         return lambda: _wait(work)
+
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Callable[[], None]:
+        """Start sending row i of `sent` to the group of rank i and receiving row i of `received`
+        from it; returns the wait. Failures are handled as in `all_reduce`."""
+        if self._manager is None or self.errored() is not None:
+            received.copy_(sent)
+            return lambda: None
+        try:
+            work = self._manager._pg.alltoall_base(received, sent, [], [], AllToAllOptions())
+        except Exception as e:
+            self.report_error(e)
+            return lambda: None
+
+        def wait() -> None:
+            try:
+                work.wait()
+            except Exception as e:
+                self.report_error(e)
+
+        return wait
 
     def report_error(self, error: Exception) -> None:
         if self._manager is not None:
