@@ -32,7 +32,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
-from torchtitan_rl_ft.journal.exits import REQUEUE
+from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
@@ -40,7 +40,7 @@ from torchtitan_rl_ft.replica.group import ReplicaGroup
 from torchtitan_rl_ft.replica.live_state import LiveState
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
-from torchtitan_rl_ft.trainer import flight_record, watch
+from torchtitan_rl_ft.trainer import flight_record, last_save, watch
 from torchtitan_rl_ft.trainer.addresses import find_run, require_roles, role_url, set_lighthouse
 from torchtitan_rl_ft.trainer.attempt import Attempt, Parts, Placement
 from torchtitan_rl_ft.trainer.checkpoint import OPTIMIZER, RLCheckpointManager
@@ -177,7 +177,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         seams = Seams(
             group=self.ft_manager,
             link=self.link,
-            ledger=LedgerClient(self._client("rollout"), member),
+            ledger=LedgerClient(self._client_until_failure("rollout"), member),
             beats=self._beats,
             attempt=self._build_attempt(),
             publisher=self._publisher,
@@ -209,7 +209,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.checkpointer.leave_out(OPTIMIZER)
         if self._outer is not None and self._outer.has_state:
             self.checkpointer.add_part("outer_optimizer", self._outer)
-        saving = Saving(
+        self._saving = Saving(
             stepper=self.stepper,
             lineage=self.lineage,
             link=self.link,
@@ -220,7 +220,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             events=self.events,
         )
         self.checkpointer.bind(
-            saving,
+            self._saving,
             self.link,
             RandomState(self.link.rank, self.device),
             saves_last=not config.recovery.disable_last_saving,
@@ -239,6 +239,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _client(self, role: str) -> RoleClient:
         return RoleClient(role, lambda: role_url(self.run_folder, role), self._token)
+
+    def _client_until_failure(self, role: str) -> RoleClient:
+        return RoleClient(role, lambda: last_save.url_of(self.run_folder, role), self._token)
 
     def _build_attempt(self) -> Attempt:
         config = self.config
@@ -309,7 +312,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             sync=self.config.rl.mode == "sync",
         )
         weights = LiveWeights(self.model_parts, self._adapter)
-        serving = self._client("serving")
+        serving = self._client_until_failure("serving")
         return make_publisher(settings, weights, serving, self.link, self.run_folder)
 
     def _build_reference(self) -> ReferencePolicy:
@@ -328,11 +331,16 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.stepper.attach()
         trim_heap()  # of the buffers that initialisation and loading used
         lineage = self.lineage
+        self.ft_manager.while_waiting = lambda: last_save.raise_if_job_failed(self.run_folder)
         self.ft_manager.join(self.state, self._token, lineage.step, lineage.batches_committed)
         self.link.tell(lambda: self._beats.start(self.lineage.state, self.clock.phase))
         try:
             with self._flight.kept() if self._flight else contextlib.nullcontext():
                 super().train()
+        except Exception as e:
+            if last_save.leaves_state_intact(e):
+                self._save_after_failure()
+            raise
         finally:
             self._beats.stop()
         assert self.stopped is not None
@@ -357,12 +365,21 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.step = self.lineage.step
             # Peers would wait a heartbeat timeout for a group that sleeps in the quorum.
             self.ft_manager.leave()
+            if e.outcome == "failed":
+                self._save_after_failure()
             self.checkpointer.finish(wait=True)
-            if e.outcome == REQUEUE and self.step > 0:
+            early = e.outcome == REQUEUE or self.step < self.config.training.steps
+            if early and e.outcome not in ("failed", LEFT) and self.step > 0:
                 self.checkpointer.save_for_exit(self.step)
             # The base loop's way to end before the last step.
             raise DataloaderExhaustedError from e
         self._shorten_timeouts()
+
+    def _save_after_failure(self) -> None:
+        self.ft_manager.leave()
+        last_save.save_after_failure(
+            self.checkpointer, self._saving, self.config.fault_tolerance.replica_id
+        )
 
     _timeouts_shortened = False
 
