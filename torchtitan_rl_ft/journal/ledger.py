@@ -40,7 +40,7 @@ from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.observability.events import EventSink, Kind
 
-RECHECK_S = 0.5  # how soon a long poll notices that a duty's holder has died
+RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
 
 
 class Ledger:
