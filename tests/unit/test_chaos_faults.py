@@ -206,7 +206,7 @@ ThreadingHTTPServer(("127.0.0.1", port), Hello).serve_forever()
 """
 
 
-def test_an_interpreter_puts_its_program_behind_a_proxy(tmp_path: Path) -> None:
+def test_an_interpreter_puts_its_program_behind_a_proxy(tmp_path: Path, capfd) -> None:
     script = tmp_path / "serve.py"
     script.write_text(SERVE.format(folder=str(Path(__file__).parent)))
     port = free_port()
@@ -218,8 +218,9 @@ def test_an_interpreter_puts_its_program_behind_a_proxy(tmp_path: Path) -> None:
         assert engine_wrapper.is_wrapper(engine.pid)
         assert not engine_wrapper.is_wrapper(1)
         [program] = [m for m in faults.tree(engine) if m != engine]
+        assert engine_wrapper.HELD not in capfd.readouterr().out
         started.send_signal(engine_wrapper.BLACKHOLE)
-        until(lambda: not answers(port))
+        until(lambda: not answers(port) and engine_wrapper.HELD in capfd.readouterr().out)
         started.send_signal(engine_wrapper.LIFT)
         until(lambda: answers(port))
         faults.kill(program, whole_tree=False)  # the wrapper dies as its program did

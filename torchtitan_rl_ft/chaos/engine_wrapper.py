@@ -10,6 +10,7 @@ script that `make_interpreter` writes: the serving role knows nothing of it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shlex
 import signal
@@ -23,6 +24,9 @@ from torchtitan_rl_ft.host.ports import free_port
 
 BLACKHOLE = signal.SIGUSR1
 LIFT = signal.SIGUSR2
+
+HELD = "chaos: a black hole holds back traffic of this engine"
+"""Written to the engine's log. Without it, a black hole has disturbed nothing."""
 
 PORT_OPTION = "--port"
 MARKER = "torchtitan_rl_ft.chaos.engine_wrapper"
@@ -61,11 +65,16 @@ def take_port(arguments: Sequence[str], inner: int) -> tuple[int, list[str]]:
     raise ValueError(f"no {PORT_OPTION} in the command line")
 
 
+def _log_held() -> None:
+    with contextlib.suppress(OSError):  # a full disk must not close the connection
+        print(HELD, flush=True)
+
+
 async def run(arguments: Sequence[str]) -> int:
     """The program's exit code; a signal that ended it ends this process too."""
     inner = free_port()
     outer, command = take_port(arguments, inner)
-    proxy = TcpProxy(HOST, inner)
+    proxy = TcpProxy(HOST, inner, on_held=_log_held)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(BLACKHOLE, proxy.blackhole)
     loop.add_signal_handler(LIFT, proxy.lift)

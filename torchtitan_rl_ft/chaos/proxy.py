@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -20,7 +20,11 @@ class TcpProxy:
     goes on its way when that is lifted. Lives in one event loop; see ProxyThread for callers
     without one."""
 
-    def __init__(self, upstream_host: str, upstream_port: int) -> None:
+    def __init__(
+        self, upstream_host: str, upstream_port: int, on_held: Callable[[], None] = lambda: None
+    ) -> None:
+        """`on_held` is called for each connection or chunk that a black hole holds back."""
+        self._on_held = on_held
         self._upstream = (upstream_host, upstream_port)
         self._server: asyncio.Server | None = None
         self._open = asyncio.Event()  # clear: a black hole
@@ -64,8 +68,13 @@ class TcpProxy:
             self._connections.discard(task)
             writer.close()
 
+    async def _pass(self) -> None:
+        if not self._open.is_set():
+            self._on_held()
+            await self._open.wait()
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await self._open.wait()
+        await self._pass()
         try:
             up_reader, up_writer = await asyncio.open_connection(*self._upstream)
         except OSError:
@@ -86,7 +95,7 @@ class TcpProxy:
         """Until the end of one direction, which is passed on as such (and when it was cut)."""
         with contextlib.suppress(ConnectionError):
             while data := await reader.read(CHUNK_BYTES):
-                await self._open.wait()
+                await self._pass()
                 writer.write(data)
                 await writer.drain()
         await self._open.wait()  # an end is news too
