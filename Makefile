@@ -62,7 +62,7 @@ test-unit: environment
 soak: environment
 	@mkdir -p benchmarks/results
 	@set -o pipefail; $(BIN)/python -m pytest -m soak -v -rP --durations=0 -p no:warnings $(ARGS) \
-		| sed "s#$(CURDIR)#.#g" | tee benchmarks/results/soak.txt
+		| sed "s#$(CURDIR)#.#g" | tee benchmarks/results/soak_tests.txt
 
 # A real Slurm of one node, from Debian's packages, started and ended by the test.
 slurm: environment

@@ -46,7 +46,7 @@ def page(results: Path = RESULTS) -> str:
     """The whole page. Raises ValueError: a file of results cannot be read."""
     sections = [section(path) for path in _files(results)]
     met = [row for path in _files(results) for row in _aim_rows(path)]
-    overview = _table(("benchmark", "aim", "measured", "wanted", ""), met)
+    overview = markdown_table(("benchmark", "aim", "measured", "wanted", ""), met)
     return "\n".join([HEAD, "## Aims", "", *overview, "", *sections])
 
 
@@ -65,15 +65,15 @@ def section(path: Path) -> str:
         lines += [f"Policies travelled by {used}.", ""]
     if arms := found.get("arms"):
         rows = [tables.cells(row) for row in tables.rows(arms)]
-        lines += [*_table(tables.HEAD, rows), ""]
+        lines += [*markdown_table(tables.HEAD, rows), ""]
     for table in found.get("tables", []):
-        lines += [table["title"], "", *_table(table["head"], table["rows"]), ""]
+        lines += [table["title"], "", *markdown_table(table["head"], table["rows"]), ""]
     for name, value in found.items():
         if name not in (*NOT_FIGURES, "arms") and (records := _records(value)):
-            lines += [f"{name}:", "", *_table(*records), ""]
+            lines += [f"{name}:", "", *markdown_table(*records), ""]
     plain = found.get("figures", {} if "arms" in found or "tables" in found else found)
     if figures := list(flat(plain))[:MAX_FIGURES]:
-        lines += [*_table(("figure", "value"), figures), ""]
+        lines += [*markdown_table(("figure", "value"), figures), ""]
     if path.with_suffix(".png").exists():
         lines += [f"![{path.stem}](benchmarks/results/{path.stem}.png)", ""]
     return "\n".join(lines)
@@ -173,7 +173,7 @@ def number(value: float) -> str:
     return f"{value:.4g}"
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
+def markdown_table(head: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
     lines = [head, ["---"] * len(head), *rows]
     return ["| " + " | ".join(str(c).replace("|", "\\|") for c in line) + " |" for line in lines]
 

@@ -1,0 +1,114 @@
+"""Hundreds of seeded faults in real jobs, and the growth of a job over 5,000 steps.
+
+    python -m benchmarks.soak [--quick] [--verify] [--seed N] [--only PART ...] [--out FILE]
+
+The parts are six jobs with faults (storm.py) and `growth`. Each result is merged into FILE when its
+part ends, so parts can be run or repeated alone. The folder of a part that misses an aim is kept.
+The seed fixes the faults, their order and their durations, but not the state in which they find
+the job.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from benchmarks import pages, report
+from benchmarks.soak import growth, storm, summary
+from benchmarks.soak.jobs import SPECS
+from benchmarks.soak.summary import GROWTH, PARTS, Parts
+from torchtitan_rl_ft.run_folder import write_atomic
+
+FAULTS, QUICK_FAULTS = 50, 12  # of each job, at least
+STEPS, QUICK_STEPS = 5000, 400
+QUICK_PARTS = ("sync-2", GROWTH)
+
+
+def load(path: Path | None) -> Parts:
+    """Raises ValueError when the file holds something else."""
+    if path is None or not path.exists():
+        return {}
+    try:
+        parts = json.loads(path.read_bytes())["parts"]
+        summary.tables(parts)
+    except (ValueError, KeyError, TypeError, AttributeError) as e:
+        raise ValueError(f"{path} holds no soak results ({e!r}): name another --out") from None
+    return parts
+
+
+def save(path: Path, parts: Parts) -> None:
+    """The file is always judged as a full soak, so that a partial one shows as such."""
+    aims = {
+        name: {"value": a.value, "aim": a.aim, "met": a.met}
+        for name, a in summary.aims(parts, whole=True).items()
+    }
+    found = {"aims": aims, "tables": summary.tables(parts), "parts": parts}
+    write_atomic(path, json.dumps(found, indent=1).encode() + b"\n")
+
+
+def _commit() -> str:
+    def git(*words: str) -> str:
+        done = subprocess.run(["git", *words], cwd=pages.ROOT, capture_output=True, text=True)
+        return done.stdout.strip()
+
+    if not shutil.which("git") or not (commit := git("rev-parse", "--short", "HEAD")):
+        return "unknown"
+    return commit + ("-dirty" if git("status", "--porcelain", "*.py", "*.toml") else "")
+
+
+def _run(name: str, args: argparse.Namespace) -> dict[str, Any]:
+    folder = Path(tempfile.mkdtemp(prefix=f"soak-{name}-")).resolve()
+    print(f"{name}: running in {folder}", flush=True)
+    commit, began = _commit(), time.monotonic()
+    if name == GROWTH:
+        result = growth.run(folder, QUICK_STEPS if args.quick else STEPS)
+    else:
+        result = storm.run(SPECS[name], folder, args.seed, QUICK_FAULTS if args.quick else FAULTS)
+    result |= {"seed": args.seed, "commit": commit, "seconds": round(time.monotonic() - began)}
+    for lines in result["problems"].values():
+        lines[:] = [line.replace(f"{folder}/", "") for line in lines]
+    missed = [text for text, a in summary.aims({name: result}, whole=False).items() if not a.met]
+    outcome = f"MISSED {'; '.join(missed)}; its folder is kept" if missed else "passed"
+    print(f"{name}: {result['seconds']} s, {outcome}", flush=True)
+    if not missed and not args.keep:
+        shutil.rmtree(folder)
+    return result
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--quick", action="store_true", help="one short job and 400 steps")
+    parser.add_argument("--verify", action="store_true", help="fail when an aim is missed")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--only", nargs="+", choices=PARTS, help="run these parts")
+    parser.add_argument("--keep", action="store_true", help="keep the folders of passed parts too")
+    parser.add_argument("--out", type=Path, help="merge the results into this JSON file")
+    args = parser.parse_args()
+    try:
+        parts = load(args.out)
+        if args.out:
+            save(args.out, parts)  # find out now if it cannot be written
+    except (ValueError, OSError) as e:
+        parser.error(str(e))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # end the job's processes too
+    for name in args.only or (QUICK_PARTS if args.quick else PARTS):
+        result = _run(name, args)
+        parts |= load(args.out) | {name: result}
+        if args.out:
+            save(args.out, parts)
+    for table in summary.tables(parts):
+        print("", table["title"], *pages.markdown_table(table["head"], table["rows"]), "", sep="\n")
+    whole = not args.quick and parts.keys() >= set(PARTS)
+    return report.finish("soak", parts, summary.aims(parts, whole=whole), verify=args.verify)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

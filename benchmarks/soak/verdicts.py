@@ -1,0 +1,76 @@
+"""What went wrong in a job: an early end, a hang, wrong accounts, something left behind."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from benchmarks.live.driver import Job
+from benchmarks.soak.watch import Failed
+from torchtitan_rl_ft.journal import drop_kinds
+from torchtitan_rl_ft.journal.audit import Audit, audit_rows, snapshot
+from torchtitan_rl_ft.journal.errors import JournalError
+from torchtitan_rl_ft.observability.events import Event, Kind
+
+VERDICTS = {
+    "ended": "jobs that ended early",
+    "hung": "hangs",
+    "refused": "scale requests that failed",
+    "samples": "findings of samples lost or trained twice",
+    "left": "processes, ports and shared memory left",
+}
+
+
+def judged(job: Job, drive: Callable[[], None], leave_s: float = 10.0) -> dict[str, Any]:
+    """Call `drive`, which takes the job to its end or raises Failed. Returns the job's accounts
+    and its `problems` by verdict."""
+    problems: dict[str, list[str]] = {verdict: [] for verdict in VERDICTS}
+    try:
+        drive()
+        problems["left"] = job.left(leave_s)  # a job that failed keeps its engines by design
+    except Failed as e:
+        problems[e.verdict].append(str(e))
+    found, problems["samples"] = _accounts(job)
+    return {
+        "steps": len(found.history),
+        "samples_trained": sum(commit.samples for commit in found.history),
+        "steps_replayed": found.superseded,
+        "groups_too_old": drop_kinds.by_kind(found.dropped.items())["too_old"],
+        "problems": problems,
+    }
+
+
+def _accounts(job: Job) -> tuple[Audit, list[str]]:
+    events = job.events()  # first: in a job that still runs, the journal is ahead of them
+    try:
+        with snapshot(job.folder.journal) as rows:
+            found = audit_rows(rows)
+            groups = rows("SELECT id, state, batch_id FROM groups")
+    except JournalError as e:
+        return Audit(), [str(e)]
+    return found, [*found.problems, *_losses(found), *_against_events(groups, events)]
+
+
+def _losses(found: Audit) -> Iterator[str]:
+    """Only rl.max_policy_age may drop a prompt group, and no batch may shrink."""
+    for reason, count in found.dropped.items():
+        if drop_kinds.kind(reason) != "too_old":
+            yield f"{count} prompt groups were dropped: {reason}"
+    if len(sizes := {commit.samples for commit in found.history}) > 1:
+        yield f"batches differ in size: {sorted(sizes)}"
+
+
+def _against_events(groups: list[tuple[Any, ...]], events: list[Event]) -> Iterator[str]:
+    """A journal that forgot a write is consistent in itself; the events still show the write."""
+    kept = {group for group, state, _ in groups if state != "pending"}
+    for group, count in Counter(e.data["group"] for e in events if e.kind is Kind.ACCEPT).items():
+        if count > 1 or group not in kept:
+            yield f"the accepted samples of group {group} were lost"
+    sealed = {(group, batch) for group, _, batch in groups if batch is not None}
+    sealed |= {
+        (g, e.data["batch"]) for e in events if e.kind is Kind.SEAL for g in e.data["groups"]
+    }
+    for group, count in Counter(group for group, _ in sealed).items():
+        if count > 1:
+            yield f"group {group} is in {count} batches"
