@@ -259,9 +259,14 @@ class FakeEngine(Generation):
         return web.json_response(self.calls)
 
     def app(self) -> web.Application:
+        key = os.environ.get("TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY")
+
         @web.middleware
         async def note(request: web.Request, handler: Any) -> web.StreamResponse:
             self.calls.append((time.monotonic(), request.path))
+            admin = request.method == "POST" and request.path not in ("/generate", "/fault")
+            if key and admin and request.headers.get("Authorization") != f"Bearer {key}":
+                return web.json_response({"error": "Unauthorized"}, status=401)
             try:
                 return await handler(request)
             except web.HTTPNotFound:

@@ -92,9 +92,10 @@ def streams() -> list[tuple[str, dict[str, Any]]]:
     ]
 
 
-def replay(url: str, weights: Path) -> dict[str, Any]:
+def replay(url: str, weights: Path, admin_key: str = "") -> dict[str, Any]:
     """Name of a call -> what is compared of its answer."""
-    with httpx.Client(base_url=url, timeout=30, trust_env=False) as http:
+    headers = {"Authorization": f"Bearer {admin_key}"} if admin_key else {}
+    with httpx.Client(base_url=url, headers=headers, timeout=30, trust_env=False) as http:
         found = {
             name: compared(name, path, http.request(method, path, json=body))
             for name, method, path, body in calls(weights)

@@ -63,6 +63,10 @@ class ServingRole:
     def engines(self) -> list[dict[str, Any]]:
         return self.status()["engines"]
 
+    def admin_key(self, slot: int) -> str:
+        [file] = (self.folder.path / "state").rglob("engines.json")
+        return next(r.admin_key for r in EngineRecords(file).read() if r.slot == slot)
+
     def states(self) -> list[str]:
         return [e["state"] for e in self.engines()]
 

@@ -143,16 +143,18 @@ def test_an_engine_in_any_state_is_brought_to_the_version(tmp_path: Path) -> Non
         first.until(lambda: first.status()["in_flight"] >= 16)
         crash(first)
         installed = len(first.events("install"))
-        httpx.post(engines[0]["url"] + "/pause_generation", json={"mode": "retract"})
+        keys = [{"Authorization": f"Bearer {first.admin_key(slot)}"} for slot in (0, 1)]
+        for engine, key in zip(engines[:2], keys, strict=True):
+            pause = engine["url"] + "/pause_generation"
+            httpx.post(pause, json={"mode": "retract"}, headers=key).raise_for_status()
         httpx.post(engines[1]["url"] + "/fault", json={"half_sync": True})
-        httpx.post(engines[1]["url"] + "/pause_generation", json={"mode": "retract"})
         weights = next((tmp_path / "weights").glob("step-*"))
         other = tmp_path / "other"
         _scaled(weights, other)
         body = {"model_path": str(other), "weight_version": "2"}
-        assert not httpx.post(engines[1]["url"] + "/update_weights_from_disk", json=body).json()[
-            "success"
-        ]
+        assert not httpx.post(
+            engines[1]["url"] + "/update_weights_from_disk", json=body, headers=keys[1]
+        ).json()["success"]
         httpx.post(engines[1]["url"] + "/fault", json={"half_sync": False})
         second = run.start()
         second.until_served(1)

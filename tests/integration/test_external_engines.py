@@ -19,7 +19,9 @@ from policies import tiny_model, token_of, write_policy
 from serving_pool import FAKE, Pool, open_pool
 
 from torchtitan_rl_ft.host.ports import HOST, free_ports
+from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.serving.engine_records import EngineRecords
+from torchtitan_rl_ft.serving.external import EXTERNAL_KEY_ENV
 from torchtitan_rl_ft.serving.pool import PoolFailed
 
 
@@ -175,6 +177,14 @@ async def test_an_address_that_never_answers_ends_the_pool_when_the_floor_needs_
         assert time.monotonic() - began > 1.0
         assert "0 of 2 engines are left, rollout.min_engines is 1: external-" in str(failure.value)
         assert "rollout.external_urls) did not answer; 1.5 s are over" in str(failure.value)
+
+
+async def test_an_external_engine_with_an_admin_key(tmp_path, model, owners, monkeypatch):
+    monkeypatch.setenv(ADMIN_KEY_ENV, "the owner's")
+    monkeypatch.setenv(EXTERNAL_KEY_ENV, "the owner's")
+    owners[0].start()
+    async with open_pool(tmp_path, model, external_urls=[owners[0].url], **FAST) as pool:
+        assert await pool.publish(0) == (1, [0])
 
 
 async def test_externals_beside_engines_of_ours(

@@ -101,6 +101,14 @@ def ask_many(role: ServingRole, names: list[str], **fields: object) -> list[list
         return list(threads.map(lambda n: role.generate(n, **fields), names))
 
 
+def test_the_gateway_opens_no_admin_route(role: ServingRole) -> None:
+    with httpx.Client(base_url=role.status()["gateway"]["url"], trust_env=False) as http:
+        for route in ("workers", "flush_cache", "start_profile"):
+            assert http.post(route, json={}).status_code == 401, route
+        for route in ("pause_generation", "update_weights_from_disk"):
+            assert http.post(route, json={}).status_code in (401, 404), route
+
+
 @pytest.mark.row("A1")
 def test_both_engines_answer_through_the_gateway(role: ServingRole) -> None:
     ours, external = role.engines()

@@ -441,9 +441,8 @@ async def test_transcript_of_the_fake_engine(tmp_path: Path, model: Path) -> Non
     async with open_pool(tmp_path, model, engines=1) as pool:
         await pool.until(lambda: pool.states() == ["stale"])
         weights, _ = write_policy(tmp_path / "transcript", model, 77, scale=1.5)
-        found = await asyncio.to_thread(
-            transcript.replay, pool.service.pool.slots[0].engine.client.url, weights
-        )
+        engine = pool.service.pool.slots[0].engine.process
+        found = await asyncio.to_thread(transcript.replay, engine.url, weights, engine.admin_key)
     expected = json.loads(transcript.RECORDED.read_text())
     for name, answer in expected.items():
         assert found[name] == answer, name

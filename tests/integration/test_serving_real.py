@@ -138,6 +138,42 @@ def test_every_route_needs_the_token(real_serving: ServingRole) -> None:
     assert kept.stat().st_mode & 0o777 == 0o600
 
 
+ADMIN_ROUTES = (
+    *(f"update_weights_from_{source}" for source in ("disk", "tensor", "distributed", "ipc")),
+    *("begin_weight_update", "end_weight_update", "init_weights_update_group"),
+    *("update_weight_version", "weights_checker", "get_weights_by_name"),
+    *("load_lora_adapter", "load_lora_adapter_from_tensors", "unload_lora_adapter"),
+    *("pause_generation", "continue_generation", "abort_request", "slow_down", "flush_cache"),
+    *("release_memory_occupation", "resume_memory_occupation", "set_internal_state"),
+)
+
+
+def test_admin_routes_need_the_engines_own_key(real_serving: ServingRole) -> None:
+    with httpx.Client(base_url=real_serving.engines()[0]["url"], trust_env=False) as http:
+        for route in ADMIN_ROUTES:
+            for headers in ({}, {"Authorization": f"Bearer {real_serving.admin_key(1)}"}):
+                assert http.post(route, json={}, headers=headers).status_code == 401, route
+        own = {"Authorization": f"Bearer {real_serving.admin_key(0)}"}
+        assert http.post("continue_generation", json={}, headers=own).status_code == 200
+
+
+def test_the_admin_key_is_only_in_the_sessions_private_file(real_serving: ServingRole) -> None:
+    engine, key = real_serving.engines()[0], real_serving.admin_key(0)
+    for route in ("/server_info", "/model_info"):
+        assert key not in httpx.get(engine["url"] + route).raise_for_status().text
+    assert key not in str([psutil.Process(pid).cmdline() for pid in tree_of(engine["pid"])])
+    assert key not in str(real_serving.status())
+    files = (f for f in real_serving.folder.path.rglob("*") if f.is_file())
+    [kept] = (f for f in files if key.encode() in f.read_bytes())
+    assert (kept.name, kept.stat().st_mode & 0o777) == ("engines.json", 0o600)
+
+
+def test_engines_listen_only_on_loopback(real_serving: ServingRole) -> None:
+    tree = tree_of(real_serving.engines()[0]["pid"])
+    sockets = [c for pid in tree for c in psutil.Process(pid).net_connections("tcp")]
+    assert {c.laddr.ip for c in sockets if c.status == psutil.CONN_LISTEN} == {"127.0.0.1"}
+
+
 @pytest.mark.row("D8")
 def test_a_running_answer_spans_versions(real_serving: ServingRole) -> None:
     status = real_serving.status()
@@ -174,7 +210,7 @@ def test_transcript_of_the_real_engine(real_serving: ServingRole) -> None:
     weights, _ = write_policy(
         real_serving.folder.path / "transcript", real_serving.model, 77, scale=1.5
     )
-    found = transcript.replay(real_serving.engines()[1]["url"], weights)
+    found = transcript.replay(real_serving.engines()[1]["url"], weights, real_serving.admin_key(1))
     expected = json.loads(transcript.RECORDED.read_text())
     for name, answer in expected.items():
         assert without_state(found[name]) == without_state(answer), name
@@ -198,7 +234,10 @@ def test_installs_in_each_pause_mode(real_serving: ServingRole, mode: str) -> No
 
     async def run() -> tuple[list[Sample], Router]:
         async with aiohttp.ClientSession() as http:
-            client, told = EngineClient(http, url, "engine-0"), asyncio.Semaphore(0)
+            client, told = (
+                EngineClient(http, url, "engine-0", admin_key=real_serving.admin_key(0)),
+                asyncio.Semaphore(0),
+            )
             router = router_of_one(client, start, told.release)
             installer = Installer(DiskTransport(), mode, 20.0)
             releases = [await prepared(real_serving, mode, start, i) for i in range(3)]

@@ -55,12 +55,23 @@ def test_engines_on_gpus_take_devices_side_by_side(tmp_path: Path) -> None:
     arguments = ["--tp-size", "2", "--dtype=float16"]
     made = launcher(tmp_path, on_cpu=False, engines=4, engine_args=arguments)
     argv = made.prepare(3).nodes[0]
-    assert argv[1:3] == ["-m", "sglang.launch_server"]
+    assert argv[1:3] == ["-m", "torchtitan_rl_ft.platform.sglang_server"]
     assert option(argv, ("--base-gpu-id",)) == "6"
     layout = made.layout(POLICY)
     assert (layout.dtype, layout.ranks) == ("float16", 2)
     assert layout.hash is gpu_hash
     assert not made.seeded(POLICY)
+
+
+def test_sglang_is_told_its_address(tmp_path, monkeypatch):
+    monkeypatch.delenv("SGLANG_HOST_IP", raising=False)
+    assert launcher(tmp_path).prepare(0).env["SGLANG_HOST_IP"] == "127.0.0.1"
+
+
+def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
+    rollout = RolloutSection(engine_python="python")
+    made = SGLangLauncher(rollout, Path("/model"), RunFolder(tmp_path), on_cpu=False)
+    assert made.fingerprint(1) == "ff87a1980a8b49c4"
 
 
 def test_the_users_arguments_win_and_in_place_updates_need_no_prefix_cache(tmp_path: Path) -> None:

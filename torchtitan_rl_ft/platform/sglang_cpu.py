@@ -31,6 +31,11 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+if __package__:
+    from torchtitan_rl_ft.platform.sglang_server import serve
+else:  # run by path, by an interpreter that may lack this package
+    from sglang_server import serve  # type: ignore[import-not-found]
+
 ENVIRONMENT = {
     "SGLANG_USE_CPU_ENGINE": "1",
     "OMP_NUM_THREADS": "1",  # 7 times faster than the default with two engines on two cores
@@ -79,17 +84,11 @@ def main(argv: Sequence[str]) -> None:
     import sglang.srt.managers.detokenizer_manager
     import sglang.srt.managers.scheduler
     import sglang.srt.models.registry  # noqa: F401
-    from sglang.launch_server import run_server
-    from sglang.srt.server_args import prepare_server_args
-    from sglang.srt.utils import kill_process_tree
 
     # SGLang collects garbage at every flush of its cache on a CPU: half a second of each install
     # when what was imported is looked through.
     gc.freeze()
-    try:
-        run_server(prepare_server_args(list(argv)))
-    finally:
-        kill_process_tree(os.getpid(), include_parent=False)
+    serve(argv)
 
 
 def _stub_kernel_loader() -> None:

@@ -49,11 +49,18 @@ class EngineClient:
     """
 
     def __init__(
-        self, http: aiohttp.ClientSession, url: str, name: str, *, half: bool = False
+        self,
+        http: aiohttp.ClientSession,
+        url: str,
+        name: str,
+        *,
+        half: bool = False,
+        admin_key: str = "",
     ) -> None:
         """`half`: a prefill or decode engine, which answers nothing without a room."""
         self._http, self.url, self.name = http, url, name
         self._half = half
+        self._admin_headers = {"Authorization": f"Bearer {admin_key}"} if admin_key else {}
         self._fenced = False
         self.released: set[str] = set()
         """Kinds of memory that the engine has given up."""
@@ -256,8 +263,12 @@ class EngineClient:
     ) -> tuple[bytes, aiohttp.ClientResponse]:
         limit = aiohttp.ClientTimeout(total=timeout_s)
         self._check_fence(path)
+        # Readiness polls carry no key: another program may have taken the port.
+        headers = self._admin_headers if method == "POST" else None
         try:
-            async with self._http.request(method, self.url + path, json=body, timeout=limit) as r:
+            async with self._http.request(
+                method, self.url + path, json=body, headers=headers, timeout=limit
+            ) as r:
                 data = await r.read()
                 self._check_fence(path)
                 if r.status != 200:

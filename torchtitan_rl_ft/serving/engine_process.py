@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import shutil
 import threading
 import time
@@ -17,6 +18,7 @@ import psutil
 
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import mapped_shared_memory
+from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.engine_records import EngineRecord, ProcessRecord
 from torchtitan_rl_ft.serving.launch import Launch
@@ -57,6 +59,7 @@ class EngineProcess:
     bootstrap_port: int | None = None
     """Where decode engines meet this prefill engine."""
 
+    admin_key: str = field(default="", repr=False)
     _observing: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     @classmethod
@@ -64,18 +67,27 @@ class EngineProcess:
         """All nodes, each with a log of its own. They outlive this process, so they run only
         once `release` says that they are recorded. Raises OSError, with none of them left."""
         children: list[process.Child] = []
+        key = secrets.token_urlsafe(24)
+        env = {**launch.env, ADMIN_KEY_ENV: key}
         try:
             for node, argv in enumerate(launch.nodes):
                 file = log.with_name(f"{log.stem}-node-{node}.log") if node else log
                 children.append(
-                    process.spawn(argv, log=file, env=launch.env, outlives_parent=True, held=True)
+                    process.spawn(argv, log=file, env=env, outlives_parent=True, held=True)
                 )
         except OSError:
             for child in children:
                 process.kill(child.id)
             raise
         port = launch.bootstrap_port
-        return cls(tuple(children), launch.url, fingerprint, launch.scratch, bootstrap_port=port)
+        return cls(
+            tuple(children),
+            launch.url,
+            fingerprint,
+            launch.scratch,
+            bootstrap_port=port,
+            admin_key=key,
+        )
 
     @classmethod
     def adopt(cls, record: EngineRecord) -> EngineProcess:
@@ -89,6 +101,7 @@ class EngineProcess:
             record.members,
             record.shared_memory,
             record.bootstrap_port,
+            record.admin_key,
         )
 
     def release(self) -> None:
@@ -229,6 +242,7 @@ class EngineProcess:
             group=group,
             bootstrap_port=self.bootstrap_port,
             duty=duty,
+            admin_key=self.admin_key,
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -51,6 +51,8 @@ class EngineRecord:
     """It has been up: what it needs to answer again is no start."""
 
     memory: Memory = Memory.HELD
+    admin_key: str = field(default="", repr=False)
+    """For its admin routes. Empty for an engine of release 0.1.0, which asks for none."""
 
     @property
     def main(self) -> ProcessId:
@@ -81,6 +83,7 @@ class EngineRecord:
             "bootstrap_port": self.bootstrap_port,
             "up": self.up,
             "memory": str(self.memory),
+            "admin_key": self.admin_key,
         }
 
     @classmethod
@@ -103,11 +106,13 @@ class EngineRecord:
             # A session may have been kept by a version without these.
             up=bool(given.get("up", False)),
             memory=Memory(given.get("memory", Memory.HELD)),
+            admin_key=str(given.get("admin_key", "")),
         )
 
 
 class EngineRecords:
-    """The file. Methods that write are durable when they return; call them in a thread."""
+    """The file, which only its owner can read. Methods that write are durable when they return;
+    call them in a thread."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

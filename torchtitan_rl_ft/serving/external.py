@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -29,6 +30,9 @@ from torchtitan_rl_ft.serving.slot import Slot
 from torchtitan_rl_ft.serving.states import EngineState
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.proof import EngineLayout
+
+EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
+"""The admin key of the servers in `rollout.external_urls`, if they have one."""
 
 CALL_LIMIT_S = 2.0
 FIRST_LOOK_S = 1.0
@@ -69,7 +73,7 @@ class ExternalClient(EngineClient):
     def __init__(
         self, http: aiohttp.ClientSession, url: str, name: str, holds: Callable[[], int | None]
     ) -> None:
-        super().__init__(http, url, name)
+        super().__init__(http, url, name, admin_key=os.environ.get(EXTERNAL_KEY_ENV, ""))
         self._holds = holds
 
     async def probe(self, timeout_s: float) -> None:

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.groups import takes_versions
 from torchtitan_rl_ft.config.placement import engine_ranks, option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.host.ports import HOST, free_ports
-from torchtitan_rl_ft.platform import sglang_cpu
+from torchtitan_rl_ft.platform import sglang_cpu, sglang_server
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.serving.groups import SlotPlan, slot_plans
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
@@ -63,7 +63,7 @@ class Launcher(Protocol):
 
 
 class SGLangLauncher:
-    """SGLang servers on this node. Their own routes have no token: they listen on loopback."""
+    """SGLang servers on this node. They listen on loopback."""
 
     def __init__(
         self, rollout: RolloutSection, model_path: Path, folder: RunFolder, *, on_cpu: bool
@@ -101,7 +101,7 @@ class SGLangLauncher:
         if bootstrap_port is not None:
             shared.append(f"--disaggregation-bootstrap-port={bootstrap_port}")
         nodes = tuple(
-            [*self._command(plan, node), *shared, f"--port={port}"]
+            [*self._program(), *self._arguments(plan, node), *shared, f"--port={port}"]
             for node, port in enumerate(ports)
         )
         scratch = make_scratch(self._folder, slot)
@@ -109,13 +109,15 @@ class SGLangLauncher:
         return Launch(nodes, self._env(scratch), url, scratch, bootstrap_port)
 
     def fingerprint(self, slot: int) -> str:
-        return fingerprint(self._command(self._plans[slot], 0))
+        program = self._program()
+        if not self._on_cpu:  # the name in sessions of release 0.1.0, whose engines stay adoptable
+            program = [program[0], "-m", "sglang.launch_server"]
+        return fingerprint([*program, *self._arguments(self._plans[slot], 0)])
 
-    def _command(self, plan: SlotPlan, node: int) -> list[str]:
+    def _arguments(self, plan: SlotPlan, node: int) -> list[str]:
         """All but what is another one at each start."""
         group, fixed = plan.group, self._fixed(plan.group)
         argv = [
-            *self._program(),
             f"--model-path={self.model_path(group)}",
             f"--host={HOST}",
         ]
@@ -129,12 +131,10 @@ class SGLangLauncher:
         return [*argv, *fixed]
 
     def _program(self) -> list[str]:
-        python = self._rollout.engine_python
-        if not self._on_cpu:
-            return [python or sys.executable, "-m", "sglang.launch_server"]
-        if not python:
-            return [sys.executable, "-m", "torchtitan_rl_ft.platform.sglang_cpu"]
-        return [python, sglang_cpu.__file__]  # this package need not be installed there
+        module = sglang_cpu if self._on_cpu else sglang_server
+        if python := self._rollout.engine_python:
+            return [python, str(module.__file__)]  # this package need not be installed there
+        return [sys.executable, "-m", module.__name__]
 
     def _fixed(self, group: EngineGroup) -> list[str]:
         """The user's come last, so that they win."""
@@ -162,6 +162,9 @@ class SGLangLauncher:
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")
         env.setdefault("HF_HUB_OFFLINE", "1")  # everything that it loads is a folder here
+        # All ranks are on this host. Without an address SGLang looks for a route to the internet.
+        env.setdefault("SGLANG_HOST_IP", HOST)
+        env.setdefault("GLOO_SOCKET_IFNAME", "lo")
         return env
 
 

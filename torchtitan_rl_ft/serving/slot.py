@@ -265,7 +265,9 @@ class Slot:
 
     def _engine(self, process: EngineProcess) -> Engine:
         half = self.plan.group.role in ("prefill", "decode")
-        client = EngineClient(self._shared.http, process.url, self.name, half=half)
+        client = EngineClient(
+            self._shared.http, process.url, self.name, half=half, admin_key=process.admin_key
+        )
         engine = Engine(self.plan, process, client, self._shared.events, self._shared.changes)
         engine.duty, engine.joins = self._duty, self._lost
         return engine
