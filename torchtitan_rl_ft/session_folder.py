@@ -6,6 +6,7 @@ be kept for the next one. All of it is on one host, so its folder is outside the
     $XDG_STATE_HOME/torchtitan_rl_ft/sessions/<id>/
         session.json    who serves, who owns, what may not change (written by serving alone)
         engines.json    what engines hold (written by serving/engine_records.py)
+        scale.json      the slots of a pool that was scaled (written by serving/scaling.py)
         token           secret of the HTTP routes, mode 0600
         serving.lock    held by the serving process while it lives
         warden.lock     held by the warden (serving/warden.py)

@@ -17,5 +17,6 @@ if __name__ == "__main__":
         Override("model.hf_assets_path", given["model"]),
         *(Override(f"rollout.{key}", value) for key, value in given["rollout"].items()),
         *(Override(f"weights.{key}", value) for key, value in given.get("weights", {}).items()),
+        *(Override(f"recovery.{key}", value) for key, value in given.get("recovery", {}).items()),
     ]
     sys.exit(main(resolve_overrides(overrides)))

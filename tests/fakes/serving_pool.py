@@ -23,7 +23,7 @@ from torchtitan_rl_ft.observability.events import EventList
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.serving.gateway import GatewayProgram, smg_program
-from torchtitan_rl_ft.serving.groups import SlotPlan, slot_plans
+from torchtitan_rl_ft.serving.groups import slot_plan
 from torchtitan_rl_ft.serving.holder_routes import HolderRoutes
 from torchtitan_rl_ft.serving.launch import (
     Launch,
@@ -31,6 +31,7 @@ from torchtitan_rl_ft.serving.launch import (
     make_scratch,
     stream_arguments,
 )
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.relays import RelaySetup
 from torchtitan_rl_ft.serving.requests import GenerateRequest
 from torchtitan_rl_ft.serving.routes import Routes
@@ -53,7 +54,6 @@ class FakeLauncher:
     rollout: RolloutSection
     model: Path
     folder: RunFolder
-    plans: list[SlotPlan]
     faults: dict[int, list[dict[str, Any]]] = field(default_factory=dict)
     starts: dict[int, int] = field(default_factory=dict)
     is_seeded: bool = True
@@ -62,7 +62,7 @@ class FakeLauncher:
         start = self.starts[slot] = self.starts.get(slot, 0) + 1
         given = self.faults.get(slot, [])
         faults = given[min(start, len(given)) - 1] if given else {}
-        group = self.plans[slot].group
+        group = slot_plan(self.rollout, slot).group
         bootstrap, nodes_port, *ports = free_ports(2 + group.nodes_per_engine)
         prefill = group.role == "prefill"
         nodes = tuple(
@@ -94,10 +94,10 @@ class FakeLauncher:
         return Path(group.model) if group.model else self.model
 
     def devices(self, slot: int) -> list[int]:
-        return [self.plans[slot].first_device]
+        return [slot_plan(self.rollout, slot).first_device]
 
     def _command(self, slot: int) -> list[str]:
-        group = self.plans[slot].group
+        group = slot_plan(self.rollout, slot).group
         command = [sys.executable, str(FAKE), f"--model-path={self.model_path(group)}"]
         if group.role in ("prefill", "decode"):
             command.append(f"--disaggregation-mode={group.role}")
@@ -204,6 +204,7 @@ async def open_pool(
     gateway_program: GatewayProgram = smg_program,
     weights: dict[str, Any] | None = None,
     start_holder: Start | None = None,
+    parking: ParkingTimes | None = None,
     **rollout: Any,
 ) -> AsyncIterator[Pool]:
     """A service over `engines` fake engines, open. `weights`: [weights], with relays that are fakes
@@ -221,9 +222,7 @@ async def open_pool(
         }
     )
     events = EventList()
-    launcher = FakeLauncher(
-        settings, model, folder, slot_plans(settings), faults or {}, is_seeded=seeded
-    )
+    launcher = FakeLauncher(settings, model, folder, faults or {}, is_seeded=seeded)
     relays = None if weights is None else relay_setup(run, weights, start_holder)
     async with aiohttp.ClientSession() as http:
         service = ServingService(
@@ -235,6 +234,7 @@ async def open_pool(
             DiskTransport(),
             relays=relays,
             gateway_program=gateway_program,
+            parking=parking,
         )
         pool = Pool(service, events, folder, model, http, launcher)
         await service.open()

@@ -130,7 +130,11 @@ def fake_engine_program(folder: Path) -> str:
 
 
 def start_serving(
-    run: Path, *, weights: dict[str, Any] | None = None, **rollout: Any
+    run: Path,
+    *,
+    weights: dict[str, Any] | None = None,
+    recovery: dict[str, Any] | None = None,
+    **rollout: Any,
 ) -> ServingRole:
     """A role that is ready; its engines come up meanwhile."""
     folder = RunFolder(run)
@@ -140,6 +144,7 @@ def start_serving(
         "model": str(model),
         "rollout": {"engines": 2, **rollout},
         "weights": weights or {},
+        "recovery": recovery or {},
     }
     with open(run / "role.log", "ab") as log:
         process = subprocess.Popen(

@@ -28,6 +28,7 @@ from safetensors.numpy import load_file, save_file
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.rpc.client import RoleRefused
 from torchtitan_rl_ft.run_folder import ProcessId
 
 
@@ -129,6 +130,24 @@ def test_engines_outlive_a_killed_role_and_serve_under_the_next_one(tmp_path: Pa
         assert second.process.wait(10) == 0
         assert not living(trees)
         assert not list((tmp_path / "serving").glob("engine-*"))
+
+
+def test_a_scaled_pool_keeps_its_size_when_the_role_restarts(tmp_path: Path) -> None:
+    with run_in(tmp_path) as run:
+        role = run.started(engines=1)
+        for engines, status in ((0, 409), (-1, 409), ("2", 400), (True, 400), (1.5, 400)):
+            with pytest.raises(RoleRefused) as refused:
+                role.client.post("/v1/scale", {"engines": engines}, deadline_s=10)
+            assert refused.value.status == status
+        role.client.post("/v1/scale", {"engines": 2}, deadline_s=10)
+        role.until_served(1)
+        before = pids(role)
+        crash(role)
+        role = run.start()
+        role.until_served(1)
+        assert pids(role) == before
+        answer = role.client.post("/v1/scale", {"engines": None}, deadline_s=10)
+        assert answer == {"engines": 2, "previous": 2}
 
 
 def test_an_engine_in_any_state_is_brought_to_the_version(tmp_path: Path) -> None:
@@ -318,7 +337,7 @@ def test_unreadable_records_end_the_role_with_what_to_do(tmp_path: Path) -> None
 def test_a_role_whose_engines_are_all_beyond_help_ends_with_the_cause(tmp_path: Path) -> None:
     """Both are killed and replacements die at once: an exit code, the log, no endless wait."""
     with run_in(tmp_path) as run:
-        role = run.started(engine_max_restarts=2)
+        role = run.started(engine_max_restarts=2, recovery={"below_minimum_timeout_s": 0.2})
         weights = sorted(p for p in (tmp_path / "weights").rglob("*") if p.is_file())
         broken = "#!/bin/sh\necho no device is left\nexit 5\n"
         (tmp_path / "fake-python").write_text(broken)

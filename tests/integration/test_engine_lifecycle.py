@@ -23,6 +23,7 @@ from torchtitan_rl_ft.serving.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.serving.engine import Engine
 from torchtitan_rl_ft.serving.engine_client import EngineUnreachable
 from torchtitan_rl_ft.serving.launch import Launch
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.pool import PoolFailed
 
 
@@ -219,7 +220,12 @@ async def test_replacements_that_always_fail_leave_the_survivors_working(
 ) -> None:
     bad = [{}, {"die_at_start": True}]
     async with open_pool(
-        tmp_path, model, faults={0: bad, 1: bad}, engine_max_restarts=3, min_engines=1
+        tmp_path,
+        model,
+        faults={0: bad, 1: bad},
+        engine_max_restarts=3,
+        min_engines=1,
+        parking=ParkingTimes(60, 0.2),
     ) as pool:
         watch = asyncio.create_task(pool.service.run_until_failed())
         await pool.publish(0)

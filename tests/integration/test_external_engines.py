@@ -22,7 +22,9 @@ from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.serving.engine_records import EngineRecords
 from torchtitan_rl_ft.serving.external import EXTERNAL_KEY_ENV
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.pool import PoolFailed
+from torchtitan_rl_ft.serving.scaling import ScaleRefused
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +161,7 @@ async def test_an_address_that_never_answers_ends_the_pool_when_the_floor_needs_
 ) -> None:
     owners[0].start()
     await owners[0].until_up()
-    limits = {**FAST, "engine_start_timeout_s": 1.5}
+    limits = {**FAST, "engine_start_timeout_s": 1.5, "parking": ParkingTimes(60, 0.2)}
     urls = [o.url for o in owners]
     async with open_pool(tmp_path, model, external_urls=urls, **limits) as pool:
         watch = asyncio.create_task(pool.service.run_until_failed())
@@ -194,6 +196,8 @@ async def test_externals_beside_engines_of_ours(
     mixed = {**FAST, "engines": 1, "min_engines": 2}
     async with open_pool(tmp_path, model, external_urls=[owners[0].url], **mixed) as pool:
         assert await pool.publish(0) == (1, [0, 1])
+        with pytest.raises(ScaleRefused, match="external engines"):
+            await pool.service.scale(3)
         assert len(pool.seen("spawn")) == 1
     assert owners[0].alive
 
@@ -210,7 +214,7 @@ async def test_a_server_that_is_no_engine_ends_the_pool_with_the_reason(
     await runner.setup()
     port = free_ports(1)[0]
     await web.TCPSite(runner, HOST, port).start()
-    limits = {**FAST, "engine_start_timeout_s": 1.0}
+    limits = {**FAST, "engine_start_timeout_s": 1.0, "parking": ParkingTimes(60, 1.0)}
     urls = [f"http://{HOST}:{port}"]
     try:
         async with open_pool(tmp_path, model, external_urls=urls, **limits) as pool:

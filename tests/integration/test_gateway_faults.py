@@ -47,6 +47,19 @@ async def until_listed(pool: Pool, n: int) -> None:
 SLOW = {0: [{"token_s": 0.05}], 1: [{"token_s": 0.05}]}
 
 
+async def test_requests_bypass_a_parked_gateway(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.serving.kept_child.STARTS", 1)
+    async with open_pool(tmp_path, model, router="smg", engines=1) as pool:
+        await pool.publish(0)
+        await until_listed(pool, 1)
+        os.kill(gateway(pool)["pid"], signal.SIGKILL)
+        assert len(await pool.generate()) == 2
+        assert gateway(pool)["parked"]
+        await pool.service.scale(None)
+        await until_listed(pool, 1)
+        assert [e["phase"] for e in pool.seen("park")] == ["parked", "recovered"]
+
+
 async def test_the_gateway_gives_what_the_engines_give(tmp_path: Path, model: Path) -> None:
     seeds = [[i, i + 1, i + 2] for i in range(8)]
     async with open_pool(tmp_path / "own", model) as pool:

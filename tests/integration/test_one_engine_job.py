@@ -126,17 +126,18 @@ def test_an_error_in_the_close_of_the_users_code_skips_nothing(job: Job, tmp_pat
 def test_no_engine_comes_up_any_more(job: Job, tmp_path: Path) -> None:
     """The cause, a code other than 0, soon; journal and checkpoint as they were."""
     steps = ("--training.steps", "100000", "--rollout.engine_max_restarts", "2")
-    start(job, tmp_path, *steps, "--recovery.role_max_restarts", "1")
+    start(job, tmp_path, *steps, "--recovery.below_minimum_timeout_s", "1")
     job.wait_event(Kind.CHECKPOINT)
     (tmp_path / "fake-python").write_text("#!/bin/sh\necho no device is left\nexit 5\n")
     process.kill(job.process_of("engine-0"))
     began = time.monotonic()
     code = job.end()
     print(f"exit code {code} {time.monotonic() - began:.1f} s after the death of the last engine")
-    assert code in (ExitCode.FAILED, ExitCode.CONFIG)
+    assert code == ExitCode.FAILED
     assert time.monotonic() - began < 30
     (error,) = job.error_lines()
-    assert error.startswith("torchtitan: error: serving: exit code")
+    assert error.startswith("torchtitan: error: serving: after 1 s")
+    assert "logs/engine-0/attempt_2.log" in error
     assert "0 of 1 engines are left" in job.err() and "no device is left" in job.err()
     found = job.audit()
     assert found.problems == [] and len(found.history) >= 2

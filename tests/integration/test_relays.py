@@ -26,6 +26,7 @@ from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.kept_child import ChildFailed
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.releases import Announcement, PublishRefused
 from torchtitan_rl_ft.weights.holder import launch
 from torchtitan_rl_ft.weights.holder.launch import Start
@@ -412,7 +413,7 @@ async def test_a_relay_that_hangs_is_replaced(
 async def test_a_relay_that_does_not_stay_up_ends_serving(
     tmp_path: Path, model: Path, program: str, told: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("torchtitan_rl_ft.serving.budget.FIRST_DELAY_S", 0.01)
+    monkeypatch.setattr("torchtitan_rl_ft.serving.parking.BACKOFF_S", 0.01)
 
     def start(settings: HolderSettings, *, token: str, log: Path, env: Any) -> process.Child:
         return process.spawn([sys.executable, "-c", program], log=log, env=env)
@@ -423,6 +424,28 @@ async def test_a_relay_that_does_not_stay_up_ends_serving(
                 await pool.service.run_until_failed()
         assert failed.value.in_vain == (told == "refused")
         assert "relay-0 (weights.holders)" in str(failed.value)
+
+
+async def test_engines_of_a_parked_relay_load_from_another(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.serving.kept_child.STARTS", 1)
+    async with (
+        open_pool(tmp_path, model, weights={"holders": 2}, parking=ParkingTimes(60, 0.2)) as pool,
+        source(pool) as trainer,
+    ):
+        await ready(pool)
+        await pool.until(lambda: all(r["url"] for r in pool.service.status()["relays"]))
+        process.kill(await relay_process(pool, "relay-1"))
+        await pool.until(lambda: pool.seen("park", phase="parked", subject="relay-1"))
+        await trainer.offer(folder := policy(pool, 1))
+        _, answer = await publish(pool, folder, wait_relays="all")
+        assert answer == {"version": 1, "installed": [0, 1], "relays": ["relay-0"]}
+        await pool.service.scale(None)
+        await pool.until(lambda: pool.seen("fetch", subject="relay-1"))
+        assert pool.seen("park", phase="recovered", subject="relay-1")
+        for name in ("relay-0", "relay-1"):
+            process.kill(await relay_process(pool, name))
+        with pytest.raises(ChildFailed, match=r"no relay is left: .*attempt_1\.log"):
+            await pool.service.run_until_failed()
 
 
 @pytest.mark.parametrize("start", HOLDERS.values(), ids=HOLDERS)

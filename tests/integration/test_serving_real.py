@@ -206,6 +206,22 @@ def test_a_running_answer_spans_versions(real_serving: ServingRole) -> None:
     assert real_serving.status()["wasted_tokens"] == wasted
 
 
+def test_an_added_engine_serves_and_leaves_without_a_loss(real_serving: ServingRole) -> None:
+    role, before = real_serving, real_serving.status()
+    faults_before = role.events("fault")
+    assert role.client.post("/v1/scale", {"engines": 3}, deadline_s=10)["previous"] == 2
+    role.until_served(before["version"])
+    tree, names = tree_of(role.engines()[2]["pid"]), [f"scale-{i}" for i in range(3)]
+    with ThreadPoolExecutor(1) as threads:
+        asked = threads.submit(ask_many, role, names, sampling=LONG)
+        role.until(lambda: role.engines()[2]["in_flight"])
+        role.client.post("/v1/scale", {"engines": 2}, deadline_s=10)
+    assert [len(s["output_ids"]) for group in asked.result() for s in group] == [480] * 6
+    role.until(lambda: role.states() == ["serving"] * 2)
+    assert role.status()["wasted_tokens"] == before["wasted_tokens"]
+    assert role.events("fault") == faults_before and not living(tree)
+
+
 def test_transcript_of_the_real_engine(real_serving: ServingRole) -> None:
     weights, _ = write_policy(
         real_serving.folder.path / "transcript", real_serving.model, 77, scale=1.5

@@ -8,35 +8,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchtitan_rl_ft.serving.budget import LONGEST_DELAY_S, StartBudget
+from torchtitan_rl_ft.observability.events import EventList
+from torchtitan_rl_ft.serving.parking import ChildPolicy, ParkingTimes
 from torchtitan_rl_ft.serving.router import choose
 
 # Budget -----------------------------------------------------------------------------------------
 
 
 def test_the_first_restart_is_immediate_then_delays_double() -> None:
-    budget = StartBudget(max_starts=6, window_s=100)
-    delays = []
-    for second in range(6):
-        delays.append(budget.delay_s(second))
-        budget = budget.started(second)
-    assert delays == [0.0, 0.0, 0.5, 1.0, 2.0, 4.0]
-    assert budget.delay_s(6) is None
-    assert budget.delay_s(100.5) is not None  # the first start has left the window
+    policy = ChildPolicy("engine-0", 6, 100, ParkingTimes.of, EventList())
+    retries = [policy.next_start(second) for second in range(8)]
+    assert [r.delay_s for r in retries] == [0.0, 0.0, 0.5, 1.0, 2.0, 4.0, 30.0, 60.0]
+    assert [r.parked for r in retries] == [False] * 6 + [True] * 2
 
 
 @given(st.lists(st.floats(0, 50), max_size=40), st.integers(1, 8), st.floats(1, 100))
 def test_never_more_starts_than_allowed_in_a_window(
     gaps: list[float], max_starts: int, window_s: float
 ) -> None:
-    budget, now, starts = StartBudget(max_starts, window_s), 0.0, []
+    policy = ChildPolicy("engine-0", max_starts, window_s, ParkingTimes.of, EventList())
+    now, starts = 0.0, []
     for gap in gaps:
         now += gap
-        delay = budget.delay_s(now)
-        if delay is None:
+        retry = policy.next_start(now)
+        if policy.recovered():
             continue
-        assert 0 <= delay <= LONGEST_DELAY_S
-        budget = budget.started(now)
+        assert 0 <= retry.delay_s <= policy.limits.backoff_max_s
         starts.append(now)
         assert sum(now - s < window_s for s in starts) <= max_starts
 

@@ -188,11 +188,11 @@ def test_a_source_that_does_not_come_up_is_not_started_for_every_version(tmp_pat
         with pytest.raises(RoleUnreachable, match="exit code 2"):
             source.reserve(V1, b"")
         starts.append(source.starts)
-    assert starts == [1, 1, 1, 1]
-    now_s[0] += source_module.LONGEST_START_PAUSE_S + 1
+    assert starts == [1, 2, 2, 2]
+    now_s[0] += 8 * source_module.LIMITS.parked_retry_s
     with pytest.raises(RoleUnreachable, match="exit code 2"):
         source.reserve(V1, b"")
-    assert source.starts == 2
+    assert source.starts == 3
     source.close()
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
+from torchtitan_rl_ft import fatal
 from torchtitan_rl_ft.config.groups import engine_groups
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -23,6 +24,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind
 from torchtitan_rl_ft.observability.otel import export_events
+from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.roles.session import claim_of
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, TOKEN_ENV, ProcessId, RunFolder
@@ -38,10 +40,11 @@ from torchtitan_rl_ft.serving.launch import (
 )
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
 from torchtitan_rl_ft.serving.ownership import Claim, NotOwner, Ownership
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.pool import PoolFailed
 from torchtitan_rl_ft.serving.profile_routes import ProfileRoutes
 from torchtitan_rl_ft.serving.profiles import EngineProfiles
-from torchtitan_rl_ft.serving.relays import RelaySetup
+from torchtitan_rl_ft.serving.relays import RelaySetup, RelaysFailed
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session_routes import SessionRoutes
@@ -63,7 +66,7 @@ NAME = "serving"
 
 WARDEN_ENDS_S = 15.0
 WARDEN_PAUSE_S = 1.0
-WARDEN_PAUSE_MAX_S = 60.0
+WARDEN_LIMITS = RestartLimits(max_restarts=3, window_s=60.0, backoff_s=2.0, parked_retry_s=7.5)
 GRACE_S = 0.2
 
 SESSION_ERRORS = (NotOwner, SessionBusy, SessionUnreadable)
@@ -141,6 +144,7 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
             DiskTransport(),
             engines_file=session.engines,
             relays=setup,
+            parking=ParkingTimes.of(sections.recovery),
         )
         ownership = Ownership(session, events, service.admission)
         earlier = await ownership.open(claim(resolved), _this_process(folder), by_hand=_by_hand())
@@ -169,6 +173,7 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
             await service.move(run)
             service.judge_by(claim.health)
             events.move(run.events, run.path.name)
+            await service.begin_job(claim.owner.attempt, claim.parking)
             run.register(NAME, url)
 
         async def dispose() -> None:
@@ -279,15 +284,14 @@ async def keep_guarded(
     """Start another warden when it has died: at most one a second, after those that die young
     one a minute. It ends when somebody has removed the session's folder: `restore` has that
     written again, so that the engines are not forgotten."""
-    pause_s, said = WARDEN_PAUSE_S, ""
+    policy, said = RestartPolicy(WARDEN_LIMITS), ""
     while True:
         began_s = time.monotonic()
         if (warden := ownership.record.warden) is not None:
             await process.wait_gone(warden)
-        if time.monotonic() - began_s > WARDEN_PAUSE_MAX_S:
-            pause_s = WARDEN_PAUSE_S
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, WARDEN_PAUSE_MAX_S)
+        if time.monotonic() - began_s > WARDEN_LIMITS.window_s:
+            policy.recovered()
+        await asyncio.sleep(policy.failed(time.monotonic()).delay_s or WARDEN_PAUSE_S)
         cause = "the session's warden has died: another one is started"
         try:
             await restore()
@@ -318,6 +322,12 @@ async def _until_stopped(
         if guarded.done():
             guarded.result()
         return over.result() if over.done() else None
+    except (PoolFailed, RelaysFailed) as e:
+        # A restarted role would have new budgets, and the job would never end.
+        never_up = isinstance(e, PoolFailed) and e.never_up
+        if (owner := ownership.record.owner) is not None and not never_up:
+            fatal.declare(RunFolder(owner.run_folder), ExitCode.FAILED, f"serving: {e}")
+        raise
     finally:
         for task in (stopped, failed, over, guarded):
             task.cancel()

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.serving.engine_process import end_recorded
 from torchtitan_rl_ft.serving.engine_records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.serving.health_times import HealthTimes
 from torchtitan_rl_ft.serving.ownership import Claim, why_not_attached
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
@@ -64,6 +65,7 @@ def claim_of(resolved: Resolved, owner: Owner) -> Claim:
         frozen(resolved),
         retain_ttl_s(resolved),
         HealthTimes.of(resolved.sections.rollout),
+        ParkingTimes.of(resolved.sections.recovery),
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.serving.duties import Duty
+from torchtitan_rl_ft.serving.duties import STANDS_BY, Duty
 from torchtitan_rl_ft.serving.engine_records import EngineRecord, Memory
 from torchtitan_rl_ft.serving.groups import SlotPlan
 
@@ -62,7 +62,7 @@ def inherited_duties(
 
     def last_to_stand_by(plan: SlotPlan) -> tuple[int, bool, int]:
         record = adopted.get(plan.slot)
-        had = 1 if record is None else 0 if record.duty == Duty.STANDBY else 2
+        had = 1 if record is None else 0 if record.duty in STANDS_BY else 2
         return had, plan.duty is not Duty.STANDBY, plan.slot
 
     for group in {p.group.name for p in movable}:

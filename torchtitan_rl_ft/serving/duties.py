@@ -10,11 +10,12 @@ from enum import StrEnum
 class Duty(StrEnum):
     ACTIVE = "active"  # its engine takes versions and requests
     STANDBY = "standby"  # its engine is kept up and idle
-    QUARANTINED = "quarantined"  # given up; another slot has taken its place
+    QUARANTINED = "quarantined"  # parked and replaced; a standby once it recovers
     EXTERNAL = "external"  # somebody else's engine: never started or ended
 
 
 TAKES_VERSIONS = frozenset({Duty.ACTIVE, Duty.EXTERNAL})
+STANDS_BY = frozenset({Duty.STANDBY, Duty.QUARANTINED})
 
 
 @dataclass(frozen=True)
@@ -25,7 +26,7 @@ class Place:
     duty: Duty
     lost: bool = False  # had an engine, or should have had one from the start, and has none up
     ready: bool = False  # its engine is up and idle
-    usable: bool = True  # not given up
+    usable: bool = True  # not parked
     group: str = "policy"
 
 
@@ -39,7 +40,7 @@ class Promotion:
 
 def promotions(places: Sequence[Place]) -> list[Promotion]:
     """Which standby slots take over now: one that is ready for each active slot that lost its
-    engine, the lowest first; for a slot that is given up one that still starts will do."""
+    engine, the lowest first; for a slot that is parked one that still starts will do."""
     standby = [p for p in places if p.duty is Duty.STANDBY and p.usable]
     found = []
     for place in places:

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import aiohttp
 
 from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.restarts import Retry
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.duties import Duty
 from torchtitan_rl_ft.serving.engine import Engine
@@ -141,7 +142,6 @@ class ExternalSlot(Slot):
         super().__init__(plan, shared)
         assert plan.external_url is not None
         self._url = plan.external_url
-        self.name = f"external-{self.index}"
         self._missing_mono_s = shared.clock()  # since then it has not served
         self._looked_at = EngineClient(shared.http, self._url, self.name)
 
@@ -158,17 +158,17 @@ class ExternalSlot(Slot):
                 self._missing_mono_s = self._shared.clock()
                 continue
             self._count_out(f"does not serve: {self._last_reason}")
-            await asyncio.sleep(self._shared.rollout.health_check_interval)
+            await self.policy.pause(Retry(self._shared.rollout.health_check_interval))
 
     async def _wait_for_answer(self) -> None:
         interval_s, again_s = self._shared.rollout.health_check_interval, FIRST_LOOK_S
         while not await self._answers():
             self._count_out("did not answer")
             left_s = self._limit_left_s()
-            await asyncio.sleep(min(again_s, interval_s, left_s if left_s > 0 else interval_s))
+            delay_s = min(again_s, interval_s, left_s if left_s > 0 else interval_s)
+            await self.policy.pause(Retry(delay_s))
             if self.lives or left_s <= 0:  # else it is only about to start
                 again_s *= 2
-        self.given_up = None
 
     def _limit_left_s(self) -> float:
         limit_s = self._shared.rollout.engine_start_timeout_s
@@ -178,9 +178,10 @@ class ExternalSlot(Slot):
         """What has not served for long does not count for the floor."""
         if self._limit_left_s() <= 0 and self.given_up is None:
             limit_s = self._shared.rollout.engine_start_timeout_s
-            self._give_up(
+            self._park(
                 f"({self._url}, rollout.external_urls) {why}; {limit_s:g} s are over "
-                "(engine_start_timeout_s)"
+                "(engine_start_timeout_s)",
+                self._shared.rollout.health_check_interval,
             )
 
     async def _answers(self) -> bool:

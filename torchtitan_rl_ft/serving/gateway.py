@@ -24,6 +24,7 @@ from torchtitan_rl_ft.serving.gateway_client import GatewayClient, GatewayError
 from torchtitan_rl_ft.serving.gateway_process import HOST, KEY_ENV
 from torchtitan_rl_ft.serving.gateway_route import GatewayRoute
 from torchtitan_rl_ft.serving.kept_child import KeptChild
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 
 NAME = "gateway"
 START_LIMIT_S = 30.0
@@ -63,12 +64,14 @@ class Gateway:
         wanted: Callable[[], Iterable[Engine]],
         program: GatewayProgram = smg_program,
         clock: Callable[[], float] = time.monotonic,
+        parking: Callable[[], ParkingTimes] = ParkingTimes.of,
     ) -> None:
         self._folder, self._events, self._http = folder, events, http
         self._changes, self._wanted = changes, wanted
         self._program, self._clock = program, clock
         what = "the gateway (rollout.router)"
-        self._kept = KeptChild(NAME, what, folder, events, self, clock)
+        self._kept = KeptChild(NAME, what, folder, events, self, clock, parking, changes.notify)
+        self.policy = self._kept.policy
         self._ids: dict[str, str] = {}  # of all on the gateway's list, by URL
         self._ready: set[str] = set()
         self._added: dict[str, float] = {}  # monotonic time of what is about to be listed
@@ -103,6 +106,7 @@ class Gateway:
             "start_time": child.id.start_time if child is not None else None,
             "log": str(child.log) if child is not None else None,
             "restarts": max(0, self._kept.starts - 1),
+            "parked": self.policy.parked,
             "listed": sorted(self.listed),
             "known": sorted(self._ids),
         }
@@ -110,7 +114,7 @@ class Gateway:
     # Process --------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until cancelled. Raises ChildFailed when it does not stay up."""
+        """Until cancelled. Raises ChildFailed if it never comes up."""
         await self._kept.run()
 
     def start(self, log: Path) -> process.Child:
@@ -138,7 +142,7 @@ class Gateway:
             return f"did not answer within {START_LIMIT_S:g} s"
         self.client, self._silent = client, 0
         self._complained.clear()
-        self._events.emit(Kind.READY, subject=NAME, url=client.url)
+        self._kept.ready(client.url)
         while self._silent < SILENT_CALLS:
             pause_s = await self._round(client)
             if pause_s < AUDIT_S:

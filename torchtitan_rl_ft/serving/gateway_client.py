@@ -54,7 +54,8 @@ class GatewayClient:
             "worker_type": "regular",
             "connection_mode": "http",
             "models": [{"id": MODEL}],
-            "api_key": self._key,  # engines ask for none; without one each addition is a warning
+            # Without a key each addition is a warning. The gateway never gets an admin key.
+            "api_key": self._key,
             # Two seconds after a bad request SGLang closes the connection that it came on, whatever
             # runs there: each is used once.
             "http_pool": {"pool_max_idle_per_host": 0},

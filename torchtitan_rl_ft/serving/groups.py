@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.config.groups import POLICY, engine_groups, takes_versions
 from torchtitan_rl_ft.config.placement import engine_ranks
@@ -50,6 +50,23 @@ def slot_plans(rollout: RolloutSection) -> list[SlotPlan]:
         found.append(SlotPlan(slot, group, _unit(slot, group, groups), ranks, device, duty))
         device += ranks
     return found + _external_plans(rollout, regular, len(found))
+
+
+def slot_plan(rollout: RolloutSection, slot: int) -> SlotPlan:
+    """Slots beyond the configured ones extend the first regular group, on the next devices."""
+    plans = slot_plans(rollout)
+    if slot < len(plans):
+        return plans[slot]
+    like, *_ = (p for p in plans if p.group.role == "regular")
+    device = sum(p.ranks for p in plans) + (slot - len(plans)) * like.ranks
+    return SlotPlan(slot, like.group, slot, like.ranks, device)
+
+
+def scaled_plans(rollout: RolloutSection, slots: Collection[int]) -> list[SlotPlan]:
+    """Plans of a pool that was scaled to `slots`. Its highest regular slots stand by."""
+    plans = [slot_plan(rollout, slot) for slot in sorted(slots)]
+    standby = [p for p in reversed(plans) if p.group.role == "regular"][: rollout.standby_engines]
+    return [replace(p, duty=Duty.STANDBY if p in standby else Duty.ACTIVE) for p in plans]
 
 
 def _external_plans(

@@ -1,4 +1,4 @@
-"""A child of serving that is started again when it ends, so often and no more."""
+"""A child of serving that is restarted when it ends, and parked when it keeps ending."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.serving.budget import StartBudget
 from torchtitan_rl_ft.serving.engine_process import end_trees
+from torchtitan_rl_ft.serving.parking import ChildPolicy, ParkingTimes
 
 STARTS = 5
 STARTS_WINDOW_S = 60.0
@@ -57,41 +57,54 @@ class KeptChild:
         events: EventSink,
         program: Program,
         clock: Callable[[], float] = time.monotonic,
+        parking: Callable[[], ParkingTimes] = ParkingTimes.of,
+        on_parked: Callable[[], None] = lambda: None,
     ) -> None:
         self.name, self._what = name, what
         self._folder, self._events = folder, events
         self._program, self._clock = program, clock
-        self._budget = StartBudget(STARTS, STARTS_WINDOW_S)
+        self.policy = ChildPolicy(name, STARTS, STARTS_WINDOW_S, parking, events)
+        self._on_parked, self._came_up = on_parked, False
+        self.problem = ""
+        """Why it was last parked, with the end of its log."""
         self.child: process.Child | None = None
         self.starts = 0
 
+    def ready(self, url: str) -> None:
+        """The program calls this when its child answers."""
+        self._came_up = True
+        self._events.emit(Kind.READY, subject=self.name, url=url)
+        self.policy.unpark()
+
     async def run(self) -> None:
-        """Until cancelled. Raises ChildFailed when it does not stay up."""
-        reason, log, code = "", None, None
-        while (delay_s := self._budget.delay_s(self._clock())) is not None:
-            if self.starts:
+        """Until cancelled. Raises ChildFailed if the child has never come up and cannot."""
+        reason, log = "", None
+        while True:
+            retry = self.policy.next_start(self._clock())
+            if retry.parked:
+                self._park(f"{self.policy.spent}; last: {reason}", log, retry.delay_s)
+            elif self.starts:
                 self._events.emit(
                     Kind.RESTART,
                     cause=reason,
                     subject=self.name,
                     attempt=self.starts + 1,
-                    delay_s=delay_s,
+                    delay_s=retry.delay_s,
                 )
-            await asyncio.sleep(delay_s)
-            self._budget = self._budget.started(self._clock())
+            await self.policy.pause(retry)
             self.starts += 1
             folder = self._folder()
             log = folder.log_file(self.name, folder.next_attempt(self.name))
             reason, code = await self._live(log)
-            if code == REFUSED_EXIT_CODE:
+            if code == REFUSED_EXIT_CODE and not self._came_up:
                 raise ChildFailed(_told(f"{self._what} refused its start", log), in_vain=True)
-        raise ChildFailed(
-            _told(
-                f"{self._what} was started {STARTS} times within {STARTS_WINDOW_S:g} s; last: "
-                f"{reason}",
-                log,
-            )
-        )
+
+    def _park(self, why: str, log: Path | None, delay_s: float | None) -> None:
+        self.problem = _told(f"{self._what} {why}", log)
+        if not self._came_up:
+            raise ChildFailed(self.problem)
+        self.policy.park(f"{why}; log: {log}", delay_s)
+        self._on_parked()
 
     async def _live(self, log: Path) -> tuple[str, int | None]:
         """One child, from its start to its end; returns why it ended, and its own exit code."""

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform import sglang_cpu, sglang_server
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
-from torchtitan_rl_ft.serving.groups import SlotPlan, slot_plans
+from torchtitan_rl_ft.serving.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
@@ -70,7 +70,6 @@ class SGLangLauncher:
     ) -> None:
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
         self._on_cpu = on_cpu
-        self._plans = slot_plans(rollout)
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
@@ -84,14 +83,14 @@ class SGLangLauncher:
         return Path(group.model) if group.model else self._model_path
 
     def devices(self, slot: int) -> list[int]:
-        plan = self._plans[slot]
+        plan = slot_plan(self._rollout, slot)
         if self._on_cpu:
             return []
         first = option(self._fixed(plan.group), ("--base-gpu-id",)) or plan.first_device
         return [int(first) + i for i in range(plan.ranks)]
 
     def prepare(self, slot: int) -> Launch:
-        plan = self._plans[slot]
+        plan = slot_plan(self._rollout, slot)
         n_nodes = plan.group.nodes_per_engine
         torch_port, nodes_port, bootstrap, *ports = free_ports(3 + n_nodes)
         shared = [f"--nccl-port={torch_port}"]
@@ -112,7 +111,7 @@ class SGLangLauncher:
         program = self._program()
         if not self._on_cpu:  # the name in sessions of release 0.1.0, whose engines stay adoptable
             program = [program[0], "-m", "sglang.launch_server"]
-        return fingerprint([*program, *self._arguments(self._plans[slot], 0)])
+        return fingerprint([*program, *self._arguments(slot_plan(self._rollout, slot), 0)])
 
     def _arguments(self, plan: SlotPlan, node: int) -> list[str]:
         """All but what is another one at each start."""

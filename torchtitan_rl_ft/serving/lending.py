@@ -96,8 +96,9 @@ class Lending:
         rollout = self._shared.rollout
         if rollout.placement == "colocated":
             raise NotLent('rollout.placement is "colocated": engines share the trainers\' devices')
-        candidates = [self._candidate(s, devices) for s in self._slots]
-        return self._slots[choose(candidates, rollout.min_engines)]
+        slots = {s.index: s for s in self._slots if not s.leaving}
+        candidates = [self._candidate(s, devices) for s in slots.values()]
+        return slots[choose(candidates, rollout.min_engines)]
 
     def _candidate(self, slot: Slot, devices: int) -> Candidate:
         engine, plan = slot.engine, slot.plan
@@ -118,9 +119,9 @@ class Lending:
     async def give_back(self, index: int, cause: str = "returned") -> None:
         """Have an engine started in the slot again; nothing when it is not lent. Raises NotLent
         when there is no such slot, OSError."""
-        if not 0 <= index < len(self._slots):
+        slot = next((s for s in self._slots if s.index == index), None)
+        if slot is None:
             raise NotLent(f"there is no slot {index}")
-        slot = self._slots[index]
         loan = slot.loan
         if loan is None:
             return
@@ -132,6 +133,6 @@ class Lending:
 
     async def reclaim(self, attempt: str) -> None:
         """Take back what another job than `attempt` has. Its trainers have ended."""
-        for slot in self._slots:
+        for slot in list(self._slots):
             if slot.loan is not None and slot.loan.attempt != attempt:
                 await self.give_back(slot.index, "the job that had it is gone")

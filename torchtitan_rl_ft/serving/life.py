@@ -9,7 +9,7 @@ from typing import Any
 
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.observability.events import Kind
-from torchtitan_rl_ft.serving.duties import Boundary, Duty
+from torchtitan_rl_ft.serving.duties import STANDS_BY, Boundary, Duty
 from torchtitan_rl_ft.serving.engine import Engine
 from torchtitan_rl_ft.serving.engine_client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.serving.engine_process import WorkerGone
@@ -30,6 +30,8 @@ class Life:
         self.engine, self._shared = engine, shared
         self.ending = False
         """The end is wanted: no fault."""
+        self.on_trial = False
+        """A retry of a parked slot."""
         self.lost: Boundary | None = None
         """What its replacement has to wait for, once it is retired."""
         self._vacated: asyncio.Future[tuple[str, float]] = (
@@ -47,7 +49,7 @@ class Life:
             asyncio.create_task(_reason(self._watch_workers())),
             asyncio.create_task(_reason(self._shared.prober.watch(engine))),
             asyncio.create_task(self._leave()),
-            self._unit.join(engine),
+            asyncio.create_task(self._join_when_up()) if self.on_trial else self._unit.join(engine),
         ]
         reason = "serving ends"
         try:
@@ -62,15 +64,20 @@ class Life:
             await asyncio.gather(*tasks, return_exceptions=True)
         return reason
 
+    async def _join_when_up(self) -> str:
+        """A retry that fails to start must not end the other engines of its unit."""
+        await self.engine.up.wait()
+        return await self._unit.join(self.engine)
+
     def vacate(self, reason: str, limit_s: float) -> None:
         """Its place is wanted: the engine is to let go of its work within `limit_s`, and end."""
         if not self._vacated.done():
+            self.ending = True
             self._vacated.set_result((reason, limit_s))
 
     async def _leave(self) -> str:
         reason, limit_s = await self._vacated
-        self.ending = True
-        await vacate(self.engine, limit_s)
+        await vacate(self.engine, limit_s, reason)
         return reason
 
     async def _watch_workers(self) -> str:
@@ -89,7 +96,7 @@ class Life:
         """
         engine, changes = self.engine, self._shared.changes
         await self._come_up()
-        if engine.duty is Duty.STANDBY:
+        if engine.duty in STANDS_BY:
             engine.move(EngineState.STANDBY, "up, kept for the next fault")
             await changes.wait_until(lambda: self._promoted, math.inf)
         engine.move(EngineState.STALE, "up, holds no published version")

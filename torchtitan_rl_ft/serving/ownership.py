@@ -19,6 +19,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.admission import Admission
 from torchtitan_rl_ft.serving.changes import Changes
 from torchtitan_rl_ft.serving.health_times import HealthTimes
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.session_folder import (
     HostProcess,
     Owner,
@@ -52,6 +53,7 @@ class Claim:
 
     retain_ttl_s: float
     health: HealthTimes
+    parking: ParkingTimes | None = None
 
     @classmethod
     def from_json(cls, body: dict[str, Any]) -> Claim:
@@ -63,6 +65,7 @@ class Claim:
             dict(body["frozen"]),
             float(body["retain_ttl_s"]),
             HealthTimes(**body["health"]),
+            ParkingTimes(**body["parking"]) if body.get("parking") else None,
         )
 
 

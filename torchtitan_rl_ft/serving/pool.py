@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.config.groups import engine_groups
@@ -16,7 +17,7 @@ from torchtitan_rl_ft.serving.duties import TAKES_VERSIONS, Duty, Promotion, pro
 from torchtitan_rl_ft.serving.engine import Engine
 from torchtitan_rl_ft.serving.engine_records import EngineRecord, Memory
 from torchtitan_rl_ft.serving.external import ExternalSlot
-from torchtitan_rl_ft.serving.groups import SlotPlan, chosen, shortage
+from torchtitan_rl_ft.serving.groups import SlotPlan, chosen, shortage, slot_plan
 from torchtitan_rl_ft.serving.loans import Loan
 from torchtitan_rl_ft.serving.memory import ReleaseFailed, release
 from torchtitan_rl_ft.serving.pair import Server, pairs
@@ -24,10 +25,13 @@ from torchtitan_rl_ft.serving.shared import Shared, Target
 from torchtitan_rl_ft.serving.slot import Slot
 from torchtitan_rl_ft.serving.states import EngineState
 
+DRAIN_LIMIT_S = 5.0
+"""After this, a leaver's requests continue elsewhere from the tokens that it has streamed."""
+
 
 class PoolFailed(Exception):
-    """Fewer engines than `rollout.min_engines` can ever serve again. `never_up`: none has come
-    up at all, in spite of all tries."""
+    """Parked slots have kept the pool below `rollout.min_engines` for too long. `never_up`: no
+    engine has come up at all."""
 
     def __init__(self, message: str, *, never_up: bool) -> None:
         super().__init__(message)
@@ -39,7 +43,13 @@ class EnginePool:
         self._shared = shared
         self.slots = [_slot(plan, shared) for plan in shared.plans]
         self._assigning: asyncio.Task[None] | None = None
+        self._removals: dict[Slot, asyncio.Task[None]] = {}
+        self._below_since_s = math.inf
         shared.engines = lambda: self.engines
+
+    def plan(self, plans: Iterable[SlotPlan]) -> None:
+        """Before `open`: use these slots instead of the configured ones."""
+        self.slots[:] = [_slot(plan, self._shared) for plan in plans]
 
     def open(
         self,
@@ -55,7 +65,7 @@ class EnginePool:
         self._shared.memory_lent = memory_lent
         self._assigning = asyncio.create_task(self._assign_duties())
         self._assigning.add_done_callback(lambda _: self._shared.changes.notify())
-        duties = inherited_duties(self._shared.plans, adopted)
+        duties = inherited_duties([s.plan for s in self.slots], adopted)
         for slot in self.slots:
             slot.assign(duties[slot.index])
             slot.open(
@@ -70,14 +80,47 @@ class EnginePool:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._assigning
         await asyncio.gather(*(slot.close() for slot in self.slots))
+        await asyncio.gather(*self._removals.values())
         await self._shared.deregistration.close()
+
+    @property
+    def members(self) -> list[Slot]:
+        """The slots that are not leaving."""
+        return [s for s in self.slots if not s.leaving]
+
+    def add(self, index: int) -> Slot:
+        """Open an active slot with this free number."""
+        slot = Slot(slot_plan(self._shared.rollout, index), self._shared)
+        bisect.insort(self.slots, slot, key=lambda s: s.index)
+        slot.assign(Duty.ACTIVE)
+        slot.open()
+        self._shared.changes.notify()
+        return slot
+
+    def remove(self, slot: Slot) -> None:
+        """Drain a slot in the background. It stays in `slots` until its engine has exited."""
+        slot.leaving = True
+        self._removals[slot] = asyncio.create_task(self._remove(slot))
+
+    async def _remove(self, slot: Slot) -> None:
+        await slot.leave(DRAIN_LIMIT_S)
+        self.slots.remove(slot)
+        del self._removals[slot]
+        self._shared.changes.notify()
+
+    def retry_parked(self) -> None:
+        """Retry parked slots now, and restart the time allowed below the minimum."""
+        self._below_since_s = math.inf
+        for slot in self.members:
+            slot.policy.retry_now()
 
     async def _assign_duties(self) -> None:
         """Have standby engines take the places of those that are lost, at once."""
         while True:
             await self._shared.changes.wait_until(lambda: bool(self._promotions()), math.inf)
-            for promotion in self._promotions():
-                old, new = self.slots[promotion.replaced], self.slots[promotion.promoted]
+            while found := self._promotions():
+                slots = {s.index: s for s in self.slots}
+                old, new = slots[found[0].replaced], slots[found[0].promoted]
                 old.assign(Duty.STANDBY if old.given_up is None else Duty.QUARANTINED)
                 new.assign(Duty.ACTIVE)
                 cause = f"takes the place of {old.name}"
@@ -87,7 +130,7 @@ class EnginePool:
                     await asyncio.to_thread(self._shared.records.put, new.engine.record())
 
     def _promotions(self) -> list[Promotion]:
-        return promotions([slot.place for slot in self.slots])
+        return promotions([slot.place for slot in self.members])
 
     def on_deregister(self, hook: Hook) -> None:
         """Have `hook` forget each engine that retires, before it is killed."""
@@ -204,12 +247,13 @@ class EnginePool:
             target = self._shared.targets.get(group.name)
             version = target.release.version if target is not None else None
             present = [e for e in self.engines if e.group.name == group.name]
+            slots = [s for s in self.members if s.plan.group.name == group.name]
             current = sum(version is not None and e.serves(version) for e in present)
             found.append(
                 {
                     "name": group.name,
                     "role": group.role,
-                    "engines": group.engines,
+                    "engines": sum(s.duty is Duty.ACTIVE for s in slots),
                     "serving": current,
                     "version": version or None,  # frozen groups have none
                     "digest": target.proof.model_digest if target is not None else None,
@@ -246,13 +290,9 @@ class EnginePool:
         """Raises PoolFailed when the floor cannot be held; an error of a slot's own code goes
         through."""
         while True:
-            await self._shared.changes.wait_until(self._broken, math.inf)
             for failure in self._failures():
                 raise failure
-            self._check_floor()
-
-    def _broken(self) -> bool:
-        return self._shortage() is not None or any(self._failures())
+            await self._shared.changes.next(self._check_floor())
 
     def _failures(self) -> Iterator[BaseException]:
         """Errors of this package's own code."""
@@ -261,16 +301,30 @@ class EnginePool:
             found.append(task.exception())
         return (f for f in found if f is not None)
 
-    def _shortage(self) -> str | None:
-        given_up = {s.index for s in self.slots if s.given_up is not None}
-        return shortage(self._shared.plans, given_up, self._shared.rollout.min_engines)
+    def _shortage(self, without: Iterable[Slot]) -> str | None:
+        plans = [s.plan for s in self.members]
+        return shortage(plans, {s.index for s in without}, self._shared.rollout.min_engines)
 
-    def _check_floor(self) -> None:
-        if (missing := self._shortage()) is not None:
-            given_up = [s for s in self.slots if s.given_up is not None]
-            last = max(given_up, key=lambda s: s.given_up_mono_s)
-            never_up = not any(s.came_up for s in self.slots)
-            raise PoolFailed(f"{missing}: {last.given_up}", never_up=never_up)
+    def _check_floor(self) -> float:
+        """Returns the seconds until the next check is due. Raises PoolFailed."""
+        parked = [s for s in self.members if s.given_up is not None]
+        if (missing := self._shortage(parked)) is None:
+            self._below_since_s = math.inf
+            return math.inf
+        cause = f"{missing}: {max(parked, key=lambda s: s.given_up_mono_s).given_up}"
+        never_up = not any(s.came_up for s in self.slots)
+        if never_up or self._shortage(s for s in parked if s.policy.on_request):
+            raise PoolFailed(cause, never_up=never_up)
+        now_s, timeout_s = self._shared.clock(), self._shared.parking.below_minimum_timeout_s
+        self._below_since_s = min(self._below_since_s, now_s)
+        deadline_s = self._below_since_s + timeout_s
+        if now_s < deadline_s:
+            return deadline_s - now_s
+        # A retry that began in time may finish: a large model needs minutes to start.
+        if self._shortage(s for s in parked if s.engine is None or s.tried_mono_s > deadline_s):
+            waited = f"after {timeout_s:g} s (recovery.below_minimum_timeout_s)"
+            raise PoolFailed(f"{waited}, {cause}", never_up=False)
+        return math.inf
 
 
 def _slot(plan: SlotPlan, shared: Shared) -> Slot:

@@ -17,11 +17,13 @@ import aiohttp
 from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.restarts import Minimum
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.changes import Changes
 from torchtitan_rl_ft.serving.directory import Wanted
 from torchtitan_rl_ft.serving.holder_book import LOOK_S, HolderBook
-from torchtitan_rl_ft.serving.kept_child import KeptChild
+from torchtitan_rl_ft.serving.kept_child import ChildFailed, KeptChild
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.weights.holder import launch
 from torchtitan_rl_ft.weights.holder.client import SUPERSEDED, Fetched, HolderClient, HolderError
 from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers, remove_run
@@ -52,6 +54,14 @@ REFUSED = frozenset({400, 422})
 """What a relay answers when the version is not what was announced: no other try helps."""
 
 
+class RelayParked(TransportFailed):
+    """The relay was parked before it had the version."""
+
+
+class RelaysFailed(ChildFailed):
+    """All relays have been parked for `recovery.below_minimum_timeout_s`."""
+
+
 @dataclass(frozen=True)
 class RelaySetup:
     """`run_id` names the relays' memory; it stays when serving is started anew, and what they held
@@ -75,6 +85,7 @@ class Site:
     changes: Changes
     book: HolderBook
     clock: Callable[[], float] = time.monotonic
+    parking: Callable[[], ParkingTimes] = ParkingTimes.of
 
     @property
     def weights(self) -> WeightsSection:
@@ -94,7 +105,10 @@ class Relay:
             site.events,
             self,
             site.clock,
+            site.parking,
+            site.changes.notify,
         )
+        self.policy = self._kept.policy
         self._url: str | None = None
         self._serving_url = ""
         self._distrusted = False
@@ -127,6 +141,10 @@ class Relay:
     # Process --------------------------------------------------------------------------------
 
     @property
+    def why_parked(self) -> str:
+        return self._kept.problem
+
+    @property
     def settings(self) -> HolderSettings:
         return HolderSettings(
             self.name,
@@ -156,7 +174,7 @@ class Relay:
                 return f"told nothing within {START_LIMIT_S:g} s"
             await site.changes.next(LOOK_S)
         self._url = found[0]
-        site.events.emit(Kind.READY, subject=self.name, url=self._url)
+        self._kept.ready(self._url)
         site.changes.notify()
         while found is not None and found[1] <= SILENT_LIMIT_S:
             self._url = found[0]
@@ -212,6 +230,8 @@ class Relay:
             left_s = end - site.clock()
             if self._url is None:
                 self._fails(wanted, f"{self.name} is not up")
+                if self.policy.parked:
+                    raise RelayParked(f"{self.name} is parked")
                 await site.changes.next(LOOK_S)
             else:
                 client = HolderClient(site.http, self._url, site.setup.token)
@@ -300,7 +320,7 @@ class Relay:
             await asyncio.sleep(pause_s)
 
     def _lacks(self) -> Wanted | None:
-        newest = self._site.book.newest
+        newest = None if self.policy.parked else self._site.book.newest
         return newest if newest is not None and self.holds(newest.key) is None else None
 
     def to_json(self) -> dict[str, Any]:
@@ -313,8 +333,34 @@ class Relay:
             "log": str(child.log) if child is not None else None,
             "restarts": max(0, self._kept.starts - 1),
             "holds": sorted(key.step for key in self._held if self.holds(key) is not None),
+            "parked": self.policy.parked,
             "problem": self.problem,
         }
+
+
+class EngineRelay:
+    """The relay that the engine of `slot` loads from: another one while its own is parked."""
+
+    def __init__(self, relays: Relays, slot: int) -> None:
+        self._relays, self._slot = relays, slot
+        self._used = relays.of_engine(slot)
+        self.name = self._used.name
+
+    async def bring(self, release: Release, deadline_s: float) -> Path:
+        site = self._relays.site
+        end = site.clock() + deadline_s
+        while True:
+            self._used = self._relays.of_engine(self._slot)
+            self.name = self._used.name
+            try:
+                return await self._used.bring(release, end - site.clock())
+            except RelayParked:
+                left_s = end - site.clock()
+                if not await site.changes.wait_until(lambda: bool(self._relays.working), left_s):
+                    raise
+
+    def distrust(self) -> None:
+        self._used.distrust()
 
 
 class Relays:
@@ -328,12 +374,36 @@ class Relays:
     def book(self) -> HolderBook:
         return self.site.book
 
+    @property
+    def working(self) -> list[Relay]:
+        return [r for r in self._relays if not r.policy.parked]
+
     def of_engine(self, slot: int) -> Relay:
-        return self._relays[slot % len(self._relays)]
+        own, working = self._relays[slot % len(self._relays)], self.working
+        return working[slot % len(working)] if own.policy.parked and working else own
+
+    def retry_parked(self) -> None:
+        for relay in self._relays:
+            relay.policy.retry_now()
+
+    async def _require_one(self) -> None:
+        """Raises RelaysFailed."""
+        site, policies = self.site, [r.policy for r in self._relays]
+        while True:
+            await site.changes.wait_until(lambda: not self.working, math.inf)
+            minimum = Minimum(1, site.parking().below_minimum_timeout_s)
+            while not self.working:
+                if minimum.expired(policies, site.clock()):
+                    raise RelaysFailed(
+                        f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), no "
+                        f"relay is left: {self._relays[0].why_parked}"
+                    )
+                await site.changes.next(LOOK_S)
 
     async def run(self, serving_url: str) -> None:
         """Until cancelled; then their memory is free. Raises ChildFailed."""
         running = [asyncio.create_task(r.run(serving_url)) for r in self._relays]
+        running.append(asyncio.create_task(self._require_one()))
         try:
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             for task in running:
@@ -375,8 +445,8 @@ class Relays:
                 raise TransportFailed(
                     f"no relay got {key} within {deadline_s:g} s: {problems or 'they are at it'}"
                 )
-            if all(key in r.invalid for r in self._relays):
-                raise WeightsInvalid(self._relays[0].invalid[key])
+            if (working := self.working) and all(key in r.invalid for r in working):
+                raise WeightsInvalid(working[0].invalid[key])
             if not all(self.book.is_lost(key, r.name) for r in self._relays):
                 lost_at = math.inf
             elif now >= lost_at:
@@ -393,7 +463,7 @@ class Relays:
         def over() -> bool:
             newest = self.site.book.newest
             superseded = newest is not None and newest.key != key
-            done = (r.holds(key) is not None or r.failing == key for r in self._relays)
+            done = (r.holds(key) is not None or r.failing == key for r in self.working)
             return superseded or all(done)
 
         await self.site.changes.wait_until(over, deadline_s)

@@ -206,7 +206,8 @@ class Router:
 
     async def _pick(self, work: Work, end: float) -> Way | None:
         """Wait until an engine of the group holds what it should; None at the deadline. The
-        gateway is in front of all engines of the policy: who names a group is not sent there."""
+        gateway is in front of all engines of the policy: who names a group is not sent there,
+        and nobody is while it is parked."""
         group = work.request.group
         gateway = self._gateway if group == POLICY else None
 
@@ -216,7 +217,8 @@ class Router:
             return gateway.listed_of(found) if gateway is not None else []
 
         def serving() -> Sequence[Server]:
-            return self._pool.servers(group) if gateway is None else through()
+            direct = gateway is None or gateway.policy.parked
+            return self._pool.servers(group) if direct else through()
 
         if gateway is not None and work.failures:
             # It may choose the same engine again: until it is told that the engine is gone.
@@ -225,7 +227,7 @@ class Router:
         await self._await_engines(serving, group, end)
         if self._clock() >= end:
             return None
-        if gateway is not None:
+        if gateway is not None and not gateway.policy.parked:
             return gateway.route(through())
         return choose(serving(), work.avoid)
 

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.serving.ownership import NotOwner, Ownership
 from torchtitan_rl_ft.serving.progress import Account, Progress
 from torchtitan_rl_ft.serving.releases import Announcement, PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.requests import GenerateRequest, Held
+from torchtitan_rl_ft.serving.scaling import ScaleRefused
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
@@ -51,6 +52,7 @@ class Routes:
             web.get("/v1/status", self.status),
             web.post("/v1/check", self.check),
             web.post("/v1/release", self.release),
+            web.post("/v1/scale", self.scale),
             web.post("/v1/shutdown", self.shutdown),
         ]
 
@@ -186,6 +188,15 @@ class Routes:
         except ReleaseFailed as e:
             raise RequestError(504, str(e)) from e
         return web.json_response({"released": released})
+
+    async def scale(self, request: web.Request) -> web.Response:
+        engines = (await json_body(request)).get("engines")
+        if engines is not None and type(engines) is not int:
+            raise RequestError(400, f"engines is {engines!r}: expected an integer or null")
+        try:
+            return web.json_response(await self._service.scale(engines))
+        except ScaleRefused as e:
+            raise RequestError(409, str(e)) from e
 
     async def shutdown(self, request: web.Request) -> web.Response:
         await self._service.close()

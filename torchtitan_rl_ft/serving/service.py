@@ -35,14 +35,17 @@ from torchtitan_rl_ft.serving.launch import Launcher
 from torchtitan_rl_ft.serving.lending import Lending
 from torchtitan_rl_ft.serving.loans import FILE_NAME as LOANS_FILE
 from torchtitan_rl_ft.serving.loans import Loans
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.pool import EnginePool, PoolFailed
 from torchtitan_rl_ft.serving.prober import Prober
 from torchtitan_rl_ft.serving.progress import Progress
-from torchtitan_rl_ft.serving.relays import Relays, RelaySetup, Site
+from torchtitan_rl_ft.serving.relays import EngineRelay, Relays, RelaySetup, Site
 from torchtitan_rl_ft.serving.releases import Announcement, Releases
 from torchtitan_rl_ft.serving.requests import GenerateRequest, RequestRejected
 from torchtitan_rl_ft.serving.router import Router
 from torchtitan_rl_ft.serving.samples import FROZEN_VERSION, Sample
+from torchtitan_rl_ft.serving.scaling import FILE_NAME as SCALE_FILE
+from torchtitan_rl_ft.serving.scaling import ScaleRefused, Scaling
 from torchtitan_rl_ft.serving.shared import Shared, Target
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, checkpoint_manifest
@@ -74,6 +77,7 @@ class ServingService:
         relays: RelaySetup | None = None,
         gateway_program: GatewayProgram = smg_program,
         randomness: random.Random | None = None,
+        parking: ParkingTimes | None = None,
     ) -> None:
         """`engines_file`: where engines are recorded; None: in the run folder. `relays`: weights
         come from holders too; else from `transport` alone."""
@@ -96,7 +100,7 @@ class ServingService:
             events=events,
             launcher=launcher,
             http=http,
-            installers={},
+            installer=lambda slot: self._installer(slot, transport),
             prober=Prober(
                 limits_of(rollout),
                 events,
@@ -104,15 +108,16 @@ class ServingService:
             records=self._records,
             changes=self._changes,
             deregistration=Deregistration(events),
+            parking=parking or ParkingTimes.of(),
         )
         self.pool = EnginePool(self._shared)
+        self._scaling = Scaling(self.pool, self._shared, self._records.path.with_name(SCALE_FILE))
         self._loans = Loans(self._records.path.with_name(LOANS_FILE))
         self.lending = Lending(self.pool.slots, self._shared, self._loans)
         self.relays = self._make_relays(relays) if relays is not None else None
         self._releases = Releases(self._shared, self.pool, self.relays)
         if self.relays is not None:
             self.relays.book.needed = self._releases.needed
-        self._shared.installers = {p.slot: self._installer(p.slot, transport) for p in plans}
         self.gateway = self._make_gateway(gateway_program) if rollout.router == "smg" else None
         self._router = Router(
             self.pool,
@@ -129,12 +134,20 @@ class ServingService:
         shared = self._shared
         book = HolderBook(Directory(setup.weights.fetch_timeout_s), shared.events, shared.changes)
         return Relays(
-            Site(setup, lambda: shared.folder, shared.events, shared.http, shared.changes, book)
+            Site(
+                setup,
+                lambda: shared.folder,
+                shared.events,
+                shared.http,
+                shared.changes,
+                book,
+                parking=lambda: shared.parking,
+            )
         )
 
     def _installer(self, slot: int, transport: WeightTransport) -> Installer:
         if self.relays is not None:
-            transport = NixlTransport(self.relays.of_engine(slot))
+            transport = NixlTransport(EngineRelay(self.relays, slot))
         return Installer(transport, self._rollout.pause_mode, self._rollout.install_timeout_s)
 
     def _make_gateway(self, program: GatewayProgram) -> Gateway:
@@ -147,6 +160,7 @@ class ServingService:
             shared.changes,
             lambda: pool.serving(shared.version),
             program,
+            parking=lambda: shared.parking,
         )
         pool.on_deregister(gateway.forget)
         return gateway
@@ -166,6 +180,7 @@ class ServingService:
         ]
         if self.gateway is not None:
             self._gateway_runs = [asyncio.create_task(self.gateway.run())]
+        self._scaling.restore(attempt)
         loans = self._loans.read()
         found = await self._inherit(loans)
         held = await highest_held(self._shared.http, found.adopted.values())
@@ -185,6 +200,7 @@ class ServingService:
         """Write down again what engines hold: somebody has removed it. Raises OSError."""
         await asyncio.to_thread(self._records.save)
         await asyncio.to_thread(self._loans.save)
+        self._scaling.save()
 
     async def _inherit(self, lent: Container[int]) -> Inheritance:
         """Living engines that fit are adopted. The others are ended."""
@@ -224,6 +240,32 @@ class ServingService:
                 'engines share no devices with the trainer: rollout.placement is "separate"'
             )
         return await self.pool.lend_memory(timeout_s)
+
+    async def scale(self, engines: int | None) -> dict[str, int]:
+        """Set the number of policy engines (None keeps it) and retry everything that is parked.
+        Raises ScaleRefused, OSError."""
+        await self._scaling.drained()
+        if self._closing is not None:
+            raise ScaleRefused("serving is shutting down")
+        previous = self._scaling.count
+        if engines is not None:
+            self._scaling.scale(engines)
+        self._retry_parked()
+        return {"engines": self._scaling.count, "previous": previous}
+
+    async def begin_job(self, attempt: str, parking: ParkingTimes | None) -> None:
+        """A job has attached: it gets its configured number of engines. Raises OSError."""
+        self._shared.parking = parking or self._shared.parking
+        await self._scaling.drained()
+        self._scaling.reset(attempt)
+        self._retry_parked()
+
+    def _retry_parked(self) -> None:
+        self.pool.retry_parked()
+        if self.gateway is not None:
+            self.gateway.policy.retry_now()
+        if self.relays is not None:
+            self.relays.retry_parked()
 
     def devices(self, slot: int) -> list[int]:
         """Numbers of a slot's accelerators on this node; none on a CPU."""

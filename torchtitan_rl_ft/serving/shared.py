@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import aiohttp
@@ -18,6 +18,7 @@ from torchtitan_rl_ft.serving.engine import Engine
 from torchtitan_rl_ft.serving.engine_records import EngineRecords
 from torchtitan_rl_ft.serving.groups import SlotPlan
 from torchtitan_rl_ft.serving.launch import Launcher
+from torchtitan_rl_ft.serving.parking import ParkingTimes
 from torchtitan_rl_ft.serving.prober import Prober
 from torchtitan_rl_ft.serving.unit import Unit
 from torchtitan_rl_ft.weights.installer import Installer
@@ -39,11 +40,13 @@ class Shared:
 
     rollout: RolloutSection
     plans: Sequence[SlotPlan]
+    """As configured. Scaling changes the pool's slots, not these."""
+
     folder: RunFolder
     events: EventSink
     launcher: Launcher
     http: aiohttp.ClientSession
-    installers: Mapping[int, Installer]
+    installer: Callable[[int], Installer]
     """Slot -> what gives its engines versions, by the transport of its node."""
 
     prober: Prober
@@ -62,6 +65,7 @@ class Shared:
     damaged: int | None = None
     """A version whose files cannot be installed any more, as the last engine to try has found."""
 
+    parking: ParkingTimes = field(default_factory=ParkingTimes.of)
     units: dict[int, Unit] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
 

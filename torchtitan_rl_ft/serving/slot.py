@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.observability.events import Kind
-from torchtitan_rl_ft.serving.budget import StartBudget
+from torchtitan_rl_ft.restarts import Retry
 from torchtitan_rl_ft.serving.duties import Boundary, Duty, Place
 from torchtitan_rl_ft.serving.engine import Engine
 from torchtitan_rl_ft.serving.engine_client import MEMORY, EngineClient
@@ -20,6 +21,7 @@ from torchtitan_rl_ft.serving.groups import SlotPlan
 from torchtitan_rl_ft.serving.launch import Launch
 from torchtitan_rl_ft.serving.life import Life
 from torchtitan_rl_ft.serving.loans import Loan
+from torchtitan_rl_ft.serving.parking import ChildPolicy
 from torchtitan_rl_ft.serving.shared import Shared
 from torchtitan_rl_ft.serving.states import EngineState
 
@@ -33,19 +35,21 @@ REFUSED_EXIT_CODE = 2
 
 
 class Slot:
-    """Runs engine after engine until `close`, or until its start budget is spent. The first one
-    may be an adopted one."""
+    """Runs one engine after another until `close` or `leave`; the first may be an adopted one.
+    A slot that exceeds its start budget is parked and retried with growing pauses."""
 
     def __init__(self, plan: SlotPlan, shared: Shared) -> None:
         self.plan, self.index, self._duty = plan, plan.slot, plan.duty
         self._shared = shared
-        self.name = f"engine-{self.index}"
+        self.name = f"{'engine' if plan.external_url is None else 'external'}-{self.index}"
         self.lives = 0
         self.given_up: str | None = None
-        """Why no engine will be started here again."""
+        """Why the slot is parked. It stays parked until an engine serves or stands by here."""
         self.given_up_mono_s = 0.0
-        self.came_up = False
-        """An engine has come up here at least once."""
+        self.tried_mono_s = 0.0
+        """When the newest engine was started."""
+        self.leaving = False
+        self._came_up = False
         self._life: Life | None = None
         self._last_log: Path | None = None
         self._last_reason = ""
@@ -54,7 +58,7 @@ class Slot:
         self._task: asyncio.Task[None] | None = None
         self.loan: Loan | None = None
         """Who has the place: no engine is started meanwhile."""
-        self._budget = self._whole_budget()
+        self.policy = self._new_policy()
 
     def open(
         self,
@@ -80,10 +84,20 @@ class Slot:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
 
-    def _whole_budget(self) -> StartBudget:
-        rollout = self._shared.rollout
-        starts = max(1, rollout.engine_max_restarts)
-        return StartBudget(starts, rollout.engine_restart_window_s)
+    async def leave(self, limit_s: float) -> None:
+        """Drain the engine within `limit_s`, end it and start no other."""
+        self.policy.unpark("removed")
+        self.vacate("the pool was scaled down", limit_s)
+        await self._shared.changes.wait_until(lambda: self._life is None, math.inf)
+        await self.close()
+
+    def _new_policy(self) -> ChildPolicy:
+        shared = self._shared
+        starts, window_s = (
+            shared.rollout.engine_max_restarts,
+            shared.rollout.engine_restart_window_s,
+        )
+        return ChildPolicy(self.name, starts, window_s, lambda: shared.parking, shared.events)
 
     # Lending --------------------------------------------------------------------------------
 
@@ -99,13 +113,22 @@ class Slot:
     def take_back(self) -> None:
         """As a new slot: the end of its engine was no failure."""
         self.loan, self._lost, self._last_reason = None, None, ""
-        self._budget = self._whole_budget()
+        self.policy = self._new_policy()
         self._shared.changes.notify()
 
     @property
     def engine(self) -> Engine | None:
         """The present one."""
         return self._life.engine if self._life is not None else None
+
+    @property
+    def up(self) -> bool:
+        return self.engine is not None and self.engine.live
+
+    @property
+    def came_up(self) -> bool:
+        """An engine has come up here at least once."""
+        return self._came_up or (self.engine is not None and self.engine.up.is_set())
 
     @property
     def duty(self) -> Duty:
@@ -127,7 +150,7 @@ class Slot:
             self._duty,
             lost=lost is not None and (engine is None or not engine.live),
             ready=engine is not None and engine.state is EngineState.STANDBY,
-            usable=self.given_up is None,
+            usable=self.given_up is None or self.up,
             group=self.plan.group.name,
         )
 
@@ -174,54 +197,68 @@ class Slot:
     async def _run(self, record: EngineRecord | None) -> None:
         if record is not None:
             await self._live(self._adopt(record))
-        while await self._wait_for_start():
-            self._budget = self._budget.started(self._shared.clock())
+        refused = False
+        while await self._wait_for_start(refused):
             try:
                 engine = self._start()
             except OSError as e:
                 self._last_reason = f"cannot be started: {e}"
                 continue
             await self._live(engine)
-            refused = engine.process.returncode == REFUSED_EXIT_CODE
-            if refused and not engine.up.is_set():
-                self._give_up("refused its command line (rollout.engine_args)")
-                return
+            refused = engine.process.returncode == REFUSED_EXIT_CODE and not self.came_up
 
-    async def _wait_for_start(self) -> bool:
-        """Until the next engine may start; False when none may any more."""
+    async def _wait_for_start(self, refused: bool) -> bool:
+        """Wait until the next engine may start. False if the slot leaves the pool instead."""
         shared = self._shared
         await shared.changes.wait_until(lambda: self.loan is None, math.inf)
-        if (lost := self._lost) is not None:
+        if (lost := self._lost) is not None and not (refused or self.policy.parked):
             await shared.changes.wait_until(lambda: shared.may_start(lost), math.inf)
-        delay_s = self._budget.delay_s(shared.clock())
-        if delay_s is None:
-            self._give_up(f"{self._spent()}; last: {self._last_reason}")
+        if self.leaving:
             return False
-        if self._last_reason:
-            shared.events.emit(
+        if self.loan is None:
+            await self._pause(self._next_start(refused))
+        await shared.changes.wait_until(lambda: not shared.memory_lent, math.inf)
+        return not self.leaving and (self.loan is None or await self._wait_for_start(False))
+
+    def _next_start(self, refused: bool) -> Retry:
+        if refused:
+            return self.policy.give_up("refused its command line (rollout.engine_args)")
+        why = f"{self.policy.spent} (rollout.engine_max_restarts); last: {self._last_reason}"
+        return replace(self.policy.next_start(self._shared.clock()), reason=why)
+
+    async def _pause(self, retry: Retry) -> None:
+        if retry.parked:
+            self._park(retry.reason, retry.delay_s)
+        elif self._last_reason:
+            self._shared.events.emit(
                 Kind.RESTART,
                 cause=self._last_reason,
                 subject=self.name,
                 attempt=self.lives + 1,
-                delay_s=delay_s,
+                delay_s=retry.delay_s,
             )
-        await asyncio.sleep(delay_s)
-        await shared.changes.wait_until(lambda: not shared.memory_lent, math.inf)
-        return self.loan is None or await self._wait_for_start()
+        await self.policy.pause(retry)
 
-    def _spent(self) -> str:
-        rollout = self._shared.rollout
-        return (
-            f"was started {rollout.engine_max_restarts} times within "
-            f"{rollout.engine_restart_window_s:g} s (rollout.engine_max_restarts)"
+    def _park(self, why: str, delay_s: float | None) -> None:
+        first = self.given_up is None
+        lines = [why]
+        if (log := self._last_log) is not None:
+            lines = [f"{why}; log: {log}", *last_lines(log, GIVEN_UP_LOG_LINES)]
+        self.given_up = f"{self.name} " + "\n    ".join(lines)
+        self.given_up_mono_s = self._shared.clock()
+        if first:
+            self._shared.events.emit(Kind.FAULT, cause=self.given_up, subject=self.name)
+        self.policy.park(lines[0], delay_s)
+        self._shared.changes.notify()
+
+    async def _unpark_when_working(self, engine: Engine) -> None:
+        await self._shared.changes.wait_until(
+            lambda: engine.version is not None or engine.state is EngineState.STANDBY, math.inf
         )
-
-    def _give_up(self, why: str) -> None:
-        self.given_up, self.given_up_mono_s = f"{self.name} {why}", self._shared.clock()
-        if self._last_log is not None:
-            lines = last_lines(self._last_log, GIVEN_UP_LOG_LINES)
-            self.given_up += "\n    ".join([f"; log: {self._last_log}", *lines])
-        self._shared.events.emit(Kind.FAULT, cause=self.given_up, subject=self.name)
+        self.given_up = None
+        self.policy.unpark()
+        if self._duty is Duty.QUARANTINED:
+            self.assign(Duty.STANDBY)
         self._shared.changes.notify()
 
     def _adopt(self, record: EngineRecord) -> Engine:
@@ -279,10 +316,13 @@ class Slot:
         """Until the engine is retired."""
         self.lives += 1
         life = self._life = self._make_life(engine)
+        life.on_trial, self.tried_mono_s = self.policy.parked, self._shared.clock()
+        unparking = asyncio.create_task(self._unpark_when_working(engine))
         self._shared.changes.notify()
         try:
             self._last_reason = await life.run()
         finally:
-            self.came_up = self.came_up or engine.up.is_set()
+            unparking.cancel()
+            self._came_up = self.came_up
             self._life, self._lost = None, life.lost
             self._shared.changes.notify()

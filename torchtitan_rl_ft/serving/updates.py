@@ -79,7 +79,7 @@ def _tell_damage(engine: Engine, target: Target, shared: Shared, error: WeightsI
 
 async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> None:
     """Raises Retire, WeightsInvalid."""
-    release, installer = target.release, shared.installers[engine.slot]
+    release, installer = target.release, shared.installer(engine.slot)
     proof = target.proof if engine.same_layout else Proof(target.proof.model_digest, None)
     if engine.unproved:
         engine.unproved = False
@@ -126,7 +126,7 @@ async def _show(engine: Engine, target: Target, shared: Shared) -> None:
     async with quiet(engine, shared.rollout.install_timeout_s):
         engine.move(EngineState.INSTALLING, "shows what it has loaded")
         try:
-            await shared.installers[engine.slot].prove_own(engine.client, target.proof)
+            await shared.installer(engine.slot).prove_own(engine.client, target.proof)
         except ENGINE_ERRORS as e:
             raise Retire(f"does not hold the checkpoint in {target.release.path}: {e}") from e
         engine.version, engine.digest = target.release.version, target.proof.model_digest

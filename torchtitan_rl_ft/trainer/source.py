@@ -17,6 +17,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
@@ -32,8 +33,8 @@ START_DEADLINE_S = 30.0
 RESERVE_DEADLINE_S = 5.0
 """The rank stands still meanwhile."""
 
-START_PAUSE_S = 5.0
-LONGEST_START_PAUSE_S = 60.0
+LIMITS = RestartLimits(max_restarts=1, window_s=600.0, parked_retry_s=7.5)
+"""For sources that never answer. One that has answered is replaced for the next offer."""
 
 
 def sources_run_id(run: RunFolder) -> str:
@@ -78,22 +79,27 @@ class Source:
         self.starts = 0
         """Processes so far."""
         self._answered = False
-        self._in_vain = 0
+        self._policy = RestartPolicy(LIMITS)
+        self._retry_at_s: float | None = None
 
     def ensure(self) -> None:
-        """Start it unless it runs. After starts in vain not at once: it will hardly come up now.
+        """Start it unless it runs. A parked one is not started before its pause is over.
         Raises OSError, RoleUnreachable."""
         if self._child is not None:
             if (code := self._child.returncode) is None:
                 return
-            in_vain = 0 if self._answered else self._in_vain + 1
-            pause_s = min(in_vain * START_PAUSE_S, LONGEST_START_PAUSE_S)
-            if self._clock() < self._child.started_mono_s + pause_s:
+            now_s = self._clock()
+            if self._answered:
+                self._policy = RestartPolicy(LIMITS)
+            if self._retry_at_s is None:
+                started_s = self._child.started_mono_s
+                self._retry_at_s = started_s + (self._policy.failed(now_s).delay_s or 0.0)
+            if self._policy.parked and now_s < self._retry_at_s:
                 raise RoleUnreachable(
                     f"the source {self.name} does not come up ({process.describe(code)}); log: "
                     f"{self._log}"
                 )
-            self._in_vain = in_vain
+            self._retry_at_s = None
             logger.warning(
                 "source %s: %s, another one is started; log: %s",
                 self.name,
