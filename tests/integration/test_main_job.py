@@ -7,7 +7,7 @@ import asyncio
 import math
 import os
 import subprocess
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -470,8 +470,6 @@ def test_every_route_of_the_living_roles_needs_the_token(done):
 
 @pytest.mark.scenario("S-2")
 def test_listeners_are_on_loopback(done):
-    """But for what binds all interfaces by itself (README, known limits): torchft's manager, and
-    the store that torch.distributed opens in each trainer and each engine."""
     listeners = done.live.listeners
     for name in ("serving", "rollout"):
         # One listener each, the registered one: no second server without our middleware.
@@ -479,8 +477,7 @@ def test_listeners_are_on_loopback(done):
             httpx.URL(done.live.urls[name]).port
         ]
     assert {listener.process for listener in listeners} >= {*ENGINES, RELAY, *ROLES}
-    open_to_all = Counter(x.process for x in listeners if x.ip not in ("127.0.0.1", "::1"))
-    assert open_to_all == {"trainer-0": 2, "trainer-1": 2, "engine-0": 1, "engine-1": 1}
+    assert [x for x in listeners if x.ip.removeprefix("::ffff:") not in ("127.0.0.1", "::1")] == []
 
 
 @pytest.mark.scenario("S-2")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -120,6 +121,24 @@ def test_an_error_in_the_close_of_the_users_code_skips_nothing(job: Job, tmp_pat
     (warning,) = [e for e in job.events(Kind.WARN) if "close()" in (e.cause or "")]
     said = "close() of rl.reward failed: RuntimeError: the judge does not let go"
     assert warning.cause == said and said in job.out() + job.err()
+
+
+def test_a_scaled_pool_outlives_a_frozen_role_but_not_its_job(job: Job, tmp_path: Path) -> None:
+    settings = ("--training.steps", "100000", "--recovery.rank_silence_timeout_s", "8")
+    settings += ("--rollout.keep_serving", "--rollout.retain_ttl", "60")
+    start(job, tmp_path, *settings)
+    job.wait_step(1)
+    assert job.command("scale", str(job.folder.path), "--engines", "2").returncode == 0
+    job.wait_event(Kind.INSTALL, subject="engine-1")
+    process.kill(job.process_of("serving"), signal.SIGSTOP)
+    job.wait_event(Kind.READY, subject="engine-1", adopted=True)
+    job.wait_step(job.step() + 2)
+    job.kill()
+    start(job, tmp_path, *settings, "--recovery.auto_continue_train")
+    job.wait_event(Kind.SCALE, subject="engine-1", count=1)
+    assert job.attempts("engine-0") == 1 and not job.process_of("engine-1").alive()
+    job.command("stop", str(job.folder.path))
+    assert job.audit().problems == []
 
 
 @pytest.mark.scenario("W-4")

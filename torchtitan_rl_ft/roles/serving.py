@@ -22,6 +22,7 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
@@ -132,6 +133,8 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
             # The next job, which may be starting, found no session: it must not meet one now.
             print(f"torchtitan: serving: {owner} has died: nothing is started", file=sys.stderr)
             return ExitCode.FAILED
+        beats = await stack.enter_async_context(contextlib.AsyncExitStack())
+        await beats.enter_async_context(beating(folder.phases, NAME))
         connector = aiohttp.TCPConnector(limit=0)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
         setup = relay_setup(resolved, session)
@@ -173,6 +176,8 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
             await service.move(run)
             service.judge_by(claim.health)
             events.move(run.events, run.path.name)
+            await beats.aclose()  # the new job's supervisor watches its own folder
+            await beats.enter_async_context(beating(run.phases, NAME))
             await service.begin_job(claim.owner.attempt, claim.parking)
             run.register(NAME, url)
 

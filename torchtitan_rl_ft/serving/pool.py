@@ -6,7 +6,7 @@ import asyncio
 import bisect
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.config.groups import engine_groups
@@ -97,15 +97,16 @@ class EnginePool:
         self._shared.changes.notify()
         return slot
 
-    def remove(self, slot: Slot) -> None:
+    def remove(self, slot: Slot, on_removed: Callable[[str], None]) -> None:
         """Drain a slot in the background. It stays in `slots` until its engine has exited."""
         slot.leaving = True
-        self._removals[slot] = asyncio.create_task(self._remove(slot))
+        self._removals[slot] = asyncio.create_task(self._remove(slot, on_removed))
 
-    async def _remove(self, slot: Slot) -> None:
+    async def _remove(self, slot: Slot, on_removed: Callable[[str], None]) -> None:
         await slot.leave(DRAIN_LIMIT_S)
         self.slots.remove(slot)
         del self._removals[slot]
+        on_removed(slot.name)
         self._shared.changes.notify()
 
     def retry_parked(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft.config.groups import engine_groups, policy_engines, takes_versions
@@ -55,6 +55,12 @@ class Scaling:
         except (ValueError, LookupError, TypeError) as e:
             cause = f"{self._file} cannot be read ({e!r}); using the configured number of engines"
             self._shared.events.emit(Kind.WARN, cause=cause)
+
+    def finish_removals(self, ended: Iterable[int]) -> None:
+        """Report the leavers among `ended`, the slots of an earlier role's rejected engines."""
+        if self._scaled:
+            for index in sorted(set(ended) - {s.index for s in self._pool.slots}):
+                self._tell("removed", f"engine-{index}")
 
     def reset(self, attempt: str) -> None:
         """Return to the configured count if `attempt` is a new job. Raises OSError."""
@@ -126,14 +132,15 @@ class Scaling:
 
     def _apply(self, added: Sequence[int], removed: Sequence[Slot]) -> None:
         """Never yields, so no loan or promotion comes between the choice and its effect."""
-        count, emit = self.count + len(added) - len(removed), self._shared.events.emit
         self._write([*(s.index for s in self._pool.slots if s not in removed), *added])
         self._scaled = True
         for slot in removed:
-            emit(Kind.SCALE, phase="removed", subject=slot.name, count=count)
-            self._pool.remove(slot)
-        for index in added:
-            emit(Kind.SCALE, phase="added", subject=self._pool.add(index).name, count=count)
+            self._pool.remove(slot, lambda name: self._tell("removed", name))
+        for slot in [self._pool.add(index) for index in added]:
+            self._tell("added", slot.name)
+
+    def _tell(self, phase: str, name: str) -> None:
+        self._shared.events.emit(Kind.SCALE, phase=phase, subject=name, count=self.count)
 
     def _write(self, slots: Sequence[int]) -> None:
         stored = {"attempt": self._attempt, "configured": self._configured, "slots": sorted(slots)}

@@ -183,6 +183,7 @@ class ServingService:
         self._scaling.restore(attempt)
         loans = self._loans.read()
         found = await self._inherit(loans)
+        self._scaling.finish_removals(record.slot for record, _ in found.rejected)
         held = await highest_held(self._shared.http, found.adopted.values())
         await self._releases.number_above(held)
         self.pool.open(found.adopted, memory_lent=found.memory_lent, loans=loans)
