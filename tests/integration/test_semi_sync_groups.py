@@ -1,10 +1,11 @@
 """Windows on real groups: real torchft, ledger and TorchTitan, real kills."""
 
+import itertools
 import json
 import signal
 
 import pytest
-from trainer_run import TrainerRun
+from trainer_run import TrainerRun, assert_each_step_once
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -30,16 +31,16 @@ def flat(batches):
     return [sample for batch in batches for sample in batch]
 
 
-def common_steps(run, rank=0, after=0):
-    steps = run.probe(0, rank).keys() & run.probe(1, rank).keys()
+def common_steps(run, rank=0, after=0, group=1):
+    steps = run.probe(0, rank).keys() & run.probe(group, rank).keys()
     return sorted(step for step in steps if step > after)
 
 
 def assert_bases_equal(run, at_least, ranks=1, after=0):
     """Base parameters, outer momentum and history at every common commit after step `after`."""
-    for rank in range(ranks):
-        common = common_steps(run, rank, after)
-        one, other = run.probe(0, rank), run.probe(1, rank)
+    for rank, group in itertools.product(range(ranks), range(1, run.groups)):
+        common = common_steps(run, rank, after, group)
+        one, other = run.probe(0, rank), run.probe(group, rank)
         assert len(common) >= at_least
         for step in common:
             for key in EQUAL:
@@ -149,3 +150,59 @@ def test_groups_of_two_ranks_take_the_mean_and_commit_no_number_that_is_not_fini
             one, other = inner(run, 0, step), inner(run, 1, step)
             assert len(one) == len(other) == SYNC_STEPS
             assert sorted(flat(one + other)) == list(range(SAMPLES))
+
+
+def kill_before_inner_step(run, group, index):
+    """Returns the window in which the group was killed."""
+    hold, held = (run.run.path / f"{name}-{group}" for name in ("hold", "held"))
+    hold.write_text(str(index))
+    run.wait_for(held.exists, f"inner step {index}")
+    at = run.window(group)[-1]["step"]
+    run.kill(f"trainer-{group}")
+    hold.unlink()
+    held.unlink()
+    return at
+
+
+def wait_for_all_groups(run):
+    """Until they have committed three more windows in a row together."""
+    start = len(run.metrics())
+    run.wait_for(
+        lambda: [m["participants"] for m in run.metrics()[start:][-3:]] == [run.groups] * 3,
+        "all groups to train",
+    )
+
+
+@pytest.mark.row("G9")
+@pytest.mark.parametrize(("groups", "ranks", "quantize"), [(3, 1, True), (2, 2, False)])
+def test_a_streamed_window_restarts_from_its_base_after_a_kill(tmp_path, groups, ranks, quantize):
+    keys = {
+        **WINDOW,
+        "rl__groups_per_step": 12,
+        "fault_tolerance__semi_sync_method": "diloco",
+        "fault_tolerance__outer_momentum": 0.5,
+        "fault_tolerance__num_fragments": 2,
+        "fault_tolerance__fragment_sync_delay": 1,
+        "fault_tolerance__fragment_update_alpha": 0.5,
+        "fault_tolerance__should_quantize": quantize,
+    }
+    survivors = [g for g in range(groups) if g != 1]
+    layout = {"groups": groups, "ranks": ranks, "forked": True}
+    with TrainerRun(tmp_path / "run", steps=1000, **layout, **keys) as run:
+        run.start_all(HOST)
+        wait_for_all_groups(run)
+        for index in (1, 2, 3):  # the first fragment is not yet sent, in flight, merged
+            at = kill_before_inner_step(run, 1, index)
+            run.wait_step(at)
+            trained = []
+            for group in survivors:
+                lines, base = run.window(group), run.probe(group)[at - 1]
+                kinds = [(x["kind"], x["step"]) for x in lines]
+                refused, *later = lines[kinds.index(("refused", at - 1)) :]
+                assert {k: refused[k] for k in HELD} == {k: base[k] for k in HELD}
+                trained += flat(x.get("samples", []) for x in later if x["step"] == at)
+            assert sorted(trained) == list(range(SAMPLES))
+            run.start("trainer-1")
+            wait_for_all_groups(run)
+        assert_bases_equal(run, at_least=8, ranks=ranks)
+        assert_each_step_once(run)

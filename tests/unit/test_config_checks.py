@@ -363,19 +363,6 @@ SEMI_SYNC = [
         [f"{FT}.num_fragments = 3", f"{FT}.module_fqns_per_model_fragment"],
     ),
     (
-        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.sync_steps 4 "
-        "--fault_tolerance.fragment_sync_delay 2",
-        ["a sample is committed once", f"{FT}.fragment_sync_delay = 2"],
-    ),
-    (
-        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.fragment_update_alpha 0.5",
-        ["a sample is committed once", f"{FT}.fragment_update_alpha = 0.5"],
-    ),
-    (
-        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize",
-        ["FP8 kernels for CUDA", f"{FT}.should_quantize = True"],
-    ),
-    (
         "--fault_tolerance.semi_sync_method diloco --fault_tolerance.outer_momentum 1.0",
         ["below 1", f"{FT}.outer_momentum = 1.0"],
     ),
@@ -401,6 +388,9 @@ def test_semi_sync_settings_are_checked(report: Reporter, argv: str, parts: list
         "--fault_tolerance.semi_sync_method diloco --fault_tolerance.sync_steps 4 "
         "--fault_tolerance.num_fragments 2 --fault_tolerance.outer_momentum 0",
         "--fault_tolerance.semi_sync_method local_sgd",
+        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.fragment_sync_delay 2",
+        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.fragment_update_alpha 0.5",
+        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize",
     ],
 )
 def test_semi_sync_is_accepted(report: Reporter, argv: str) -> None:
@@ -468,6 +458,7 @@ SUSPICIOUS = [
     ("--rollout.no-journal", "rollout.journal"),
     ("--fault_tolerance.replica_groups 1", f"{FT}.replica_groups"),
     ("--fault_tolerance.quorum_retries 0", f"{FT}.quorum_retries"),
+    (f"--{FT}.semi_sync_method diloco --{FT}.fragment_sync_delay 1", "overlaps no transfer"),
     ("--recovery.role_max_restarts 0", "recovery.role_max_restarts"),
     ("--weights.ucx_devices all", "weights.ucx_devices"),
     ("--weights.holders 2 --rollout.weight_transport disk", "no effect: holders"),

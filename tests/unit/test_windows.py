@@ -20,6 +20,7 @@ from torchtitan_rl_ft.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.attempt import Guards, Parts, Placement, Work
 from torchtitan_rl_ft.trainer.coverage import Claim
+from torchtitan_rl_ft.trainer.fragment_stream import fragment_stream
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.policy_loss import PolicyLoss
@@ -43,12 +44,12 @@ class Meeting:
         self.parts = [None] * size
         self.barrier = threading.Barrier(size)
 
-    def sum(self, rank, tensor):
+    def gather(self, rank, tensor):
         self.parts[rank] = tensor.clone()
         self.barrier.wait(WAIT_S)
-        total = torch.stack(self.parts).sum(0)
+        parts = torch.stack(self.parts)
         self.barrier.wait(WAIT_S)
-        tensor.copy_(total)
+        return parts
 
 
 class FakeGroup:
@@ -64,9 +65,17 @@ class FakeGroup:
         self.meeting, self.rank, self.error = meeting, rank, None
 
     def all_reduce(self, tensor):
+        return self.collective(tensor, lambda parts: tensor.copy_(parts.sum(0)))
+
+    def all_to_all(self, received, sent):
+        return self.collective(sent, lambda parts: received.copy_(parts[:, self.rank]))
+
+    def collective(self, sent, deliver):
+        """The result arrives only in the wait."""
         if self.error is None:
             try:
-                self.meeting.sum(self.rank, tensor)
+                parts = self.meeting.gather(self.rank, sent)
+                return lambda: deliver(parts)
             except threading.BrokenBarrierError as e:
                 self.error = e
         return lambda: None
@@ -111,7 +120,7 @@ class Trainer:
             FakeGroup(),
             EventList(),
         )
-        config = ReplicaGroup.Config(**outer)
+        config = ReplicaGroup.Config(sync_steps=SYNC_STEPS, **outer)
         self.outer = outer_optimizer([self.model], method, config)
         self.state = LiveState(
             [self.model], self.optimizers, schedulers, Progress(), outer=self.outer.tensors
@@ -143,6 +152,8 @@ class Trainer:
             seed=lambda inner: None,
             sync_steps=SYNC_STEPS,
             events=self.events,
+            quantize=config.should_quantize,
+            stream=fragment_stream(parameters, self.outer, config),
         )
 
     def forward_backward(self, rows):

@@ -52,6 +52,14 @@ class OuterOptimizer:
         """The parameters hold the base, their gradients the mean pseudo-gradient."""
         self._sgd.step()
 
+    def preview(self, parameter: torch.nn.Parameter, gradient: torch.Tensor) -> torch.Tensor:
+        """What `step` would add to this rank's shard of `parameter`. Changes no state."""
+        lr, momentum = self._sgd.defaults["lr"], self._sgd.defaults["momentum"]
+        if self.has_state:
+            buffer = local_shard(self._sgd.state[parameter][MOMENTUM])
+            gradient = gradient + momentum * (momentum * buffer + gradient)
+        return -lr * gradient
+
     def names(self) -> dict[int, str]:
         """Name of each parameter, by its id()."""
         return {id(p): name for name, p in self._names.items()}

@@ -45,6 +45,7 @@ from torchtitan_rl_ft.trainer.addresses import find_run, require_roles, role_url
 from torchtitan_rl_ft.trainer.attempt import Attempt, Parts, Placement
 from torchtitan_rl_ft.trainer.checkpoint import OPTIMIZER, RLCheckpointManager
 from torchtitan_rl_ft.trainer.exits import ASK_TIMEOUT_S, STARTED_AGAIN, SignalWatch
+from torchtitan_rl_ft.trainer.fragment_stream import fragment_stream
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.layout import group_layout, model_identity
 from torchtitan_rl_ft.trainer.lineage import Lineage
@@ -281,6 +282,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             seed=self.seed_step,
             sync_steps=config.fault_tolerance.sync_steps,
             events=self.events,
+            quantize=config.fault_tolerance.should_quantize,
+            stream=fragment_stream(parts.parameters, self._outer, config.fault_tolerance),
         )
         return self._window
 

@@ -17,8 +17,10 @@ from torchtitan_rl_ft.journal.views import assignment
 from torchtitan_rl_ft.trainer import coverage
 from torchtitan_rl_ft.trainer.coverage import Claim
 
-HEAD = coverage.Slot.BATCH_HASH + 1
-"""The claim's slots, as in the proof of a step; flags [P] and masks [P, N] follow."""
+RETRIES = coverage.Slot.BATCH_HASH + 1
+HEAD = RETRIES + 1
+"""The claim's slots, as in the proof of a step, and the number of groups that have worked on this
+window before; flags [P] and masks [P, N] follow."""
 
 
 @dataclass(frozen=True)
@@ -27,10 +29,18 @@ class Opening:
 
     done: np.ndarray  # bool [P, N]
     unfit: np.ndarray  # bool [P]: its numbers were not finite in this window
+    retry: bool = False  # some group has worked on this window before
 
 
 def opening_vector(
-    claim: Claim, *, rank: int, participants: int, done: np.ndarray, unfit: bool, speaks: bool
+    claim: Claim,
+    *,
+    rank: int,
+    participants: int,
+    done: np.ndarray,
+    unfit: bool,
+    speaks: bool,
+    retry: bool = False,
 ) -> torch.Tensor:
     """This rank's part of the sum, float64 [HEAD + P * (1 + N)].
 
@@ -39,6 +49,7 @@ def opening_vector(
     vector = np.zeros(HEAD + participants * (1 + claim.n_samples))
     if speaks:
         coverage.state(vector, claim)
+        vector[RETRIES] = float(retry)
         vector[HEAD + rank] = float(unfit)
         masks = vector[HEAD + participants :].reshape(participants, claim.n_samples)
         masks[rank] = done
@@ -57,7 +68,7 @@ def read_opening(total: torch.Tensor, claim: Claim, participants: int) -> Openin
     v = total.cpu().numpy()
     coverage.require_one_state(v, claim, participants)
     masks = v[HEAD + participants :].reshape(participants, claim.n_samples)
-    return Opening(masks > 0, v[HEAD : HEAD + participants] > 0)
+    return Opening(masks > 0, v[HEAD : HEAD + participants] > 0, bool(v[RETRIES]))
 
 
 @dataclass(frozen=True)
@@ -66,6 +77,7 @@ class Plan:
 
     keeps: np.ndarray  # bool [P]: False: this group gives up what it has done
     owner: np.ndarray  # int [N]: rank of the group that does the sample now; -1: it is done
+    retry: bool = False  # as in the opening
 
     def workers(self) -> list[int]:
         """Ranks of the groups that have something to do."""
@@ -92,7 +104,7 @@ def plan(opening: Opening, lengths: np.ndarray) -> Plan:
     owner = np.full(n, -1, dtype=np.int64)
     left = np.flatnonzero(~taken)
     owner[left] = workers[assignment(lengths[left], len(workers))]
-    return Plan(keeps, owner)
+    return Plan(keeps, owner, opening.retry)
 
 
 def inner_batches(

@@ -6,11 +6,16 @@
 To the step protocol a window is one step (trainer/stepper.py). A refused attempt leaves the model
 at the base and the work on the shelf (trainer/window_work.py), so the next attempt goes on with
 it: what a lost group had done is all that is done again.
+
+With streaming (trainer/fragment_stream.py) the groups' work is mixed, so a refused attempt is
+discarded. Retries do not stream: a slow or flapping group can cost the others their work only once.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import logging
 import math
 import time
@@ -34,15 +39,18 @@ from torchtitan_rl_ft.trainer.attempt import (
     measure,
 )
 from torchtitan_rl_ft.trainer.coverage import CoverageError
+from torchtitan_rl_ft.trainer.fragment_stream import FragmentStream
 from torchtitan_rl_ft.trainer.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.outer_optimizer import OuterOptimizer
+from torchtitan_rl_ft.trainer.outer_sum import PendingSum, start_sum
 from torchtitan_rl_ft.trainer.window_plan import Opening, Plan
 from torchtitan_rl_ft.trainer.window_work import WindowWork
 
 logger = logging.getLogger(__name__)
 
 SLOW_SHARE = 0.5  # of quorum_timeout_s: a joiner waits for as long as an attempt takes
+PEERS_LOST = "another rank of this group lost its peers"
 
 
 class WindowAttempt(Attempt):
@@ -61,6 +69,8 @@ class WindowAttempt(Attempt):
         seed: Callable[[int], None],
         sync_steps: int,
         events: EventSink,
+        quantize: bool = False,
+        stream: FragmentStream | None = None,
     ) -> None:
         """`parts.clip`: of an inner step's gradients; `norm`: of gradients, which are left as they
         are. `inner_update`: one step of the inner optimizer. `seed`: the random numbers of an
@@ -69,6 +79,8 @@ class WindowAttempt(Attempt):
         self._link, self._window, self._outer, self._events = link, work, outer, events
         self._clip_inner, self._inner_update = parts.clip, inner_update
         self._discard, self._seed, self._sync_steps = discard, seed, sync_steps
+        self._quantize, self._stream = quantize, stream
+        self._worked_at: object = None  # the last window whose inner steps this group began
         self._unfit_at: object = None  # the window in which this group's numbers went wrong
         self._heal_wanted = self._warned = False
 
@@ -92,8 +104,9 @@ class WindowAttempt(Attempt):
     def apply(self) -> None:
         """The outer step: the base, moved by the mean that the groups agreed on. Gradients hold
         the mean pseudo-gradient."""
-        self._window.settle()
-        self._outer.step()
+        with self._stream.carry_over() if self._stream else contextlib.nullcontext():
+            self._window.settle()
+            self._outer.step()
 
     def abstain(self, batch: SealedBatch, quorum: Quorum) -> None:
         vector = window_plan.abstention(
@@ -112,6 +125,8 @@ class WindowAttempt(Attempt):
     def void(self) -> None:
         """The model was given another state."""
         self._window.void()
+        if self._stream is not None:
+            self._stream.reset()
 
     # Opening ----------------------------------------------------------------------------
 
@@ -128,23 +143,54 @@ class WindowAttempt(Attempt):
         self._enter("reduce")
         plan, cause = self._open(work, rank)
         if plan is None:
-            self._group.report_error(CoverageError(cause))
-            self._group.should_commit(False)
-            return Result(False, cause, False, None, 0.0)
+            return self._refuse(cause)
+        self._worked_at = _key(work)
         if not plan.keeps[rank]:
             logger.warning("this group's work is void: another group did some of it too")
             self._window.give_up()
         todo = np.flatnonzero(plan.owner == rank)
-        lengths = work.batch.lengths()
+        batches = window_plan.inner_batches(
+            todo, work.batch.lengths(), participants=participants, sync_steps=self._sync_steps
+        )
+        if self._stream is not None:
+            if not plan.retry:
+                return self._streamed_attempt(self._stream, work, rank, plan, batches)
+            self._stream.reset()
         flaw = ""
-        for samples in window_plan.inner_batches(
-            todo, lengths, participants=participants, sync_steps=self._sync_steps
-        ):
+        for samples in batches:
             flaw = self._inner_step(work.batch, samples) or flaw
-        if not self._work_is_finite():
-            flaw = "parameters are not finite after the inner steps"
-            self._window.give_up()
         return self._sync(work, rank, flaw, plan)
+
+    def _streamed_attempt(
+        self, stream: FragmentStream, work: Work, rank: int, plan: Plan, batches: list[np.ndarray]
+    ) -> Result:
+        """A group with fewer batches than inner steps still takes part in every fragment's sync."""
+        share = sum(map(len, batches)) / work.claim.n_samples
+        flaw = ""
+        for i in stream.steps(self._window.base(), share, functools.partial(self._start_sum, work)):
+            if not self._link.all_agree(self._group.errored() is None):
+                result = self._refuse(self._failure() or PEERS_LOST)
+                break
+            if i < len(batches):
+                flaw = self._inner_step(work.batch, batches[i]) or flaw
+            self._enter("reduce")
+        else:
+            result = self._sync(work, rank, flaw, plan)
+        if not result.committed:
+            logger.warning("the streamed window was refused; restarting it from its base")
+            self._window.give_up()
+            stream.reset()
+        return result
+
+    def _refuse(self, cause: str) -> Result:
+        self._group.report_error(CoverageError(cause))
+        self._group.should_commit(False)
+        return Result(False, cause, False, None, 0.0)
+
+    def _failure(self) -> str:
+        """Why a collective of this attempt failed on this rank; empty if none did."""
+        error = self._group.errored()
+        return "" if error is None else f"{type(error).__name__}: {error}"
 
     def _open(self, work: Work, rank: int) -> tuple[Plan | None, str]:
         vector = window_plan.opening_vector(
@@ -153,18 +199,19 @@ class WindowAttempt(Attempt):
             participants=work.quorum.participants,
             done=self._window.tally.done,
             unfit=self._unfit_at == _key(work),
+            retry=self._worked_at == _key(work),
             speaks=self._placement.speaks,
         )
         self._sum(vector)
         opening, cause = self._read_opening(vector, work)
         # One rank may have lost its peers and another not: inner steps are collectives of all.
         if not self._link.all_agree(opening is not None) or opening is None:
-            return None, cause or "another rank of this group lost its peers"
+            return None, cause or PEERS_LOST
         return window_plan.plan(opening, work.batch.lengths()), ""
 
     def _read_opening(self, vector: torch.Tensor, work: Work) -> tuple[Opening | None, str]:
-        if (error := self._group.errored()) is not None:
-            return None, f"{type(error).__name__}: {error}"
+        if cause := self._failure():
+            return None, cause
         try:
             return window_plan.read_opening(vector, work.claim, work.quorum.participants), ""
         except CoverageError as e:
@@ -215,7 +262,13 @@ class WindowAttempt(Attempt):
 
     # Outer sync -------------------------------------------------------------------------
 
+    def _start_sum(self, work: Work, flat: torch.Tensor) -> PendingSum:
+        return start_sum(self._group, flat, work.quorum.participants, quantize=self._quantize)
+
     def _sync(self, work: Work, rank: int, flaw: str, plan: Plan) -> Result:
+        if not self._work_is_finite():
+            flaw = "parameters are not finite after the inner steps"
+            self._window.give_up()
         self._enter("reduce")
         self._discard()
         tally, claim = self._window.tally, work.claim
@@ -224,10 +277,13 @@ class WindowAttempt(Attempt):
             # All samples are done once, or the proof fails: the counts n_i sum to N.
             share = float(tally.done.sum()) / claim.n_samples
             self._window.write_pseudo_gradients(gradients, share)
+            if self._stream is not None:
+                self._stream.exclude_offsets(gradients, share)
         own = measure(tally.loss, gradients, with_total=False)
         by_parameter = {id(p): g for p, g in zip(self._parameters, gradients, strict=True)}
         for fragment in self._outer.fragments:
-            sum_over_groups([by_parameter[id(p)] for p in fragment], self._group.all_reduce)
+            shards = [by_parameter[id(p)] for p in fragment]
+            sum_over_groups(shards, lambda flat: self._start_sum(work, flat).wait)
         vector = coverage.fill(
             claim,
             np.flatnonzero(tally.done) if self._placement.speaks else np.zeros(0, dtype=np.int64),

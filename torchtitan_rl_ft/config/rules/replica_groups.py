@@ -165,32 +165,6 @@ def semi_sync(job: Job) -> Iterator[str]:
             f"{section}.enable",
         )
     yield from _fragments(job)
-    yield from _per_fragment_commits(job)
-    if ft.should_quantize:
-        yield job.broken(
-            "torchft quantizes with FP8 kernels for CUDA under nccl only, scaled per element of a "
-            "flat bucket, which saves nothing; the outer all-reduce is exact",
-            f"{section}.should_quantize",
-        )
-
-
-def _per_fragment_commits(job: Job) -> Iterator[str]:
-    """Syncs that are applied later, or in part: a sample would be committed fragment by fragment,
-    so that no step has a state that holds it, and a loss in between would train it in half of the
-    model only."""
-    ft, section = job.resolved.sections.fault_tolerance, "fault_tolerance"
-    why = "a sample is committed once, for the whole model, at the end of its window"
-    if ft.fragment_sync_delay > 0:
-        yield job.broken(
-            f"{why}: fragment_sync_delay, which applies a fragment's sync later, must be 0",
-            f"{section}.fragment_sync_delay",
-        )
-    if 0 < ft.fragment_update_alpha <= 1:
-        yield job.broken(
-            f"{why}, and all groups are equal then: fragment_update_alpha, the share of its own "
-            "parameters that a group would keep, must be 0",
-            f"{section}.fragment_update_alpha",
-        )
 
 
 def _fragments(job: Job) -> Iterator[str]:

@@ -110,6 +110,14 @@ def suspicious(job: Job) -> list[str]:
         "fault_tolerance.quorum_retries",
     )
     warn(
+        ft.semi_sync_method is not None
+        and ft.fragment_sync_delay > 0
+        and max(ft.num_fragments, len(ft.module_fqns_per_model_fragment)) == 1,
+        "with one fragment the delay postpones the merge but overlaps no transfer: use two or more",
+        "fault_tolerance.fragment_sync_delay",
+        "fault_tolerance.num_fragments",
+    )
+    warn(
         recovery.role_max_restarts == 0,
         "no role is ever restarted",
         "recovery.role_max_restarts",
