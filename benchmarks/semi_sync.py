@@ -1,0 +1,127 @@
+"""Bytes sent between replica groups and held-out reward, with and without the semi-sync options.
+
+    python -m benchmarks.semi_sync [--arms ...] [--seeds 1] [--quick] [--verify] [--out FILE]
+
+Each arm is a whole job of rl_ft_semi_sync.toml with one engine. The streamed arms use two
+fragments, a delay of 1 and an alpha of 0.5. Bytes are the kernel's counters (`ss` from iproute2) of
+the TCP connections between the two trainers: the median per window and group. Aims: quantization
+sends at most 0.3 of the plain bytes, and no arm loses more than 0.1 of held-out reward (two of the
+20 prompts). --quick runs 6 windows, which is too few to judge the reward.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from benchmarks.report import Aim, also_written_to, finish
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.observability.events import Kind
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "integration"))
+from job_run import COMMAND, SUPERVISOR, Job  # noqa: E402
+
+QUANTIZED = ["--fault_tolerance.should_quantize"]
+STREAMED = [
+    "--fault_tolerance.num_fragments=2",
+    "--fault_tolerance.fragment_sync_delay=1",
+    "--fault_tolerance.fragment_update_alpha=0.5",
+]
+ARMS = {"quantized": QUANTIZED, "streamed": STREAMED, "streamed+quantized": STREAMED + QUANTIZED}
+TRAINERS = ("trainer-0", "trainer-1")
+SOCKET = re.compile(r"(\S+) +(\S+) +users:.*?pid=(\d+).* bytes_sent:(\d+)")
+
+
+def bytes_between_groups(job: Job) -> int:
+    """Sent so far on the open connections from one replica group to another."""
+    group_of = {}
+    for name in TRAINERS:
+        launcher = job.process_of(name)
+        group_of |= {p.pid: name for p in (launcher, *process.descendants(launcher))}
+    sockets = SOCKET.findall(subprocess.check_output(["ss", "-tinpHO"], text=True))
+    ends = {
+        (here, there): (group_of[int(pid)], int(sent))
+        for here, there, pid, sent in sockets
+        if int(pid) in group_of
+    }
+    return sum(
+        sent
+        for (here, there), (group, sent) in ends.items()
+        if (there, here) in ends and ends[there, here][0] != group
+    )
+
+
+def measure(flags: list[str], seed: int, windows: int) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as temp, Job(Path(temp) / "run") as job:
+        keys = [
+            f"--job.dump_folder={job.folder.path}",
+            f"--training.steps={windows}",
+            f"--rl.seed={seed}",
+            "--rollout.engines=1",
+            "--fault_tolerance.min_replica_size=2",
+            "--recovery.replica_hash_interval=1",  # refuses a window if the groups' bits differ
+        ]
+        job.spawn(SUPERVISOR, *COMMAND, "run", "rl_ft_semi_sync.toml", *keys, *flags)
+        sent = {}
+        for window in range(1, windows):
+            job.wait_step(window)
+            sent[job.step()] = bytes_between_groups(job)
+        if job.end() != 0 or job.audit().problems:
+            raise SystemExit(job.story())
+        per_window = statistics.median(sent[w] - sent[w - 1] for w in sent if w - 1 in sent)
+        evaluation = json.loads(job.folder.latest_evaluation.read_text())
+        return {
+            "bytes_per_window": per_window / len(TRAINERS),
+            "train_reward": statistics.mean(m["reward/mean"] for m in job.metrics()[-5:]),
+            "held_out_reward": evaluation["reward/mean"],
+            "refusals": len(job.events(Kind.REFUSE)),
+        }
+
+
+def aims_of(figures: dict[str, dict[str, float]], *, quick: bool) -> dict[str, Aim]:
+    plain = figures["plain"]
+    aims = {"refusals": Aim(sum(arm["refusals"] for arm in figures.values()), 0)}
+    if "quantized" in figures:
+        ratio = figures["quantized"]["bytes_per_window"] / plain["bytes_per_window"]
+        aims["quantized/bytes_vs_plain"] = Aim(ratio, 0.3)
+    for name, arm in figures.items():
+        if arm is not plain and not quick:
+            lost = plain["held_out_reward"] - arm["held_out_reward"]
+            aims[f"{name}/held_out_reward_lost"] = Aim(round(lost, 6), 0.1)
+    return aims
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--arms", nargs="+", default=list(ARMS), choices=ARMS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1])
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--verify", action="store_true")
+    parser.add_argument("--out", type=Path)
+    args = parser.parse_args()
+    if shutil.which("ss") is None:
+        parser.error("`ss` is needed to count bytes: install iproute2")
+    figures = {}
+    for name in ("plain", *args.arms):
+        runs = [measure(ARMS.get(name, []), seed, 6 if args.quick else 25) for seed in args.seeds]
+        figures[name] = {key: statistics.mean(run[key] for run in runs) for key in runs[0]}
+        print(name, runs, file=sys.stderr)
+    with also_written_to(args.out):
+        print(f"{'seeds ' + str(args.seeds):20} bytes per window  last 5 windows  held-out")
+        for name, arm in figures.items():
+            print(
+                f"{name:20} {arm['bytes_per_window']:16,.0f} {arm['train_reward']:15.3f} "
+                f"{arm['held_out_reward']:9.3f}"
+            )
+        return finish("semi_sync", figures, aims_of(figures, quick=args.quick), verify=args.verify)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
