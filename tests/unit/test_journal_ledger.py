@@ -407,3 +407,13 @@ def test_no_step_beyond_the_last_one_is_begun(tmp_path: Path) -> None:
     assert run.begin(A, after(done), done).decision is Decision.WAIT
     assert run.journal.sealed_ahead == 2
     assert run.journal.audit().problems == []
+
+
+def test_a_view_does_not_copy_the_plan(tmp_path: Path) -> None:
+    """A copy for every request made each step cost more than the one before."""
+    run = Run(tmp_path, {"last_step": 1})
+    with run.journal:
+        seal(run.journal)
+        assert run.ledger.view().plan is run.journal.plan
+        seal(run.journal)
+        assert list(run.ledger.view().plan) == [1]

@@ -223,8 +223,8 @@ class Ledger:
         """What may be trained: batches that an earlier start of the run sealed for steps beyond
         the present end stay where they are."""
         plan = self.journal.plan
-        if self._last_step is None:
-            return plan
+        if self._last_step is None or len(plan) <= self._last_step:
+            return plan  # not a copy: this runs for every request, and the plan only grows
         end = max(self._last_step, self.journal.tip.step)
         return {step: batch for step, batch in plan.items() if step <= end}
 
