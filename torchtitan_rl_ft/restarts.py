@@ -119,6 +119,7 @@ class Minimum:
     def __init__(self, count: int, timeout_s: float) -> None:
         self.count, self.timeout_s = count, timeout_s
         self._below_since_s = math.inf
+        self._too_late: set[RestartPolicy] = set()  # their further retries do not count
 
     def expired(self, members: Sequence[RestartPolicy], now_s: float) -> bool:
         """Whether the job has to end. Call it periodically.
@@ -128,8 +129,12 @@ class Minimum:
         """
         if sum(not m.parked for m in members) >= self.count:
             self._below_since_s = math.inf
+            self._too_late.clear()
             return False
         self._below_since_s = min(self._below_since_s, now_s)
-        in_time = now_s - self._below_since_s < self.timeout_s
-        possible = sum(not m.waiting or (in_time and not m.on_request) for m in members)
-        return possible < self.count
+        if now_s - self._below_since_s >= self.timeout_s:
+            self._too_late.update(m for m in members if m.waiting)
+        lost = sum(
+            (m.parked and m in self._too_late) or (m.waiting and m.on_request) for m in members
+        )
+        return len(members) - lost < self.count

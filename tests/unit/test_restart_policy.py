@@ -60,8 +60,16 @@ async def test_a_running_retry_may_finish_but_does_not_reset_the_clock(waiting):
     assert not minimum.expired([broken], 10) and not minimum.expired([broken], 400)
     await waiting(broken, broken.failed(401))
     assert minimum.expired([broken], 401)
-    broken.retry_now()
-    assert not minimum.expired([broken], 402)
+
+
+async def test_retries_that_take_turns_do_not_postpone_the_end(waiting):
+    first, second = both = [failed_at([0, 1, 2, 3]) for _ in range(2)]
+    minimum = Minimum(1, 300)
+    await waiting(first, first.failed(4))
+    assert not minimum.expired(both, 10) and not minimum.expired(both, 400)
+    first.retry_now()
+    await waiting(second, second.failed(401))
+    assert minimum.expired(both, 401)
 
 
 async def test_a_process_that_is_never_retried_is_not_waited_for(waiting):
