@@ -1,25 +1,28 @@
-"""How long training stands still when a replica group is killed, by the point of its step.
+"""Time that a killed replica group adds to a step, with the default limits.
 
-    python benchmarks/replica_loss.py [--layouts 2 3 2x2] [--repeats 2] [--verify] [--out FILE]
+    python benchmarks/replica_loss.py [--layouts 2 3 2x2 semi job] [--quick] [--verify] [--out FILE]
 
-Real trainer groups (torchft, TorchTitan on gloo) on a real lighthouse and a real ledger, with the
-limits of rl_ft_debug.toml. A group is killed with SIGKILL as it enters a phase of its step, and
-started again for the next kill. Clocked from the signal until the ledger has the survivors' first
-commit without it. Layouts: groups, or groups x ranks of a group (FSDP inside the group; a kill
-hits one rank, in turns the first and the last, and the launcher ends the others). Aim: less than
-3 s, whatever the point. The stalls come with an undisturbed step of the same run.
+Group 1 gets SIGKILL as it enters a phase of its step, and is started again for the next kill. The
+time added is the longest interval between commits, from the kill to the survivors' second commit,
+less the median interval just before the kill. Aim: under 1 s at every point.
+
+Layout `job` is rl_ft.toml under the supervisor, with engines. The others are real trainers on a
+real lighthouse and ledger with generated batches: N groups, N x ranks (the first and the last rank
+are killed in turn), or `semi`, two groups under DiLoCo.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import statistics
 import sys
 import tempfile
-import time
-from collections import defaultdict
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -27,151 +30,139 @@ from report import Aim, finish
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT / "tests" / "integration"))
-from phase_strike import POINTS, Strike, strike  # noqa: E402
-from trainer_run import TOKEN, TrainerRun  # noqa: E402
+from job_run import COMMAND, SUPERVISOR, Job  # noqa: E402
+from phase_strike import POINTS, EventTail, strike  # noqa: E402
+from trainer_run import TOKEN, TrainerRun, assert_each_step_once  # noqa: E402
 
-from torchtitan_rl_ft.config.resolve import resolve  # noqa: E402
-from torchtitan_rl_ft.host import process  # noqa: E402
-from torchtitan_rl_ft.run_folder import ProcessId  # noqa: E402
+from torchtitan_rl_ft.config.sections import FaultToleranceSection  # noqa: E402
+from torchtitan_rl_ft.host.phase_file import records  # noqa: E402
+from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
 
-LIMITS = (
-    "process_group_timeout_ms",
-    "heartbeat_timeout_ms",
-    "join_timeout_ms",
-    "quorum_timeout_s",
-    "quorum_retries",
-    "manager_timeout_s",
-)
-CALM_STEPS = 8
-LIMIT_S = 120.0
+LIMITS = {
+    key: getattr(FaultToleranceSection(), key)
+    for key in ("process_group_timeout_ms", "heartbeat_timeout_ms", "join_timeout_ms")
+}
+LAYOUTS = ("2", "3", "2x2", "semi", "job")
+MAIN_POINTS = ("waiting_for_batch", "reduce", "publish")
+"""For --quick, and for layouts in which a restart is slow."""
+
+AIM_S = 1.0
+CALM_STEPS = 5
+STEPS = 100_000
 VICTIM = "trainer-1"
 
 
-def shipped_limits() -> dict[str, Any]:
-    section = resolve(["--job.config_file", "rl_ft_debug.toml"]).sections.fault_tolerance
-    return {f"fault_tolerance__{key}": getattr(section, key) for key in LIMITS}
+@dataclass(frozen=True)
+class Target:
+    """A running job whose group 1 is killed."""
+
+    run: TrainerRun | Job
+    folder: RunFolder
+    groups: int
+    ranks: int
+    restart: Callable[[], None]
 
 
-class Kills:
-    """One run whose group 1 is killed again and again."""
-
-    def __init__(self, run: TrainerRun) -> None:
-        self._run = run
-        self._count = 0
-
-    def settle(self) -> None:
-        """All groups train, and have for some steps."""
-        enough = len(self._run.metrics()) + CALM_STEPS
-
-        def calm() -> bool:
-            rows = self._run.metrics()
-            last = rows[-CALM_STEPS:]
-            full = all(r["participants"] == self._run.groups for r in last)
-            return len(rows) >= enough and full
-
-        self._run.wait_for(calm, "all groups to train", LIMIT_S)
-
-    def kill(self, point: str) -> tuple[Strike, float]:
-        """Where the group was when it was hit, and the seconds until the survivors' commit."""
-        self._count += 1
-        pid = self._last_rank() if self._run.ranks > 1 and self._count % 2 == 0 else None
-        hit = strike(self._run.run.events, VICTIM, point, pid=pid, timeout_s=LIMIT_S)
-
-        def first() -> list[float]:
-            return [
-                e["mono_s"]
-                for e in self._run.events("commit")
-                if e["mono_s"] > hit.mono_s and e["data"]["participants"] < self._run.groups
-            ]
-
-        self._run.wait_for(first, "a commit without the killed group", LIMIT_S)
-        return hit, first()[0] - hit.mono_s
-
-    def start_again(self) -> None:
-        self._run.kill(VICTIM)
-        self._run.start(VICTIM)
-
-    def _last_rank(self) -> int:
-        launcher = ProcessId.of(self._run.processes[VICTIM][0].pid)
-        return max(p.pid for p in process.descendants(launcher))
-
-    def calm_step_s(self) -> float:
-        """Median time between two commits of all groups."""
-        full = [
-            (e["step"], e["mono_s"])
-            for e in self._run.events("commit")
-            if e["data"]["participants"] == self._run.groups
-        ]
-        pairs = zip(full, full[1:], strict=False)
-        return statistics.median(b[1] - a[1] for a, b in pairs if b[0] == a[0] + 1)
+@dataclass(frozen=True)
+class Kill:
+    point: str
+    step_s: float
+    added_s: float
 
 
-def measure(
-    folder: Path, groups: int, ranks: int, points: tuple[str, ...], repeats: int
-) -> tuple[dict[str, list[float]], float]:
-    """Stalls in seconds by the point that was hit, and an undisturbed step."""
-    stalls: dict[str, list[float]] = defaultdict(list)
-    keys = {**shipped_limits(), "checkpoint__interval": 5, "checkpoint__keep_latest_k": 2}
-    with TrainerRun(folder, steps=100000, groups=groups, ranks=ranks, launched=True, **keys) as run:
+@contextlib.contextmanager
+def trainers(path: Path, layout: str) -> Generator[Target]:
+    keys: dict[str, Any] = {f"fault_tolerance__{key}": value for key, value in LIMITS.items()}
+    keys |= {"checkpoint__interval": 5, "checkpoint__keep_latest_k": 2}
+    if layout == "semi":
+        layout = "2"
+        keys |= {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 2}
+    groups, ranks = map(int, f"{layout}x1".split("x")[:2])
+    keys |= {"launched": ranks > 1, "forked": ranks == 1}
+    with TrainerRun(path, steps=STEPS, groups=groups, ranks=ranks, **keys) as run:
+
+        def restart() -> None:
+            run.kill(VICTIM)
+            run.start(VICTIM)
+
         run.start_all()
-        kills = Kills(run)
-        kills.settle()
-        for _ in range(repeats):
-            for point in points:
-                started = time.monotonic()
-                hit, stall_s = kills.kill(point)
-                stalls[hit.point].append(stall_s)
-                print(
-                    f"  aimed at {point:18} hit in {hit.point:18} stall {stall_s:6.3f} s "
-                    f"({hit.mono_s - started:.1f} s to the point)",
-                    flush=True,
-                )
-                kills.start_again()
-                kills.settle()
-        steps = [row["step"] for row in run.metrics()]
-        if steps != list(range(1, len(steps) + 1)):
-            raise SystemExit(f"the history is not 1..N once each: {steps}")
-        return dict(stalls), kills.calm_step_s()
+        yield Target(run, run.run, groups, ranks, restart)
 
 
-def write(path: Path, figures: dict[str, Any], aims: dict[str, Aim]) -> None:
+@contextlib.contextmanager
+def whole_job(path: Path) -> Generator[Target]:
+    with Job(path) as job:
+        keys = [f"--job.dump_folder={path}", f"--training.steps={STEPS}"]
+        job.spawn(SUPERVISOR, *COMMAND, "run", "rl_ft.toml", *keys)
+        yield Target(job, job.folder, groups=2, ranks=1, restart=lambda: None)
+        job.interrupt()
+        job.end()
+
+
+def kill_once(target: Target, point: str, rank: int) -> Kill:
+    commits: list[dict[str, Any]] = []
+    with EventTail(target.folder.events) as tail:
+
+        def trained_by(groups: int, steps: int) -> bool:
+            commits.extend(e for e in tail.read() if e["kind"] == "commit")
+            return [e["data"]["participants"] for e in commits[-steps:]] == [groups] * steps
+
+        target.run.wait_for(lambda: trained_by(target.groups, CALM_STEPS), "all groups to train")
+        step_s = statistics.median(
+            b["mono_s"] - a["mono_s"] for a, b in pairwise(commits[-CALM_STEPS:])
+        )
+        pids = {r.rank: r.pid for r in records(target.folder.phases) if r.name == VICTIM}
+        hit = strike(target.folder.events, VICTIM, point, pid=pids[str(rank)])
+        target.run.wait_for(lambda: trained_by(target.groups - 1, 2), "the survivors to train")
+    longest_s = max(
+        b["mono_s"] - a["mono_s"] for a, b in pairwise(commits) if b["mono_s"] > hit.mono_s
+    )
+    return Kill(hit.point, step_s, longest_s - step_s)
+
+
+def measure(path: Path, layout: str, points: Sequence[str]) -> Iterator[Kill]:
+    with whole_job(path) if layout == "job" else trainers(path, layout) as target:
+        target.run.wait_for(target.run.metrics, "the first commit")
+        for turn, point in enumerate(points):
+            if turn:
+                target.restart()
+            yield kill_once(target, point, rank=turn % 2 * (target.ranks - 1))
+        assert_each_step_once(target.run)
+
+
+def write(path: Path, rows: list[list[Any]], aims: dict[str, Aim]) -> None:
+    table = {"title": "Kills", "head": ["layout", "killed in", "step s", "added s"], "rows": rows}
     shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-    path.write_text(json.dumps({"figures": figures, "aims": shown}, indent=1) + "\n")
+    result = {"figures": LIMITS, "tables": [table], "aims": shown}
+    path.write_text(json.dumps(result, indent=1) + "\n")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--layouts", nargs="+", default=["2", "3", "2x2"])
-    parser.add_argument("--points", nargs="+", default=list(POINTS), choices=POINTS)
-    parser.add_argument("--repeats", type=int, default=2)
+    parser.add_argument("--layouts", nargs="+")
+    parser.add_argument("--points", nargs="+", choices=POINTS)
+    parser.add_argument("--repeats", type=int, default=1)
+    parser.add_argument("--quick", action="store_true", help="two groups, three points")
     parser.add_argument("--verify", action="store_true")
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     os.environ["TORCHTITAN_RL_FT_TOKEN"] = TOKEN
-    figures: dict[str, Any] = {k.split("__")[1]: v for k, v in shipped_limits().items()}
+    rows: list[list[Any]] = []
     aims: dict[str, Aim] = {}
     with tempfile.TemporaryDirectory() as temp:
-        for layout in args.layouts:
-            groups, _, ranks = layout.partition("x")
-            print(f"{groups} groups of {ranks or 1}")
-            folder = Path(temp) / layout
-            points = tuple(args.points)
-            stalls, step_s = measure(folder, int(groups), int(ranks or 1), points, args.repeats)
-            print(f"{'point':18} {'n':>3} {'median s':>9} {'most s':>7}")
-            for point in (p for p in POINTS if p in stalls):
-                values = stalls[point]
-                print(
-                    f"{point:18} {len(values):3} {statistics.median(values):9.3f} "
-                    f"{max(values):7.3f}"
-                )
-                figures[f"{layout}/{point}/median_s"] = statistics.median(values)
-                figures[f"{layout}/{point}/most_s"] = max(values)
-            print(f"an undisturbed step takes {step_s:.3f} s", flush=True)
-            figures[f"{layout}/calm_step_s"] = step_s
-            aims[f"{layout}/longest_stall_s"] = Aim(max(max(v) for v in stalls.values()), 3.0)
-            if args.out is not None:  # a long run: what is measured is kept
-                write(args.out, figures, aims)
-    return finish("replica_loss", figures, aims, verify=args.verify)
+        for layout in args.layouts or (LAYOUTS[:1] if args.quick else LAYOUTS):
+            few = args.quick or layout == "job" or "x" in layout
+            points = args.points or (MAIN_POINTS if few else POINTS)
+            added = []
+            for kill in measure(Path(temp) / layout, layout, points * args.repeats):
+                row = [layout, kill.point, f"{kill.step_s:.3f}", f"{kill.added_s:.3f}"]
+                print("{:5} killed in {:18} step {} s, added {} s".format(*row), flush=True)
+                rows.append(row)
+                added.append(kill.added_s)
+            aims[f"{layout}/most_added_s"] = Aim(max(added), AIM_S)
+            if args.out is not None:  # an interrupted run keeps its finished layouts
+                write(args.out, rows, aims)
+    return finish("replica_loss", LIMITS, aims, verify=args.verify)
 
 
 if __name__ == "__main__":

@@ -298,3 +298,20 @@ def test_a_group_that_is_started_by_hand_keeps_its_name(folder, monkeypatch):
     sections.fault_tolerance.ranks_per_group = 2
     assert trainer.main(SimpleNamespace(sections=sections)) == 0
     assert named == ["trainer-1"]
+
+
+@pytest.mark.parametrize("supervised", [True, False])
+def test_torchft_variables_count_only_by_hand(folder, monkeypatch, supervised):
+    given = {"TORCHFT_LIGHTHOUSE": "given", "TORCHFT_TIMEOUT_SEC": "1", "TORCHFT_USE_OTEL": "true"}
+    own = {"TORCHFT_LIGHTHOUSE": "own", "TORCHFT_USE_OTEL": "true"}
+    for role in ("lighthouse", "rollout", "serving"):
+        folder.register(role, "own")
+    sections = Sections()
+    sections.job.dump_folder, sections.fault_tolerance.enable = str(folder.path), True
+    attempt = {ATTEMPT_ENV: "1"} if supervised else {}
+    with monkeypatch.context() as patch, pytest.raises(SystemExit) as started:
+        patch.setattr(os, "environ", {TOKEN_ENV: "secret", **given, **attempt})
+        patch.setattr(os, "execve", lambda path, argv, env: sys.exit(env))
+        trainer.main(SimpleNamespace(sections=sections))
+    passed = {k: v for k, v in started.value.code.items() if k.startswith("TORCHFT_")}
+    assert passed == (own if supervised else given)

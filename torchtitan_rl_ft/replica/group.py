@@ -13,15 +13,21 @@ from typing import Any
 import torch
 import torchft
 from torch.distributed.distributed_c10d import AllToAllOptions, ReduceOp
+from torchft.coordination import LighthouseClient
+from torchft.manager import REPLICA_ID_KEY
 from torchtitan.experiments.torchft.config import FaultTolerance
 from torchtitan.experiments.torchft.manager import TorchFTManager
 
+from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.platform.heap import trim_heap
+from torchtitan_rl_ft.replica.lease_renewal import LeaseRenewal
 from torchtitan_rl_ft.replica.live_state import LiveState
 from torchtitan_rl_ft.replica.manager import Manager
+from torchtitan_rl_ft.replica.process_group import InterruptibleGloo
 from torchtitan_rl_ft.replica.rendezvous import RendezvousClient
 from torchtitan_rl_ft.replica.state_transport import StateTransport
-from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV
+from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
 
 logger = logging.getLogger(__name__)
 
@@ -114,6 +120,10 @@ class ReplicaGroup(TorchFTManager):
         self._manager: torchft.Manager | None = None
         self._client: RendezvousClient | None = None
         self._transport: StateTransport | None = None
+        run = os.environ.get(RUN_ENV)
+        self._leases = Leases(RunFolder(run)) if run else None
+        self._renewal: LeaseRenewal | None = None
+        self._broken = False  # a collective has failed since the last vote
         self._load_s = 0.0
         self.while_waiting: Callable[[], None] = lambda: None
         """Called periodically during a long wait for a quorum; it raises to give up."""
@@ -149,8 +159,7 @@ class ReplicaGroup(TorchFTManager):
             return
         c = self.config
         timeout = timedelta(seconds=c.manager_timeout_s)
-        # torchft takes its limits from the environment; ours are config.
-        host = os.environ.get("TORCHTITAN_RL_FT_HOST", "127.0.0.1")
+        host = loopback.advertised_host()
         rank = int(os.environ.get("RANK", "0"))
         self._transport = StateTransport(
             host,
@@ -160,9 +169,34 @@ class ReplicaGroup(TorchFTManager):
             port=c.heal_port,
             place=c.replica_id * c.ranks_per_group + rank,
         )
-        self._manager = Manager(
+        with loopback.manager_server():
+            self._manager = self._build_manager(host, timeout)
+        if self._leases is not None and rank == 0:
+            self._renewal = self._take_lease(self._leases, self._manager)
+        self._client = RendezvousClient(self._manager._client)
+        self._manager._client = self._client  # type: ignore[assignment]
+
+        def load(value: Any) -> None:
+            started_s = time.monotonic()
+            state.load_state_dict(value)
+            self._load_s = time.monotonic() - started_s
+
+        self._manager.register_state_dict_fn(STATE_KEY, load, state.state_dict)
+        self.set_step(step, batches_committed)
+        logger.info("torchft: step %d, %d batches committed", step, batches_committed)
+        if not loopback.on_one_host():
+            logger.warning(
+                "torchft's manager server and torch's store (rank 0 of each group) listen on all "
+                "interfaces and answer without credentials, kill calls included: keep their ports "
+                "behind a firewall"
+            )
+
+    def _build_manager(self, host: str, timeout: timedelta) -> torchft.Manager:
+        """TORCHFT_* variables override these limits; a supervised job has none set."""
+        c = self.config
+        return Manager(
             while_waiting=self.while_waiting,
-            pg=_process_group(c),
+            pg=_process_group(c, self.ended_members),
             min_replica_size=c.min_replica_size,
             load_state_dict=None,
             state_dict=None,
@@ -181,21 +215,19 @@ class ReplicaGroup(TorchFTManager):
             # Retries are counted by the trainer, while the members are unchanged.
             max_retries=None,
         )
-        self._client = RendezvousClient(self._manager._client)
-        self._manager._client = self._client  # type: ignore[assignment]
 
-        def load(value: Any) -> None:
-            started_s = time.monotonic()
-            state.load_state_dict(value)
-            self._load_s = time.monotonic() - started_s
+    def _take_lease(self, leases: Leases, manager: torchft.Manager) -> LeaseRenewal:
+        member = manager._store.get(REPLICA_ID_KEY).decode()
+        connect_timeout = timedelta(seconds=self.config.connect_timeout_s)
+        lighthouse = LighthouseClient(os.environ[LIGHTHOUSE_ENV], connect_timeout)
+        return LeaseRenewal(leases, member, lighthouse, self.config.heartbeat_interval_ms / 1000)
 
-        self._manager.register_state_dict_fn(STATE_KEY, load, state.state_dict)
-        self.set_step(step, batches_committed)
-        logger.info("torchft: step %d, %d batches committed", step, batches_committed)
-        logger.warning(
-            "torchft's manager server (rank 0 of each group) listens on all interfaces and answers "
-            "without credentials, kill calls included: keep its port behind a firewall"
-        )
+    def ended_members(self) -> list[str]:
+        """Names of the groups in the latest quorum that have died or left."""
+        latest = self._client.latest if self._client is not None else None
+        if latest is None or self._leases is None:
+            return []
+        return [trainer_name(m) for m in latest.replica_ids if self._leases.has_ended(m)]
 
     def set_step(self, step: int, batches_committed: int | None = None) -> None:
         """Tell torchft how many commits this state holds; 0 makes the next quorum heal it. Its
@@ -279,7 +311,7 @@ class ReplicaGroup(TorchFTManager):
         if self._manager is None:
             return lambda: None
         work = self._manager.allreduce(tensor, reduce_op=ReduceOp.SUM)
-        return lambda: _wait(work)
+        return lambda: self._wait(work)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Callable[[], None]:
         """Start sending row i of `sent` to the group of rank i and receiving row i of `received`
@@ -292,14 +324,22 @@ class ReplicaGroup(TorchFTManager):
         except Exception as e:
             self.report_error(e)
             return lambda: None
+        return lambda: self._wait(work)
 
-        def wait() -> None:
-            try:
-                work.wait()
-            except Exception as e:
-                self.report_error(e)
+    def _wait(self, work: Any) -> None:
+        try:
+            completed = work.wait()  # torchft's own work reports its error and returns False
+        except Exception as e:
+            self.report_error(e)
+            completed = False
+        self._broken |= not completed
 
-        return wait
+    def _disconnect(self, manager: torchft.Manager) -> None:
+        """Pass a failure on. In gloo's ring only the neighbours of a dead group see an error; the
+        rest wait for them until their timeout. The refusal makes all form a new process group."""
+        if (error := self.errored()) is not None and isinstance(manager._pg, InterruptibleGloo):
+            error.__traceback__ = None  # its frames hold the work, which keeps the sockets open
+            manager._pg.shutdown()
 
     def report_error(self, error: Exception) -> None:
         if self._manager is not None:
@@ -315,12 +355,18 @@ class ReplicaGroup(TorchFTManager):
         if self._manager is None:
             return local
         self.collective_failed = self._manager.errored() is not None
+        if self._broken:
+            self._broken = False
+            self._disconnect(self._manager)
         if not local and not self.collective_failed:
             self._manager.report_error(RuntimeError("this rank refuses the step"))
         return self._manager.should_commit()
 
     def leave(self) -> None:
-        """Stop beating, so that the other groups do not wait a heartbeat timeout for us."""
+        """Release the lease and stop beating, so that the other groups do not wait for us."""
+        if self._renewal is not None:
+            self._renewal.release()
+            self._renewal = None
         if self._manager is not None:
             self._manager.shutdown(wait=False)
             # Its sockets and threads must not outlive it: the process may begin again.
@@ -328,14 +374,10 @@ class ReplicaGroup(TorchFTManager):
             self._manager = self._client = None
 
 
-def _wait(work: Any) -> None:
-    work.wait()
-
-
-def _process_group(config: ReplicaGroup.Config) -> Any:
+def _process_group(config: ReplicaGroup.Config, ended: Callable[[], list[str]]) -> Any:
     timeout = timedelta(milliseconds=config.process_group_timeout_ms)
     if config.process_group == "gloo":
-        return torchft.ProcessGroupGloo(timeout=timeout)
+        return InterruptibleGloo(timeout, ended)
     if config.process_group == "nccl":
         return torchft.ProcessGroupNCCL(timeout=timeout)
     raise ValueError(

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import importlib.machinery
 import importlib.util
 import os
 import sys
+import threading
 import time
+from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.otel import export_events
+from torchtitan_rl_ft.roles.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 
 if TYPE_CHECKING:
@@ -23,8 +31,10 @@ if TYPE_CHECKING:
 
 HOST = "127.0.0.1"
 _REBIND_TIMEOUT_S = 10.0
+_CONNECT_TIMEOUT = timedelta(seconds=10)
 
 
+@functools.cache
 def load_extension() -> Any:
     """torchft's extension module alone: its servers and clients.
 
@@ -85,6 +95,19 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
         time.sleep(0.2)
 
 
+def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: threading.Event) -> None:
+    """Until `stop`. The supervisor's watcher replaces a lighthouse whose `phase` stands still."""
+    client = load_extension().LighthouseClient(url, _CONNECT_TIMEOUT)
+    while not stop.is_set():
+        phase.enter("running")
+        try:
+            for member in watch.poll(time.monotonic()):
+                client.heartbeat(member)
+        except (OSError, RuntimeError) as e:
+            print(f"torchtitan: warning: lighthouse: heartbeat not sent: {e}", file=sys.stderr)
+        stop.wait(INTERVAL_S)
+
+
 def main(resolved: Resolved) -> int:
     """Serve until SIGTERM. The caller's exit code."""
     stop = stop_event()
@@ -94,13 +117,16 @@ def main(resolved: Resolved) -> int:
         folder.events, run=folder.path.name, role="lighthouse", name="lighthouse", attempt=attempt
     )
     export_events(events, resolved.sections.otel, folder.token())
+    section = resolved.sections.fault_tolerance
+    short = replace(section, heartbeat_timeout_ms=server_timeout_ms(section))
     try:
-        server, url = start_at_former_port(resolved.sections.fault_tolerance, former_port(folder))
+        server, url = start_at_former_port(short, former_port(folder))
     except (ModuleNotFoundError, RuntimeError) as e:
         print(f"torchtitan: error: {e}", file=sys.stderr)
         return ExitCode.CONFIG if isinstance(e, ModuleNotFoundError) else ExitCode.FAILED
     folder.register("lighthouse", url)
     events.emit(Kind.READY, url=url)
-    stop.wait()
+    with contextlib.closing(PhaseFile(folder.phases, "lighthouse")) as phase:
+        _send_heartbeats(url, LeaseWatch(Leases(folder), section), phase, stop)
     server.shutdown()
     return ExitCode.DONE

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_port
-from torchtitan_rl_ft.observability.events import EventLog
+from torchtitan_rl_ft.observability.events import EventLog, Kind
 from torchtitan_rl_ft.observability.otel import export_events
 from torchtitan_rl_ft.roles.lifecycle import COMPLETE
 from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
@@ -51,6 +51,9 @@ RANK_EXIT_TIMEOUT_S = 10.0
 """Time that the other ranks get between SIGTERM and SIGKILL once the group is ending."""
 
 RANK_COMMAND = ("-m", "torchtitan_rl_ft.trainer.entry")
+
+TORCHFT_DIAGNOSTICS = ("TORCHFT_USE_OTEL", "TORCHFT_OTEL_", "TORCHFT_TRIGGER_FR_ON_ABORT")
+"""Prefixes of the only TORCHFT_* variables that reach the ranks of a supervised job."""
 
 _POLL_S = 0.1
 
@@ -121,6 +124,8 @@ def main(resolved: Resolved) -> int:
     folder = RunFolder(resolved.sections.job.dump_folder)
     standby = os.environ.get(STANDBY_ENV, "").partition(":")[0]
     name = standby or f"trainer-{section.replica_id}"
+    if ATTEMPT_ENV in os.environ:
+        _drop_torchft_variables(folder, name)
     try:
         lighthouse = _lighthouse_url(folder) if section.enable else None
         if ATTEMPT_ENV not in os.environ:  # by hand: nobody else is about to start these
@@ -182,6 +187,25 @@ def _regrouping(
         return None
     limits = RestartLimits(recovery.role_max_restarts, recovery.role_restart_window_s)
     return Regrouping(folder, name, limits, events, free_port)
+
+
+def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
+    """torchft prefers its variables to the lighthouse and the limits that the job gives it."""
+    stale = sorted(
+        key
+        for key in os.environ
+        if key.startswith("TORCHFT_") and not key.startswith(TORCHFT_DIAGNOSTICS)
+    )
+    if not stale:
+        return
+    for key in stale:
+        del os.environ[key]
+    with contextlib.closing(_events(folder, name)) as events:
+        events.emit(
+            Kind.WARN,
+            cause=f"ignoring {', '.join(stale)} in the environment: a supervised job uses its own "
+            "lighthouse and the keys of [fault_tolerance]",
+        )
 
 
 def _lighthouse_url(folder: RunFolder) -> str:

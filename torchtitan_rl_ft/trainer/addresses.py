@@ -42,7 +42,9 @@ def require_roles(run: RunFolder, names: tuple[str, ...]) -> None:
 
 
 def set_lighthouse(run: RunFolder) -> None:
-    """Point torchft at the run's lighthouse, unless the environment names one. Raises RunNotUp."""
+    """Point torchft at the run's lighthouse, unless the environment names one, and the replica
+    group at the run's leases. Raises RunNotUp."""
+    os.environ[RUN_ENV] = str(run.path)
     if os.environ.get(LIGHTHOUSE_ENV):
         return
     require_roles(run, ("lighthouse",))

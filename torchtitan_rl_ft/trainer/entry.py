@@ -27,7 +27,7 @@ def main() -> int:
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     # Imports make no garbage, and the collector takes a quarter of their time looking for it.
     gc.disable()
-    from torchtitan_rl_ft.platform import torchtitan_cpu
+    from torchtitan_rl_ft.platform import loopback, torchtitan_cpu
 
     torchtitan_cpu.install()
     import torchtitan.train
@@ -50,7 +50,7 @@ def main() -> int:
     sys.argv = [sys.argv[0], "--module", "torchtitan_rl_ft", "--config", "from_run", *sys.argv[1:]]
     try:
         standby.await_place(standby.IMPORTED)
-        _train(torchtitan.train.main)
+        _train(loopback.process_groups()(torchtitan.train.main))
     except (RunNotUp, ModelConfigError, FileNotFoundError) as e:
         print(f"torchtitan: trainer cannot start: {e}", file=sys.stderr)
         return ExitCode.CONFIG if isinstance(e, ModelConfigError) else ExitCode.FAILED

@@ -19,6 +19,7 @@ from typing import Any
 import torch.distributed as dist
 from aiohttp import web
 
+from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import (
     ATTEMPT_ENV,
@@ -133,8 +134,9 @@ async def _serve(name: str, run: RunFolder) -> Place:
 def _store(rank: int, ranks: int) -> dist.Store:
     """Raises RuntimeError in a call, in a rank other than 0, when rank 0 has died."""
     port = int(os.environ[STANDBY_PORT_ENV])
-    host = os.environ["MASTER_ADDR"]
-    return dist.TCPStore(host, port, ranks, is_master=rank == 0, wait_for_workers=False)
+    if rank == 0:
+        return loopback.serve_store(port)
+    return dist.TCPStore(os.environ["MASTER_ADDR"], port, ranks, wait_for_workers=False)
 
 
 def _ready(rank: int) -> str:

@@ -1,0 +1,70 @@
+"""Lease files, which tell a replica group that has ended from one that is only silent.
+
+The first rank of a group writes one file, named after the group's id in torchft, and touches it
+with each heartbeat. The lease has ended once the group releases it or its process is gone. A
+missing or unreadable file proves nothing, and neither does a pid on another host.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
+
+
+@dataclass(frozen=True)
+class Lease:
+    ended: bool
+    renewed_ns: int
+    """The file's modification time. Compare it only with earlier values: clocks may differ."""
+
+
+class Leases:
+    """The leases of one run. Methods that write raise OSError."""
+
+    def __init__(self, run: RunFolder) -> None:
+        self._folder = run.path / "leases"
+
+    def acquire(self, member: str) -> None:
+        me = ProcessId.current()
+        owner = {"host": socket.gethostname(), "pid": me.pid, "start_time": me.start_time}
+        write_atomic(self._path(member), json.dumps(owner).encode())
+
+    def renew(self, member: str) -> None:
+        try:
+            os.utime(self._path(member))
+        except FileNotFoundError:
+            self.acquire(member)
+
+    def release(self, member: str) -> None:
+        """Empty the file, which also works on a full disk."""
+        os.truncate(self._path(member), 0)
+
+    def remove(self, member: str) -> None:
+        self._path(member).unlink(missing_ok=True)
+
+    def members(self) -> list[str]:
+        return [path.stem for path in self._folder.glob("*.lease")]
+
+    def read(self, member: str) -> Lease | None:
+        path = self._path(member)
+        try:
+            owner = path.read_bytes()
+            return Lease(not owner or _is_gone(**json.loads(owner)), path.stat().st_mtime_ns)
+        except (OSError, ValueError, TypeError):
+            return None
+
+    def has_ended(self, member: str) -> bool:
+        lease = self.read(member)
+        return lease is not None and lease.ended
+
+    def _path(self, member: str) -> Path:
+        return self._folder / f"{member}.lease"
+
+
+def _is_gone(host: str, pid: int, start_time: float) -> bool:
+    return host == socket.gethostname() and not ProcessId(pid, start_time).alive()

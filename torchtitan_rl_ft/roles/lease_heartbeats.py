@@ -1,0 +1,51 @@
+"""Two heartbeat timeouts on torchft's lighthouse, which has one and cannot be told of an exit.
+
+The server runs with a short timeout. The lighthouse role sends it heartbeats on behalf of every
+group whose lease (host/leases.py) holds. A group that has ended drops out after the short timeout,
+and a silent one only after `fault_tolerance.heartbeat_timeout_ms`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.host.leases import Leases
+
+INTERVAL_S = 0.05
+MIN_SERVER_TIMEOUT_MS = 300
+MISSED_HEARTBEATS = 3
+KEEP_EXPIRED_S = 60.0
+"""Other groups read an ended lease to stop waiting for its owner."""
+
+
+def server_timeout_ms(section: FaultToleranceSection) -> int:
+    """Long enough for a running group to stay in by its own heartbeats."""
+    short_ms = max(MIN_SERVER_TIMEOUT_MS, MISSED_HEARTBEATS * section.heartbeat_interval_ms)
+    return min(short_ms, section.heartbeat_timeout_ms)
+
+
+class LeaseWatch:
+    """Decides on whose behalf heartbeats are sent."""
+
+    def __init__(self, leases: Leases, section: FaultToleranceSection) -> None:
+        self._leases = leases
+        self._valid_s = (section.heartbeat_timeout_ms - server_timeout_ms(section)) / 1000
+        self._first_seen_s: dict[tuple[str, int], float] = {}  # by member and renewal
+
+    def poll(self, now_s: float) -> list[str]:
+        """The members whose leases hold. Removes the files of long expired ones."""
+        before, self._first_seen_s = self._first_seen_s, {}
+        holding = []
+        for member in self._leases.members():
+            if (lease := self._leases.read(member)) is None:
+                continue
+            renewal = (member, lease.renewed_ns)
+            self._first_seen_s[renewal] = before.get(renewal, now_s)
+            silent_s = now_s - self._first_seen_s[renewal]
+            if not lease.ended and silent_s < self._valid_s:
+                holding.append(member)
+            elif silent_s > self._valid_s + KEEP_EXPIRED_S:
+                with contextlib.suppress(OSError):
+                    self._leases.remove(member)
+        return holding
