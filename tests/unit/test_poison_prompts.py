@@ -73,8 +73,8 @@ class Run:
 
     async def live(self):
         error, unjudged = None, 0
-        judge = await open_judge(self.job, self.context, print, lambda: 0)
         source = loading.load("source", "poison_plugins:TenPrompts", self.context)
+        judge = await open_judge(self.job, self.context, print, lambda: 0)
         sizes = {"groups": 4, "samples": 2, "steps": STEPS, "eval_prompts": 4}
         host = Host(Path("run"), ScriptedServing(), judge=judge, source=source, **sizes)
         loop = asyncio.create_task(host.loop.run())

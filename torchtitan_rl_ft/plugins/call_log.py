@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.plugins.stacks import intercept_exit
+from torchtitan_rl_ft.plugins.stacks import intercept_exit, real_exit
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 SLOT_BYTES = 64
@@ -69,7 +69,6 @@ class CallLog:
         self._undo.callback(faulthandler.disable)
         self._undo.callback(self.disarm)
         faulthandler.enable(self._stack)
-        self._exit = os._exit
         self._undo.enter_context(intercept_exit(self._on_exit))
 
     def begin(self, key: str) -> int:
@@ -99,7 +98,7 @@ class CallLog:
         with contextlib.suppress(OSError):
             os.write(self._stack, f"{cause}\n".encode())
         faulthandler.dump_traceback(self._stack)
-        self._exit(ExitCode.FAILED)
+        real_exit(ExitCode.FAILED)
 
     def close(self) -> None:
         self._undo.close()

@@ -19,6 +19,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.plugins.stacks import wrap_exit
 
 
 def find(key: str, spec: str) -> Any:
@@ -87,6 +88,7 @@ def _search_working_folder() -> None:
 
 
 def _import(spec: PluginSpec) -> ModuleType:
+    wrap_exit()
     _search_working_folder()
     if spec.is_file:
         return _import_file(Path(spec.location).resolve())

@@ -17,22 +17,31 @@ _FRAME = re.compile(r'File "(.*)", line (\S+) in (.*)')
 _CALLERS = "/torchtitan_rl_ft/rewards/"
 _OWN = "/torchtitan_rl_ft/plugins/"
 
+real_exit = os._exit
+_exit_hooks: dict[int, Callable[[int], None]] = {}  # by pid, so that forked children have none
+
+
+def _exit(status: int) -> NoReturn:
+    if hook := _exit_hooks.get(os.getpid()):
+        hook(status)
+    real_exit(status)
+
+
+def wrap_exit() -> None:
+    """Give `os._exit` the hook that Python lacks. Call this before importing a plug-in, which may
+    bind the function with `from os import _exit`."""
+    os._exit = _exit
+
 
 @contextlib.contextmanager
 def intercept_exit(before: Callable[[int], None]) -> Iterator[None]:
-    """Make `os._exit` call `before` first, except in forked children. Python has no hook for it."""
-    real_exit, pid = os._exit, os.getpid()
-
-    def _exit(status: int) -> NoReturn:
-        if os.getpid() == pid:
-            before(status)
-        real_exit(status)
-
-    os._exit = _exit
+    """Make `os._exit` in this process call `before` with its status."""
+    wrap_exit()
+    _exit_hooks[os.getpid()] = before
     try:
         yield
     finally:
-        os._exit = real_exit
+        _exit_hooks.pop(os.getpid(), None)
 
 
 def summarize(dump: str) -> str:

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.history import PluginHistory
+from torchtitan_rl_ft.plugins.stacks import summarize
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, Limits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.functions import InProcessReward, RewardFailed
@@ -119,7 +120,8 @@ def _recover(resolved: Resolved, warn: Callable[[str], None]) -> PluginHistory:
     history = PluginHistory(plugins_folder(run) / "history.json", code)
     for crash in take_crashes(run):
         if crash.dump:
-            logger.warning("the previous rollout process crashed:\n%s", crash.dump)
+            stack = summarize(crash.dump) if crash.calls else crash.dump
+            logger.warning("the previous rollout process crashed: %s", stack)
         for suspect in history.add_crash(crash):
             warn(
                 f"{suspect.message}. The prompt is dropped from now on; "
