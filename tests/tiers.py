@@ -33,6 +33,8 @@ EXTENDED = [
     "test_supervisor_stop.py",
     "test_transport_of_job.py",
     # Real trainers.
+    "test_ended_groups.py",
+    "test_trainer_isolation.py",
     "test_exactly_once.py",
     "test_packed_trainers.py",
     "test_trainer_checkpoints.py",
@@ -64,6 +66,7 @@ EXTENDED = [
     "test_gateway_real.py",
     # Serving over fake engines, weight transfer, and the status page.
     "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind",
+    "test_engine_scaling.py",
     "test_relays.py",
     "test_serving_detection.py",
     "test_engine_adoption.py",
