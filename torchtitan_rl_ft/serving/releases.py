@@ -131,14 +131,14 @@ class Releases:
         try:
             yield
         finally:
-            self._reading[key] -= 1
+            self._reading -= Counter([key])  # also removes the key after its last reader
 
     def needed(self) -> set[Key]:
         """Versions in the memory of relays that somebody reads, or that engines are to hold."""
         versions = {e.loading for e in self._pool.engines} | {self._shared.version}
         releases = (self._book.versions.of(v) for v in versions if v is not None)
         found = {Key(r.step, r.token) for r in releases if r is not None and not r.path}
-        return found | {key for key, readers in self._reading.items() if readers}
+        return found | set(self._reading)
 
     def folder_of(self, step: int, token: str) -> Path | None:
         """Where the weights of a state are on this node; None while no relay holds them.
