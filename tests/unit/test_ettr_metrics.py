@@ -46,9 +46,10 @@ def test_lines_tell_what_a_report_would(tmp_path):
             known = (found["ettr/strict_window"], found["ettr/paper_window"])
             assert known == pytest.approx(windows, abs=1e-5)
             whole = measure(log.events)
-            beside = [found[k] for k in KEYS[4:]]
+            beside = [found[k] for k in KEYS[4:7]]
             free = [whole.strict.fault_free, whole.paper.fault_free, whole.step_s]
             assert beside == pytest.approx(free, abs=1e-5)
+            assert found["degraded"] == 0
 
 
 def test_between_two_looks_a_line_costs_nothing(tmp_path):

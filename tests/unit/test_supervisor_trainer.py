@@ -262,8 +262,8 @@ def test_ranks_that_die_too_often_end_their_group(folder):
 def test_a_code_that_no_restart_mends_is_not_mended_by_one_of_the_rank(folder, code):
     limits = RestartLimits(max_restarts=9, window_s=100.0)
     regrouping = Regrouping(folder, "trainer-1", limits, EventList(), free_port)
-    assert not regrouping.may_restart(0, code)
     assert regrouping.may_restart(0, 1)
+    assert not regrouping.may_restart(0, code)
 
 
 def test_ranks_that_finish_are_not_waited_for_at_a_rendezvous(folder, monkeypatch):
