@@ -30,6 +30,12 @@ LAST_BIT = 2e-6
 """A CPU's matrix product may differ by as much with the shape of the batch."""
 
 
+@pytest.fixture(scope="module", autouse=True)
+def plain_weights(real_serving):
+    """The engines are shared, and other files leave weights whose logits round more coarsely."""
+    real_serving.until_served(real_serving.publish(0, token="5e" * 16)["version"])
+
+
 @pytest.mark.row("C8")
 def test_a_continued_sample_has_the_tokens_of_an_undisturbed_one(
     real_serving: ServingRole,
