@@ -8,6 +8,7 @@ from pathlib import Path
 
 EXTENDED = [
     # Whole jobs.
+    "test_poisoned_job.py",
     "test_elastic_job.py::test_below_a_minimum_the_job_saves_and_ends",
     "test_elastic_job.py::test_a_repeated_error_ends_the_job_which_resumes_from_its_last_commit",
     "test_model_families_real.py",
