@@ -331,3 +331,14 @@ def test_records_that_were_handed_out_do_not_change_any_more():
     found.add(log.events[-1])
     [after] = found.all()
     assert (before.done_s, before.total_s) == (None, 0.0) and after.total_s == 2.0
+
+
+def test_a_late_event_of_the_dead_rollout_role_does_not_end_its_outage():
+    log = job()
+    exit_(log, "rollout")
+    log.spawn("rollout")
+    log.now_s += 1.0
+    log.emit("rollout", Kind.SEAL, step=3, late=True)
+    log.now_s += 2.0
+    log.emit("rollout", Kind.ISSUE, groups=[9])
+    assert only(log).until_s == log.now_s

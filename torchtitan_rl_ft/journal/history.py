@@ -146,19 +146,21 @@ class History(Registry):
                         self._wall_s(),
                     ),
                 ).lastrowid
+                emit = self._outbox.put(
+                    db,
+                    Kind.COMMIT,
+                    cause="a lost report, told by the state itself" if adopted else None,
+                    step=record.step,
+                    batch=record.batch_id,
+                    token=record.token,
+                    participants=record.participants,
+                    quorum_id=record.quorum_id,
+                    shares=record.shares,
+                    reporter=reporter,
+                )
             assert commit_id is not None
             self._tokens.append(record.token)
-        self._events.emit(
-            Kind.COMMIT,
-            cause="a lost report, told by the state itself" if adopted else None,
-            step=record.step,
-            batch=record.batch_id,
-            token=record.token,
-            participants=record.participants,
-            quorum_id=record.quorum_id,
-            shares=record.shares,
-            reporter=reporter,
-        )
+        emit()
         self._changed()
         return commit_id
 
@@ -196,10 +198,16 @@ class History(Registry):
                     "UPDATE commits SET superseded_by = ? WHERE superseded_by IS NULL AND step > ?",
                     (rewind_id, to_step),
                 )
+                emit = self._outbox.put(
+                    db,
+                    Kind.SUPERSEDE,
+                    cause=reason,
+                    step=to_step,
+                    from_step=from_step,
+                    to_step=to_step,
+                )
             del self._tokens[to_step + 1 :]
-        self._events.emit(
-            Kind.SUPERSEDE, cause=reason, step=to_step, from_step=from_step, to_step=to_step
-        )
+        emit()
         self._changed()
 
     @property

@@ -23,21 +23,25 @@ class Registry(Tables):
 
     def add_checkpoint(self, checkpoint: CheckpointRef, saved_by: int | None = None) -> None:
         """A checkpoint is durable at its path. `saved_by`: the replica id of its group."""
+        emit = None
         with self._db.write() as db:
             added = db.execute(
                 "INSERT OR IGNORE INTO checkpoints (step, token, path, saved_wall_s)"
                 " VALUES (?, ?, ?, ?)",
                 (checkpoint.step, checkpoint.token, checkpoint.path, self._wall_s()),
             ).rowcount
-        if added:
+            if added:
+                emit = self._outbox.put(
+                    db,
+                    Kind.CHECKPOINT,
+                    step=checkpoint.step,
+                    path=checkpoint.path,
+                    token=checkpoint.token,
+                    saved_by=saved_by,
+                )
+        if emit is not None:
             self._checkpoints = self._load_checkpoints()
-            self._events.emit(
-                Kind.CHECKPOINT,
-                step=checkpoint.step,
-                path=checkpoint.path,
-                token=checkpoint.token,
-                saved_by=saved_by,
-            )
+            emit()
         self._changed()
 
     @property
@@ -52,13 +56,18 @@ class Registry(Tables):
 
     def add_published(self, version: int, state: State) -> None:
         """A policy version was announced; telling it again changes nothing."""
+        emit = None
         with self._db.write() as db:
             added = db.execute(
                 "INSERT OR IGNORE INTO published VALUES (?, ?, ?, ?)",
                 (version, state.step, state.token, self._wall_s()),
             ).rowcount
-        if added:
-            self._events.emit(Kind.PUBLISH, step=state.step, version=version, token=state.token)
+            if added:
+                emit = self._outbox.put(
+                    db, Kind.PUBLISH, step=state.step, version=version, token=state.token
+                )
+        if emit is not None:
+            emit()
         self._changed()
 
     def published(self) -> tuple[int, State] | None:

@@ -123,6 +123,7 @@ class Journal(History, Partials):
             db = Database(folder / FILE_NAME if durable else None)
             made = cls(db, lock, events, wall_s)
             made.forgetful = not durable
+            made._outbox.recover()
             return made
         except BaseException:
             lock.release()
@@ -172,8 +173,11 @@ class Journal(History, Partials):
         min_version: int | None = None,
         max_version: int | None = None,
         cursor: Any | None = None,
+        event_data: Mapping[str, Any] | None = None,
     ) -> None:
-        """Make the rolled-out samples of a pending group durable, with `cursor` when given."""
+        """Make the rolled-out samples of a pending group durable, with `cursor` when given.
+        With `event_data`, also emit an ACCEPT event that carries it."""
+        emit = None
         payload = save({k: np.ascontiguousarray(v) for k, v in samples.items()})
         with self._db.write() as db:
             _require(db, group_id, "pending")
@@ -192,6 +196,12 @@ class Journal(History, Partials):
             forget(db, group_id)
             if cursor is not None:
                 _save_cursor(db, cursor)
+            if event_data is not None:
+                emit = self._outbox.put(
+                    db, Kind.ACCEPT, version=min_version, group=group_id, **event_data
+                )
+        if emit is not None:
+            emit()
         self._changed()
 
     def accepted(self, limit: int | None = None) -> list[PromptGroup]:
@@ -218,7 +228,8 @@ class Journal(History, Partials):
                 (reason, self._wall_s(), group_id),
             )
             forget(db, group_id)
-        self._events.emit(Kind.DROP, cause=reason, group=group_id)
+            emit = self._outbox.put(db, Kind.DROP, cause=reason, group=group_id)
+        emit()
         self._changed()
 
     # Batches --------------------------------------------------------------------------------
@@ -261,8 +272,10 @@ class Journal(History, Partials):
                 db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (told,))
                 if cursor is not None:
                     _save_cursor(db, cursor)
+                emit = self._seal_event(db, info, group_ids)
             self._plan[info.step] = info.ref
-        self._tell_sealed(info, group_ids)
+        emit()
+        self._changed()
         return info
 
     def _dropped(self) -> list[tuple[str, int]]:
@@ -304,8 +317,10 @@ class Journal(History, Partials):
                         " changed_wall_s) VALUES (?, ?, 'sealed', ?, ?, ?)",
                         row,
                     )
+                emit = self._seal_event(db, info, list(prompts))
             self._plan[info.step] = info.ref
-        self._tell_sealed(info, list(prompts))
+        emit()
+        self._changed()
         return info
 
     def _planned(self, batch: SealedBatch, payload: bytes) -> SealedInfo:
@@ -314,8 +329,11 @@ class Journal(History, Partials):
             batch.batch_id, len(self._plan) + 1, digest(payload), batch.n_samples, batch.n_tokens
         )
 
-    def _tell_sealed(self, info: SealedInfo, group_ids: Sequence[int]) -> None:
-        self._events.emit(
+    def _seal_event(
+        self, db: sqlite3.Connection, info: SealedInfo, group_ids: Sequence[int]
+    ) -> Callable[[], None]:
+        return self._outbox.put(
+            db,
             Kind.SEAL,
             step=info.step,
             batch=info.batch_id,
@@ -324,7 +342,6 @@ class Journal(History, Partials):
             tokens=info.tokens,
             groups=list(group_ids),
         )
-        self._changed()
 
     def drop_batch(self, batch_id: int, reason: str) -> None:
         """Take a sealed batch that is not committed, and its groups, out for good. Batches
@@ -352,13 +369,15 @@ class Journal(History, Partials):
                 # In two moves: a primary key may not collide halfway through an UPDATE.
                 db.execute("UPDATE plan SET step = 1 - step WHERE step > ?", (step,))
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
+                ids = [g for (g,) in groups]
+                emit = self._outbox.put(
+                    db, Kind.DROP, cause=reason, step=step, batch=batch_id, groups=ids
+                )
             steps = sorted(s for s in self._plan if s > step)
             for later in steps:
                 self._plan[later - 1] = self._plan[later]
             del self._plan[max(self._plan)]
-        self._events.emit(
-            Kind.DROP, cause=reason, step=step, batch=batch_id, groups=[g for (g,) in groups]
-        )
+        emit()
         self._changed()
 
     def batch_bytes(self, batch_id: int) -> bytes:

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 
 from torchtitan_rl_ft.journal.database import Database
+from torchtitan_rl_ft.journal.outbox import Outbox
 from torchtitan_rl_ft.observability.events import EventSink
 
 
@@ -14,6 +15,7 @@ class Tables:
 
     def __init__(self, db: Database, events: EventSink, wall_s: Callable[[], float]) -> None:
         self._db, self._events, self._wall_s = db, events, wall_s
+        self._outbox = Outbox(db, events)
         self._mutex = threading.RLock()
         self._listeners: list[Callable[[], None]] = []
 

@@ -182,6 +182,10 @@ class EventLog:
         os.close(self._fd)
 
     @property
+    def path(self) -> Path:
+        return self._path
+
+    @property
     def about(self) -> dict[str, Any]:
         """What is the same in all its events."""
         return {

@@ -321,6 +321,8 @@ class Outages:
             self._done(event.name, event.mono_s)
 
     def _rollout(self, subject: _Subject, outage: Outage, event: Event) -> None:
+        if event.data.get("late"):  # its predecessor's work (journal/outbox.py)
+            return
         new = subject.respawned and outage.replaced_s is not None and event.kind is not Kind.READY
         works = event.kind is not Kind.PHASE or event.phase in ROLLOUT_WORKS
         if works and (new or subject.lifted_s is not None):

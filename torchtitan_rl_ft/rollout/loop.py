@@ -356,22 +356,20 @@ class RolloutLoop:
         if isinstance(result, Dropped):
             self._drop(group_id, result.reason)
             return
+        took_s = round(self._mono_s() - self._started_mono_s[group_id], 3)
+        trace = {} if result.trace is None else {"trace": result.trace}
         self._journal.accept(
             group_id,
             result.arrays,
             meta={"reward_log": result.reward_log},
             min_version=result.min_version,
             max_version=result.max_version,
+            event_data={"took_s": took_s, **trace},
         )
         self._accepted[group_id] = AcceptedGroup(
             group_id, result.arrays, result.min_version, result.max_version, result.reward_log
         )
         self._starvation.accepted()
-        took_s = round(self._mono_s() - self._started_mono_s[group_id], 3)
-        told: dict[str, Any] = {"group": group_id, "took_s": took_s, "trace": result.trace}
-        if result.trace is None:
-            del told["trace"]
-        self._events.emit(Kind.ACCEPT, version=result.min_version, **told)
 
     def _why_useless(self, oldest_version: int) -> str | None:
         """Why samples with tokens of that version can go into no batch any more, or None."""
