@@ -3,8 +3,10 @@ other than 0, and nothing left of what was started."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+import signal
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -12,7 +14,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from job_run import Job
+from job_run import SUPERVISOR, Job
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -82,8 +84,11 @@ def test_port_in_use(job):
     job.start("--recovery.role_max_restarts", "1")
     job.wait_for(lambda: job.folder.role("lighthouse"), "the lighthouse", 20)
     port = httpx.URL(job.folder.role("lighthouse").url).port
+    supervisor = job.processes[SUPERVISOR]
+    supervisor.send_signal(signal.SIGSTOP)  # or its next lighthouse may get the port first
     process.kill(job.process_of("lighthouse"))
     with taken(port):
+        supervisor.send_signal(signal.SIGCONT)
         error = failed(job, ExitCode.FAILED)
     assert error.startswith("torchtitan: error: lighthouse: exit code 1 (1 restarts within")
     assert str(job.folder.log_file("lighthouse", 2)) in error
@@ -93,14 +98,9 @@ def test_port_in_use(job):
 def taken(port: int) -> socket.socket:
     """A listener on `port`, as soon as its former owner is gone."""
     while True:
-        listener = socket.socket()
-        try:
-            listener.bind(("127.0.0.1", port))
-        except OSError:
-            listener.close()
-        else:
-            listener.listen()
-            return listener
+        with contextlib.suppress(OSError):
+            # This sets SO_REUSEADDR: the former owner's closed connections do not block the port.
+            return socket.create_server(("127.0.0.1", port))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small file system")
