@@ -70,6 +70,8 @@ async def test_a_quarantined_slot_recovers_as_the_standby(tmp_path, model):
         await pool.until(lambda: all(shown(pool, "given_up").values()))
         pool.service.pool.slots[1].policy.retry_now()
         await pool.until(lambda: shown(pool, "duty") == {0: "quarantined", 1: "active"})
+        # Slot 1 may have been promoted before it died. Then the duties say nothing of its retry.
+        await pool.until(lambda: pool.states() == ["retired", "stale"])
         assert await pool.service.scale(None) == {"engines": 1, "previous": 1}
         await pool.until(lambda: shown(pool, "duty") == {0: "standby", 1: "active"})
         await pool.publish(0)
