@@ -22,6 +22,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import SHM, Footprint
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.journal.audit import Audit, audit
+from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.observability.events import Event, Kind, read_events
 from torchtitan_rl_ft.observability.jsonl import read_jsonl
@@ -155,6 +156,11 @@ class Job:
 
     def audit(self) -> Audit:
         return audit(self.folder.journal)
+
+    def newest_checkpoint(self) -> int:
+        """Its step, read from disk: a kill may come between a save and its event."""
+        found = finder(self.folder.path / "checkpoint")()
+        return max(c.step for c in found if c.token is not None)
 
     def process_of(self, name: str) -> ProcessId:
         """The newest process of a role or an engine, by the event of its start."""

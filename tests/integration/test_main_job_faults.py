@@ -255,7 +255,7 @@ def test_interrupted_in_a_step_then_killed_then_finished(job):
     assert job.error_lines() == ["torchtitan: error: stopped by SIGINT"]
     assert job.left() == []
     check_history(job)
-    interrupted = batches(job)
+    interrupted, saved = batches(job), job.newest_checkpoint()
 
     job.start()
     assert job.end() == ExitCode.CONFIG
@@ -264,7 +264,7 @@ def test_interrupted_in_a_step_then_killed_then_finished(job):
 
     job.start(*LONG, "--recovery.auto_continue_train")
     job.wait_step(len(interrupted) + CHECKPOINT_INTERVAL + 2, 120)
-    check_resumed(job, interrupted)
+    check_resumed(job, interrupted, saved)
     kept = {name: job.process_of(name) for name in ("serving", *ENGINES)}
     versions = [e.version for e in job.events(Kind.PUBLISH) if e.role == "serving"]
     job.kill()
@@ -273,7 +273,11 @@ def test_interrupted_in_a_step_then_killed_then_finished(job):
     assert job.engine_statuses() == [200, 200]
     assert job.generate_status() == 503  # nobody owns it
     check_history(job, may_drop="too old")
-    killed = batches(job)
+    killed, saved = batches(job), job.newest_checkpoint()
+    counts = job.audit().counts
+    last_sealed = (counts["trained"] + counts["sealed"]) // GROUPS_PER_STEP
+    # The kill may have come between this batch's transaction and its event.
+    without_event = {last_sealed} - {e.step for e in job.events(Kind.SEAL)}
 
     # Another number of groups, the same engines.
     last = len(killed) + 3
@@ -281,7 +285,7 @@ def test_interrupted_in_a_step_then_killed_then_finished(job):
     job.start("--recovery.auto_continue_train", "--training.steps", str(last), *one_group)
     assert job.end(timeout_s=120) == ExitCode.DONE, job.story()
     assert job.left() == []  # the engines too
-    check_resumed(job, killed)
+    check_resumed(job, killed, saved)
     assert {name: job.process_of(name) for name in kept} == kept
     more = [e.version for e in job.events(Kind.PUBLISH) if e.role == "serving"]
     assert more[: len(versions)] == versions and more == sorted(more)
@@ -296,7 +300,7 @@ def test_interrupted_in_a_step_then_killed_then_finished(job):
     assert {state for state, n in found.counts.items() if n} <= {"trained", "dropped"}
     assert found.counts["trained"] == last * GROUPS_PER_STEP
     sealed = [e.step for e in job.events(Kind.SEAL)]
-    assert sealed == list(range(1, last + 1))  # none of them twice
+    assert sealed == [s for s in range(1, last + 1) if s not in without_event]  # none twice
 
 
 def batches(job: Job) -> dict[int, int]:
@@ -304,12 +308,11 @@ def batches(job: Job) -> dict[int, int]:
     return {c.step: c.batch_id for c in job.audit().history}
 
 
-def check_resumed(job: Job, before: dict[int, int]) -> None:
+def check_resumed(job: Job, before: dict[int, int], saved: int) -> None:
     """The last start took the newest checkpoint, and trained the same batches after it."""
     events = job.events()
     starts = ("resume", "reattach")
     at = max(i for i, e in enumerate(events) if e.kind is Kind.RUN and e.phase in starts)
-    saved = max(e.step for e in events[:at] if e.kind is Kind.CHECKPOINT)
     assert 0 < saved <= len(before)
     # The second group heals from the first, when that one is soon enough.
     assert {e.step for e in events[at:] if e.kind is Kind.RESTORE} == {saved}

@@ -75,7 +75,7 @@ def test_after_an_out_of_memory_kill_another_layout_goes_on_with_the_same_batche
         tip, sealed = job.step(), sealed_groups(job)
         digests = {e.data["batch"]: e.data["digest"] for e in job.events(Kind.SEAL)}
         started_mono_s = time.monotonic()
-        saved = max(e.step or 0 for e in job.events(Kind.CHECKPOINT))
+        saved = job.newest_checkpoint()
 
         job.start(*KEYS, *OTHER_LAYOUT, "--recovery.auto_continue_train")
         assert job.end(timeout_s=150) == ExitCode.DONE, job.story()

@@ -132,7 +132,7 @@ def test_everything_is_killed_and_goes_on_with_blank_engines(job: Job) -> None:
     assert job.left(within_s=10) == []
     before = job.audit()
     steps, versions = len(before.history), [e.version for e in job.events(Kind.PUBLISH)]
-    saved = max(e.step for e in job.events(Kind.CHECKPOINT))
+    saved = job.newest_checkpoint()
     began = time.monotonic()
     last = steps + 3
     job.start(*KEYS, "--training.steps", str(last), "--recovery.auto_continue_train")
