@@ -8,6 +8,7 @@ from job_run import Job
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.journal.checkpoints import folder_name
 from torchtitan_rl_ft.observability.events import Kind
 
 pytestmark = pytest.mark.timeout(400)
@@ -141,6 +142,9 @@ def test_below_a_minimum_the_job_saves_and_ends(job, lost, keys):
     )
     job.wait_step(3)
     kill_repeatedly(job, lost, 2)
+    last = job.events(Kind.COMMIT)[-1]
+    torn = job.folder.path / "checkpoint" / folder_name(last.step, last.data["token"])
+    torn.mkdir(exist_ok=True)  # as a group leaves it that dies while it saves
     assert job.end() == ExitCode.FAILED
     (error,) = job.error_lines()
     assert f"{lost}: killed by SIGKILL" in error

@@ -28,7 +28,12 @@ from torchtitan_rl_ft.journal.checkpoints import (
     write_marker,
 )
 from torchtitan_rl_ft.trainer import checkpoint
-from torchtitan_rl_ft.trainer.checkpoint_folder import FoldersDiffer, reading, require_same_folder
+from torchtitan_rl_ft.trainer.checkpoint_folder import (
+    FoldersDiffer,
+    WriteLock,
+    reading,
+    require_same_folder,
+)
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
 from torchtitan_rl_ft.trainer.random_state import RandomState, seed_all
@@ -74,6 +79,14 @@ def test_everything_comes_back_also_the_random_numbers(one_rank, tmp_path, async
     assert torch.equal(found.model.weight, weight)
     assert found.schedulers.schedulers[0].state_dict()["last_epoch"] == 1
     assert draws() == expected
+
+
+def test_a_checkpoint_is_locked_until_it_is_complete(one_rank, tmp_path):
+    trainer, other = saved_once(tmp_path, async_mode="async"), WriteLock()
+    assert not other.acquire(trainer.path())
+    trainer.manager.finish(wait=True)
+    assert other.acquire(trainer.path()) and flaw(trainer.path(), 1, "h1") is None
+    other.release()
 
 
 @pytest.mark.row("E9")

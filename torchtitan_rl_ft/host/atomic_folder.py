@@ -69,13 +69,15 @@ def _exchange(a: Path, b: Path) -> bool:
     return rename is not None and rename(*arguments) == 0
 
 
-def flock(fd: int, operation: int) -> None:
-    """`fcntl.flock`, except that it does nothing on a file system without locks (Lustre)."""
+def flock(fd: int, operation: int) -> bool:
+    """`fcntl.flock`, except that it returns False on a file system without locks (Lustre)."""
     try:
         fcntl.flock(fd, operation)
     except OSError as e:
         if e.errno not in (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK):
             raise
+        return False
+    return True
 
 
 @contextlib.contextmanager

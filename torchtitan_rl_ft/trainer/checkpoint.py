@@ -8,6 +8,7 @@ the random numbers of every rank, and what else was added by name (`add_part`).
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import shutil
@@ -46,7 +47,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.trainer.checkpoint_folder import Remover, require_same_folder
+from torchtitan_rl_ft.trainer.checkpoint_folder import Remover, WriteLock, require_same_folder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.random_state import RandomState
 
@@ -101,6 +102,7 @@ class RLCheckpointManager(CheckpointManager):
         # through checkpoints here, so switching them off does not switch healing off.
         self._hashing = ThreadPoolExecutor(1, "checkpoint-hash")
         self._remover = Remover()
+        self._writing = WriteLock()
         _require_pinnable(config)
         self._hf_dtype = config.export_dtype if config.last_save_in_hf else None
         if config.last_save_in_hf:  # converted from a full checkpoint, so the run can resume
@@ -240,6 +242,7 @@ class RLCheckpointManager(CheckpointManager):
         replaces the bound one."""
         self._exiting, self._duty = True, duty or self._duty
         try:
+            self.finish(wait=True)  # the save in flight may be of this step
             self.save(step)
             self.finish(wait=True)
         finally:
@@ -262,6 +265,9 @@ class RLCheckpointManager(CheckpointManager):
         marker = self._duty.marker()
         path = Path(self._create_checkpoint_id(curr_step))
         if self._link.is_speaker:
+            # The duty decides who writes, so a frozen former holder must not block this group.
+            with contextlib.suppress(OSError):  # the write reports it
+                self._writing.acquire(path)
             # Saved again, it must not look complete while it is overwritten.
             (path / MARKER).unlink(missing_ok=True)
         try:
@@ -325,6 +331,7 @@ class RLCheckpointManager(CheckpointManager):
         if reasons:
             self._give_up(save.marker, save.path, reasons[0])
             return
+        self._writing.release()
         removable = self._duty.saved(save.marker, str(save.path))
         if self._link.is_speaker:
             self._remover.remove([Path(path) for path in removable])
@@ -351,6 +358,7 @@ class RLCheckpointManager(CheckpointManager):
             free = shutil.disk_usage(there).free // 2**20
             reason = f"{reason} ({free} MiB are free in {there})"
             shutil.rmtree(path, ignore_errors=True)  # gives the space back
+            self._writing.release()
         self._duty.save_failed(marker.step, reason)
 
     def _purge_stale_checkpoints(self) -> None:
@@ -360,6 +368,7 @@ class RLCheckpointManager(CheckpointManager):
     def _close(self) -> None:
         self._hashing.shutdown()
         self._remover.wait()
+        self._writing.release()
         super()._close()
 
 

@@ -1,4 +1,4 @@
-"""The checkpoint folder as a rank sees it: the same for all, read and removed under a lock."""
+"""The checkpoint folder as a rank sees it: the same for all, and used under locks."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import socket
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+from typing import IO
 
 from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.journal.checkpoints import MARKER
@@ -19,6 +20,7 @@ from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
 ID_FILE = ".folder-id"
+LOCK_FILE = ".commit.lock"  # not listed in the marker, like all names with this prefix
 
 
 class FoldersDiffer(Exception):
@@ -50,6 +52,33 @@ def _folder_id(folder: Path) -> str:
             os.link(own, path)
         own.unlink()
     return path.read_text()
+
+
+class WriteLock:
+    """Shows other groups that a checkpoint is being written. The writer's death releases it."""
+
+    def __init__(self) -> None:
+        self._file: IO[str] | None = None
+
+    def acquire(self, checkpoint: Path) -> bool:
+        """Create the folder if needed, and lock it without waiting. On a file system without
+        locks, only the folder's creator succeeds. Raises OSError."""
+        self.release()
+        created = False
+        with contextlib.suppress(FileExistsError):
+            checkpoint.mkdir(parents=True)
+            created = True
+        with contextlib.ExitStack() as stack, contextlib.suppress(BlockingIOError):
+            file = stack.enter_context(open(checkpoint / LOCK_FILE, "a"))
+            if flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB) or created:
+                self._file = file
+                stack.pop_all()
+        return self._file is not None
+
+    def release(self) -> None:
+        if self._file is not None:
+            self._file.close()
+            self._file = None
 
 
 class Remover:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_rl_ft import fatal
-from torchtitan_rl_ft.journal.checkpoints import Marker, folder_name
+from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.observability.events import Kind
 from torchtitan_rl_ft.replica.group import NoQuorum
@@ -15,10 +16,13 @@ from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.trainer.addresses import role_url
 from torchtitan_rl_ft.trainer.checkpoint import RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint_folder import WriteLock
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 from torchtitan_rl_ft.trainer.refusals import TooManyRefusals
 from torchtitan_rl_ft.trainer.saving import Saving
 from torchtitan_rl_ft.trainer.stepper import NumericStop
+
+POLL_S = 0.1
 
 
 class JobFailed(Exception):
@@ -58,35 +62,54 @@ def leaves_state_intact(error: Exception) -> bool:
     return isinstance(error, BETWEEN_STEPS)
 
 
-def save_after_failure(checkpointer: RLCheckpointManager, saving: Saving, replica_id: int) -> None:
+def save_after_failure(
+    checkpointer: RLCheckpointManager, saving: Saving, replica_id: int, wait_s: float
+) -> None:
     """Collective over the group. It needs no ledger: the next one finds the checkpoint by its
-    marker."""
-    if not checkpointer.enable or saving.lineage.step == 0:
+    marker. If another group is writing the same state, this one waits up to `wait_s` and takes
+    over should that group die."""
+    at = saving.lineage
+    if not checkpointer.enable or at.step == 0:
         return
-    duty = _WithoutLedger(**vars(saving), folder=Path(checkpointer.folder), replica_id=replica_id)
+    duty = _WithoutLedger(
+        **vars(saving),
+        path=Path(checkpointer.folder) / folder_name(at.step, at.token),
+        replica_id=replica_id,
+        wait_s=wait_s,
+    )
     try:
-        checkpointer.save_for_exit(saving.lineage.step, duty)
+        checkpointer.save_for_exit(at.step, duty)
         saving.link.gather(None)  # the first rank that exits ends the others
     except (RuntimeError, OSError, PeerRankFailed) as e:  # a lost rank, a full disk
-        duty.save_failed(saving.lineage.step, str(e))
+        duty.save_failed(at.step, str(e))
+    finally:
+        duty.lock.release()
 
 
 @dataclass(frozen=True)
 class _WithoutLedger(Saving):
-    folder: Path
+    path: Path
     replica_id: int
+    wait_s: float
+    lock: WriteLock = field(default_factory=WriteLock)
 
     def claim(self) -> bool:
-        """The group that creates the checkpoint's folder writes it."""
+        """The group that locks an incomplete checkpoint writes it."""
         self.stepper.enter("checkpoint")
-        return self.link.ask(self._create_folder)
+        deadline_s = time.monotonic() + self.wait_s
+        while (granted := self.link.ask(lambda: self._try_claim(deadline_s))) is None:
+            time.sleep(POLL_S)
+        return granted
 
-    def _create_folder(self) -> bool:
+    def _try_claim(self, deadline_s: float) -> bool | None:
+        """None while another group is writing."""
         try:
-            (self.folder / folder_name(self.lineage.step, self.lineage.token)).mkdir(parents=True)
-        except FileExistsError:
+            locked = self.lock.acquire(self.path)
+        except FileNotFoundError:  # the other group gave up and removed the folder
+            locked = False
+        if (self.path / MARKER).exists():
             return False
-        return True
+        return locked if locked or time.monotonic() > deadline_s else None
 
     def saved(self, marker: Marker, path: str) -> list[str]:
         self.events.emit(Kind.CHECKPOINT, step=marker.step, path=path, saved_by=self.replica_id)

@@ -381,7 +381,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _save_after_failure(self) -> None:
         self.ft_manager.leave()
         last_save.save_after_failure(
-            self.checkpointer, self._saving, self.config.fault_tolerance.replica_id
+            self.checkpointer,
+            self._saving,
+            self.config.fault_tolerance.replica_id,
+            self.config.recovery.batch_wait_timeout_s,
         )
 
     _timeouts_shortened = False
