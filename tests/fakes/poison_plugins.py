@@ -65,6 +65,14 @@ def reward(question, answer):
     return sorting.reward(question, answer)
 
 
+def no_return(question, answer):
+    sorting.reward(question, answer)
+
+
+def first_prompt_only(question, answer):
+    return sorting.reward(question, answer) if (question.epoch, question.index) == (0, 0) else None
+
+
 async def async_reward(prompt, response):
     return reward(prompt, response)
 

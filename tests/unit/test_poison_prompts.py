@@ -177,6 +177,27 @@ def test_failing_on_everything_stops_early(run, where, function, how):
     assert "poison_plugins.py:" in done.error and "\n" not in done.error
 
 
+@pytest.mark.parametrize("keys", [(), WORKERS])
+def test_a_reward_that_never_gives_a_number_stops_early(run, keys):
+    done = run(*keys, "--rl.reward", "poison_plugins:no_return")
+    assert done.step <= 1
+    assert done.error.startswith("the reward (poison_plugins:no_return) failed on 8 prompts")
+    assert "no response got a number" in done.error and "rl.max_reward_failures" in done.error
+
+
+@pytest.mark.parametrize(
+    ("keys", "unjudged"),
+    [
+        (("--rl.reward", "poison_plugins:no_return,poison_plugins:reward"), 0),
+        (("--rl.reward", "poison_plugins:first_prompt_only"), 30),
+        (("--rl.reward", "poison_plugins:no_return", "--rl.max_reward_failures", "0"), 32),
+    ],
+)
+def test_none_is_no_failure_otherwise(run, keys, unjudged):
+    done = run(*keys)
+    assert (done.error, done.step, done.unjudged) == (None, STEPS, unjudged)
+
+
 def test_a_job_resumed_after_the_stop_has_no_quarantine(run):
     stopped = run("--rl.max_reward_failures", "2", reward={"*": "exits"})
     resumed = run("--rl.max_reward_failures", "2")

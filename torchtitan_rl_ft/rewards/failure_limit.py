@@ -75,7 +75,7 @@ class FailureLimit:
             result = await self._run(function, call)
         except (RewardFailed, Quarantined) as e:
             # The rollout loop limits dropped prompts; only the early stop is decided here.
-            if not held_out and self._is_initial(function):
+            if not held_out and self.is_initial(function):
                 await self._raised(function, prompt, e)
             raise
         if (error := error_of(result)) is None:
@@ -83,6 +83,10 @@ class FailureLimit:
         elif not held_out:
             await self._failed(function, prompt, error)
         return result
+
+    def is_initial(self, function: str) -> bool:
+        """Whether the limit for a function that has never succeeded applies."""
+        return bool(self._limits.initial) and function not in self._history.proven
 
     def close(self) -> None:
         """After a stop, the function was at fault and not the prompts: the next job starts anew."""
@@ -123,14 +127,11 @@ class FailureLimit:
             self._verdict = self._verdict or message
             raise RewardBroken(self._verdict)
 
-    def _is_initial(self, function: str) -> bool:
-        return bool(self._limits.initial) and function not in self._history.proven
-
     def _limit(self, function: str) -> int:
-        return self._limits.initial if self._is_initial(function) else self._limits.later
+        return self._limits.initial if self.is_initial(function) else self._limits.later
 
     def _message(self, function: str, count: int, prompt: str, error: str) -> str:
-        key = "rl.max_reward_failures" if self._is_initial(function) else "rl.max_dropped_batches"
+        key = "rl.max_reward_failures" if self.is_initial(function) else "rl.max_dropped_batches"
         return (
             f"{function} failed on {count} prompts in a row. On {prompt}: "
             f"{' '.join(error.split())}. Fix the function, or raise {key} if this is expected"

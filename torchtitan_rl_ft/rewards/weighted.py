@@ -7,6 +7,7 @@ import contextlib
 import functools
 import inspect
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -76,6 +77,14 @@ class WeightedRewards:
         self, prompt: Prompt, responses: Sequence[Response], *, held_out: bool = False
     ) -> Judged:
         """Raises RewardFailed, Quarantined, RewardBroken."""
+        call = functools.partial(self._judge, prompt, responses, held_out)
+        # One function may return None for most prompts, but their sum must yield a number.
+        name = f"the reward ({', '.join(term.spec for term in self.terms)})"
+        if self._limit is None or not self._limit.is_initial(name):
+            return await call()
+        return await self._limit.watch(name, prompt, call, error_of=_no_number, held_out=held_out)
+
+    async def _judge(self, prompt: Prompt, responses: Sequence[Response], held_out: bool) -> Judged:
         results = await asyncio.gather(
             *(self._scores(t, prompt, responses, held_out) for t in self.terms)
         )
@@ -117,6 +126,12 @@ def _label(spec: str) -> str:
 def _group_error(scores: Sequence[Score]) -> str | None:
     """The first error, if the function failed for every response."""
     return scores[0].error if all(score.error for score in scores) else None
+
+
+def _no_number(judged: Judged) -> str | None:
+    if any(math.isfinite(reward) for reward in judged.rewards):
+        return None
+    return "no response got a number (None, NaN and infinity leave a response unjudged)"
 
 
 async def open_rewards(
