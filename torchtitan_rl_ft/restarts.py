@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 MAX_PARKED_DOUBLINGS = 3
@@ -68,12 +68,12 @@ class RestartPolicy:
     def failed(self, now_s: float) -> Retry:
         """Record a failure and decide on the next start."""
         limits = self.limits
-        recent = [t for t in self._restarts_s if now_s - t <= limits.window_s]
-        self._restarts_s = [*recent, now_s]
+        recent = limits.recent(now_s, self._restarts_s)
+        self._restarts_s = [*self._restarts_s, now_s][-recent - 1 :]
         if not self.parked and not recent:
             self._times_parked = 0
-        if not self.parked and len(recent) < limits.max_restarts:
-            return Retry(limits.delay_s(len(recent)))
+        if not self.parked and recent < limits.max_restarts:
+            return Retry(limits.delay_s(recent))
         reason = f"{limits.max_restarts} restarts within {limits.window_s:g} s are used up"
         if limits.max_restarts == 0:
             return self.give_up(reason)
@@ -114,12 +114,20 @@ class RestartPolicy:
 
 
 class Minimum:
-    """How many processes of one kind the job needs, and how long it may lack them."""
+    """Which processes of one kind the job needs, and how long it may lack them."""
 
-    def __init__(self, count: int, timeout_s: float) -> None:
-        self.count, self.timeout_s = count, timeout_s
+    def __init__(
+        self, needed: int | Callable[[Sequence[RestartPolicy]], bool], timeout_s: float
+    ) -> None:
+        """`needed` is a count, or tells whether the given members are enough."""
+        self._needed, self.timeout_s = needed, timeout_s
         self._below_since_s = math.inf
         self._too_late: set[RestartPolicy] = set()  # their further retries do not count
+
+    def reset(self) -> None:
+        """Allow the whole timeout again."""
+        self._below_since_s = math.inf
+        self._too_late.clear()
 
     def expired(self, members: Sequence[RestartPolicy], now_s: float) -> bool:
         """Whether the job has to end. Call it periodically.
@@ -127,14 +135,21 @@ class Minimum:
         A retry that is running at the timeout may finish: a large model needs minutes to start.
         If too few members will ever be retried, there is nothing to wait for.
         """
-        if sum(not m.parked for m in members) >= self.count:
-            self._below_since_s = math.inf
-            self._too_late.clear()
+        if self._enough([m for m in members if not m.parked]):
+            self.reset()
             return False
         self._below_since_s = min(self._below_since_s, now_s)
-        if now_s - self._below_since_s >= self.timeout_s:
+        if self.timed_out(now_s):
             self._too_late.update(m for m in members if m.waiting)
-        lost = sum(
-            (m.parked and m in self._too_late) or (m.waiting and m.on_request) for m in members
-        )
-        return len(members) - lost < self.count
+        return not self._enough([m for m in members if not self._lost(m)])
+
+    def timed_out(self, now_s: float) -> bool:
+        return now_s - self._below_since_s >= self.timeout_s
+
+    def _lost(self, member: RestartPolicy) -> bool:
+        late = member.parked and member in self._too_late
+        return late or (member.waiting and member.on_request)
+
+    def _enough(self, members: Sequence[RestartPolicy]) -> bool:
+        needed = self._needed
+        return len(members) >= needed if isinstance(needed, int) else needed(members)

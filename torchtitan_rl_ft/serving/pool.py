@@ -6,11 +6,12 @@ import asyncio
 import bisect
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.config.groups import engine_groups
 from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.restarts import Minimum, RestartPolicy
 from torchtitan_rl_ft.serving.adoption import inherited_duties
 from torchtitan_rl_ft.serving.deregistration import Hook
 from torchtitan_rl_ft.serving.duties import TAKES_VERSIONS, Duty, Promotion, promotions
@@ -28,6 +29,8 @@ from torchtitan_rl_ft.serving.states import EngineState
 DRAIN_LIMIT_S = 5.0
 """After this, a leaver's requests continue elsewhere from the tokens that it has streamed."""
 
+FLOOR_CHECK_S = 0.1
+
 
 class PoolFailed(Exception):
     """Parked slots have kept the pool below `rollout.min_engines` for too long. `never_up`: no
@@ -44,7 +47,7 @@ class EnginePool:
         self.slots = [_slot(plan, shared) for plan in shared.plans]
         self._assigning: asyncio.Task[None] | None = None
         self._removals: dict[Slot, asyncio.Task[None]] = {}
-        self._below_since_s = math.inf
+        self._minimum = Minimum(lambda left: self._shortage(left) is None, math.inf)
         shared.engines = lambda: self.engines
 
     def plan(self, plans: Iterable[SlotPlan]) -> None:
@@ -111,7 +114,7 @@ class EnginePool:
 
     def retry_parked(self) -> None:
         """Retry parked slots now, and restart the time allowed below the minimum."""
-        self._below_since_s = math.inf
+        self._minimum.reset()
         for slot in self.members:
             slot.policy.retry_now()
 
@@ -302,30 +305,27 @@ class EnginePool:
             found.append(task.exception())
         return (f for f in found if f is not None)
 
-    def _shortage(self, without: Iterable[Slot]) -> str | None:
-        plans = [s.plan for s in self.members]
-        return shortage(plans, {s.index for s in without}, self._shared.rollout.min_engines)
+    def _shortage(self, left: Collection[RestartPolicy]) -> str | None:
+        """What is missing with only the slots of these policies."""
+        lost = {s.index for s in self.members if s.policy not in left}
+        return shortage([s.plan for s in self.members], lost, self._shared.rollout.min_engines)
 
     def _check_floor(self) -> float:
         """Returns the seconds until the next check is due. Raises PoolFailed."""
-        parked = [s for s in self.members if s.given_up is not None]
-        if (missing := self._shortage(parked)) is None:
-            self._below_since_s = math.inf
+        minimum, now_s = self._minimum, self._shared.clock()
+        minimum.timeout_s = self._shared.parking.below_minimum_timeout_s
+        policies = [s.policy for s in self.members]
+        if (missing := self._shortage({p for p in policies if not p.parked})) is None:
+            minimum.reset()
             return math.inf
-        cause = f"{missing}: {max(parked, key=lambda s: s.given_up_mono_s).given_up}"
         never_up = not any(s.came_up for s in self.slots)
-        if never_up or self._shortage(s for s in parked if s.policy.on_request):
-            raise PoolFailed(cause, never_up=never_up)
-        now_s, timeout_s = self._shared.clock(), self._shared.parking.below_minimum_timeout_s
-        self._below_since_s = min(self._below_since_s, now_s)
-        deadline_s = self._below_since_s + timeout_s
-        if now_s < deadline_s:
-            return deadline_s - now_s
-        # A retry that began in time may finish: a large model needs minutes to start.
-        if self._shortage(s for s in parked if s.engine is None or s.tried_mono_s > deadline_s):
-            waited = f"after {timeout_s:g} s (recovery.below_minimum_timeout_s)"
-            raise PoolFailed(f"{waited}, {cause}", never_up=False)
-        return math.inf
+        if not (never_up or minimum.expired(policies, now_s)):
+            return FLOOR_CHECK_S
+        last = max((s for s in self.members if s.given_up), key=lambda s: s.given_up_mono_s)
+        cause = f"{missing}: {last.given_up}"
+        if minimum.timed_out(now_s):
+            cause = f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), {cause}"
+        raise PoolFailed(cause, never_up=never_up)
 
 
 def _slot(plan: SlotPlan, shared: Shared) -> Slot:

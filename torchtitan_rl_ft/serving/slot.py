@@ -46,8 +46,6 @@ class Slot:
         self.given_up: str | None = None
         """Why the slot is parked. It stays parked until an engine serves or stands by here."""
         self.given_up_mono_s = 0.0
-        self.tried_mono_s = 0.0
-        """When the newest engine was started."""
         self.leaving = False
         self._came_up = False
         self._life: Life | None = None
@@ -316,7 +314,7 @@ class Slot:
         """Until the engine is retired."""
         self.lives += 1
         life = self._life = self._make_life(engine)
-        life.on_trial, self.tried_mono_s = self.policy.parked, self._shared.clock()
+        life.on_trial = self.policy.parked
         unparking = asyncio.create_task(self._unpark_when_working(engine))
         self._shared.changes.notify()
         try:
