@@ -121,6 +121,18 @@ async def test_requests_survive_changes_in_quick_succession(tmp_path, model):
         assert not pool.seen("fault") + pool.seen("restart") + pool.seen("exit", phase="fault")
 
 
+async def test_a_change_that_is_refused_during_a_drain_is_not_applied(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.serving.service.DRAIN_WAIT_S", 0.0)
+    async with open_pool(tmp_path, model) as pool:
+        await pool.publish(0)
+        await pool.service.scale(1)
+        with pytest.raises(ScaleRefused, match="still stopping engine-1"):
+            await pool.service.scale(3)
+        assert await pool.service.scale(None) == {"engines": 1, "previous": 1}
+        await until_serving(pool, 0)
+        assert [e["phase"] for e in pool.seen("scale")] == ["removed"]
+
+
 @pytest.mark.parametrize(
     ("settings", "engines", "message"),
     [

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.roles.supervised import Role
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.serving.scaling import DRAIN_WAIT_S
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +88,8 @@ class Scaler:
     async def _scale_engines(self, count: int) -> int:
         """Returns the previous count."""
         try:
-            return (await self._post("serving", "/v1/scale", {"engines": count}))["previous"]
+            answer = await self._post("serving", "/v1/scale", {"engines": count}, DRAIN_WAIT_S)
+            return answer["previous"]
         except RoleRefused as e:
             raise server.RequestError(e.status, str(e)) from e
         except RoleUnreachable as e:
@@ -129,10 +131,12 @@ class Scaler:
         except (RoleRefused, RoleUnreachable) as e:
             logger.warning("%s: %s", path, e)
 
-    async def _post(self, role: str, path: str, body: dict[str, Any]) -> Any:
+    async def _post(self, role: str, path: str, body: dict[str, Any], waits_s: float = 0.0) -> Any:
+        """`waits_s`: how long the route may wait before it answers."""
+
         def post() -> Any:
             client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._token)
             with contextlib.closing(client):
-                return client.post(path, body, deadline_s=ANSWER_TIMEOUT_S)
+                return client.post(path, body, deadline_s=waits_s + ANSWER_TIMEOUT_S)
 
         return await asyncio.to_thread(post)

@@ -24,6 +24,10 @@ from torchtitan_rl_ft.serving.slot import Slot
 
 FILE_NAME = "scale.json"
 
+DRAIN_WAIT_S = 15.0
+"""How long a request waits for earlier leavers. Callers wait longer, so that a request that they
+report as failed is not applied later."""
+
 
 class ScaleRefused(Exception):
     """The pool keeps its size; the message says why."""
@@ -91,10 +95,13 @@ class Scaling:
     def _active(self) -> list[Slot]:
         return [s for s in self._pool.members if s.plan.takes_versions and s.duty in TAKES_VERSIONS]
 
-    async def drained(self) -> None:
-        """Await this before a change: a leaver holds its number and devices until it exits."""
+    async def drained(self, timeout_s: float = math.inf) -> None:
+        """Await this before a change: a leaver holds its number and devices until it exits.
+        Raises ScaleRefused."""
         slots = self._pool.slots
-        await self._shared.changes.wait_until(lambda: not any(s.leaving for s in slots), math.inf)
+        await self._shared.changes.wait_until(lambda: not any(s.leaving for s in slots), timeout_s)
+        if leaving := [s.name for s in slots if s.leaving]:
+            raise ScaleRefused(f"still stopping {', '.join(leaving)}; try again in a moment")
 
     def _layout_problem(self) -> str | None:
         rollout = self._shared.rollout

@@ -44,8 +44,8 @@ from torchtitan_rl_ft.serving.releases import Announcement, Releases
 from torchtitan_rl_ft.serving.requests import GenerateRequest, RequestRejected
 from torchtitan_rl_ft.serving.router import Router
 from torchtitan_rl_ft.serving.samples import FROZEN_VERSION, Sample
+from torchtitan_rl_ft.serving.scaling import DRAIN_WAIT_S, ScaleRefused, Scaling
 from torchtitan_rl_ft.serving.scaling import FILE_NAME as SCALE_FILE
-from torchtitan_rl_ft.serving.scaling import ScaleRefused, Scaling
 from torchtitan_rl_ft.serving.shared import Shared, Target
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, checkpoint_manifest
@@ -245,7 +245,8 @@ class ServingService:
     async def scale(self, engines: int | None) -> dict[str, int]:
         """Set the number of policy engines (None keeps it) and retry everything that is parked.
         Raises ScaleRefused, OSError."""
-        await self._scaling.drained()
+        if engines is not None:
+            await self._scaling.drained(DRAIN_WAIT_S)
         if self._closing is not None:
             raise ScaleRefused("serving is shutting down")
         previous = self._scaling.count
