@@ -36,6 +36,7 @@ from torchtitan_rl_ft.weights.holder.settings import user_memory
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 CONFIG = "rl_ft_debug.toml"
 SUPERVISOR = "supervisor"
+FAKES = Path(__file__).parents[1] / "fakes"
 WATCH_INTERVAL_S = 0.5
 WAIT_S = 150.0  # only guards against a hang: on a busy machine a start takes over a minute
 
@@ -53,6 +54,7 @@ class Job:
         self.state = path.parent / "state"  # where the run's token is, outside the run folder
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("TORCHTITAN_RL_FT_")}
         self.env |= {"XDG_STATE_HOME": str(self.state), "OMP_NUM_THREADS": "1"}
+        self._held = path.parent / "held"
         self.footprint = Footprint(before=frozenset(SHM.glob("*")))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._output = path.parent / "output"
@@ -88,6 +90,27 @@ class Job:
         keys = ["--job.dump_folder", str(self.folder.path), *overrides]
         self.spawn(SUPERVISOR, *COMMAND, "run", "--job.config_file", CONFIG, *keys)
         return self
+
+    def start_with_both_engines(self, *overrides: str) -> Job:
+        """Like `start`, but no step is trained before both engines serve. Otherwise a job begins
+        with the first one, and may be many steps on when the second has started."""
+        self.hold_rewards()
+        self.start_holdable(*overrides)
+        self.wait_for_both_engines()
+        self.release_rewards()
+        return self
+
+    def start_holdable(self, *overrides: str) -> Job:
+        """Like `start`, with a reward that waits between `hold_rewards` and `release_rewards`."""
+        self.env["HELD_REWARDS"] = str(self._held)
+        self.import_from(FAKES)
+        return self.start("--rl.reward", "held_reward:reward", *overrides)
+
+    def hold_rewards(self) -> None:
+        self._held.touch()
+
+    def release_rewards(self) -> None:
+        self._held.unlink()
 
     def start_role(self, role: str, *overrides: str, name: str | None = None) -> None:
         """`torchtitan run --role`, as a scheduler would start it."""
@@ -187,6 +210,10 @@ class Job:
     def wait_event(self, kind: Kind, n: int = 1, timeout_s: float = WAIT_S, **data: Any) -> None:
         what = f"{n} {kind} events {data or ''}"
         self.wait_for(lambda: len(self.events(kind, **data)) >= n, what, timeout_s)
+
+    def wait_for_both_engines(self) -> None:
+        for engine in ("engine-0", "engine-1"):
+            self.wait_event(Kind.TRANSITION, subject=engine, new="serving")
 
     # The session ------------------------------------------------------------------------
 

@@ -36,7 +36,9 @@ IN_SERVICE = {"stale", "installing", "serving"}
 def test_a_configured_fault_is_a_real_crash_that_happens_once(tmp_path) -> None:
     with Job(tmp_path / "run") as job:
         plan = json.dumps([KILL, STOP, DARK, FAIL])
-        job.start("--training.steps", str(STEPS), "--chaos.enable", "--chaos.faults", plan, *NEVER)
+        job.start_with_both_engines(
+            "--training.steps", str(STEPS), "--chaos.enable", "--chaos.faults", plan, *NEVER
+        )
         job.wait_event(Kind.CHAOS, n=7, timeout_s=120)
         # The injector itself is restarted, and injects nothing again.
         faults.kill(job.process_of("chaos"))
