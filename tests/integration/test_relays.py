@@ -303,6 +303,25 @@ async def test_a_state_that_relays_gave_up_is_got_again_when_it_is_current_again
         assert answer["installed"] == [0] and len(answer["relays"]) == 2
 
 
+async def test_a_publish_that_another_one_displaces_is_answered_at_once(tmp_path, model):
+    """A paused group announces step 1 after its peer has announced step 2."""
+    async with open_pool(tmp_path, model, weights={}, engines=1) as pool, source(pool) as trainer:
+        await ready(pool)
+        older, newer = policy(pool, 1), policy(pool, 2)
+        await trainer.offer(older)
+        await trainer.offer(newer)
+        relay = (await until(pool, lambda all_: shown(all_, "relay-0")))["url"]
+        await ask(pool, relay, "/fault", {"fetch_status": 410})
+        displaced = asyncio.create_task(publish(pool, newer))
+        await pool.until(lambda: pool.service.relays.book.newest is not None)
+        late = asyncio.create_task(publish(pool, older))
+        status, answer = await displaced
+        assert status == 503 and "was announced meanwhile" in answer["error"]
+        await ask(pool, relay, "/fault", {"fetch_status": 0})
+        assert (await late)[1]["version"] == 1
+        assert (await publish(pool, newer))[1]["version"] == 2
+
+
 async def test_an_engine_is_not_kept_waiting_while_its_relay_gets_a_later_version(
     tmp_path: Path, model: Path
 ) -> None:

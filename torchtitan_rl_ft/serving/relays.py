@@ -431,15 +431,18 @@ class Relays:
             if (held := relay.holds(key)) is not None and Path(held.path) == path:
                 relay.distrust()
 
-    async def first(self, key: Key, deadline_s: float) -> Fetched:
-        """As soon as a relay holds it; it is the newest wanted one. Raises TransportFailed,
+    async def first(self, key: Key, deadline_s: float, *, while_newest: bool = False) -> Fetched:
+        """As soon as a relay holds it. Relays fetch only the newest wanted version, so with
+        `while_newest` the wait ends when another one is wanted. Raises TransportFailed,
         WeightsLost, WeightsInvalid when it is not what was announced."""
         clock = self.site.clock
         end, lost_at = clock() + deadline_s, math.inf
         for relay in self._relays:
             relay.invalid.pop(key, None)
         while not (holding := self.holding(key)):
-            now = clock()
+            now, newest = clock(), self.book.newest
+            if while_newest and newest is not None and newest.key != key:
+                raise ReleaseSuperseded(f"{newest.key} was announced meanwhile")
             if now >= end:
                 problems = "; ".join(r.problem for r in self._relays if r.problem)
                 raise TransportFailed(

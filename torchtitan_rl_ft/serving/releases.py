@@ -228,7 +228,8 @@ class Releases:
         asked.permit()
         relays.book.want(asked.key, asked.layout_digest, asked.nbytes)
         try:
-            fetched = await relays.first(asked.key, relays.site.weights.fetch_timeout_s)
+            timeout_s = relays.site.weights.fetch_timeout_s
+            fetched = await relays.first(asked.key, timeout_s, while_newest=True)
         except (TransportFailed, WeightsLost) as e:
             raise PublishLate(f"step {asked.step} not published yet: {e}") from e
         except WeightsInvalid as e:
