@@ -81,9 +81,12 @@ def test_everything_comes_back_also_the_random_numbers(one_rank, tmp_path, async
     assert draws() == expected
 
 
-def test_a_checkpoint_is_locked_until_it_is_complete(one_rank, tmp_path):
+def test_a_checkpoint_is_locked_until_it_is_complete(one_rank, tmp_path, monkeypatch):
+    go_on, mark_files = threading.Event(), checkpoint.mark_files
+    monkeypatch.setattr(checkpoint, "mark_files", lambda *a: go_on.wait(30) and mark_files(*a))
     trainer, other = saved_once(tmp_path, async_mode="async"), WriteLock()
     assert not other.acquire(trainer.path())
+    go_on.set()
     trainer.manager.finish(wait=True)
     assert other.acquire(trainer.path()) and flaw(trainer.path(), 1, "h1") is None
     other.release()
