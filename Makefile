@@ -6,11 +6,13 @@
 # make lint       style, types, layers
 #
 # The environment is .venv, or what VENV names. ARGS goes to the command: make run ARGS="--rl.seed 1"
+# AREA limits `test` and `test-all` to folders of tests/: make test AREA=serving
 
 SHELL := /bin/bash
 VENV ?= .venv
 PYTHON ?= python3
 ARGS ?=
+AREA ?=
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 
 # What the environment depends on: the interpreter, pyproject.toml up to its tool settings, and
@@ -26,8 +28,8 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --progre
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: run demo test test-all test-extended test-left-out test-unit
-.PHONY: soak slurm lint format rows wheel environment environment-key clean
+.PHONY: run demo test test-all test-extended test-left-out
+.PHONY: soak slurm lint format wheel environment environment-key clean
 
 run: environment
 	@$(BIN)/torchtitan run --job.config_file rl_ft.toml --job.dump_folder $(RUN_FOLDER) $(ARGS)
@@ -43,10 +45,10 @@ REGULAR := not soak and not slurm
 LEFT_OUT := outputs/ci-left-out.txt
 
 test: environment
-	@$(PYTEST) -m "$(REGULAR) and not extended" $(ARGS)
+	@$(PYTEST) -m "$(REGULAR) and not extended" $(AREA:%=tests/%) $(ARGS)
 
 test-all: environment
-	@$(PYTEST) -m "$(REGULAR)" $(ARGS)
+	@$(PYTEST) -m "$(REGULAR)" $(AREA:%=tests/%) $(ARGS)
 
 test-extended: environment
 	@$(PYTEST) -m "$(REGULAR) and extended" $(ARGS)
@@ -55,9 +57,6 @@ test-left-out: environment
 	@[ -f $(LEFT_OUT) ] || { echo "$(LEFT_OUT) does not exist: run .ci/run first"; exit 1; }
 	@if [ -s $(LEFT_OUT) ]; then $(PYTEST) -m "$(REGULAR) and extended" @$(LEFT_OUT) $(ARGS); \
 		else echo ".ci/run left nothing out"; fi
-
-test-unit: environment
-	@$(BIN)/python -m pytest -q tests/unit $(ARGS)
 
 soak: environment
 	@mkdir -p benchmarks/results
@@ -83,9 +82,6 @@ lint: environment
 format: environment
 	@$(BIN)/ruff check --fix --quiet .
 	@$(BIN)/ruff format --quiet .
-
-rows: environment
-	@$(BIN)/python tools/rows.py
 
 wheel: environment
 	@$(BIN)/python -m build --wheel --no-isolation --outdir dist . >$(VENV)/wheel.log || { cat $(VENV)/wheel.log; exit 1; }

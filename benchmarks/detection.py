@@ -47,10 +47,10 @@ from report import Aim, finish
 from serving_pool import open_pool
 
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.engines.launch import SGLangLauncher
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
-from torchtitan_rl_ft.observability.events import EventList
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.serving.launch import SGLangLauncher
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 

@@ -22,17 +22,17 @@ from policies import token_of, write_policy  # noqa: E402
 from torchtitan_rl_ft.chaos import faults  # noqa: E402
 from torchtitan_rl_ft.chaos.proxy import TcpProxy  # noqa: E402
 from torchtitan_rl_ft.chaos.targets import WORKER_TITLES, titled  # noqa: E402
+from torchtitan_rl_ft.engines.engine import Engine  # noqa: E402
+from torchtitan_rl_ft.engines.states import EngineState  # noqa: E402
+from torchtitan_rl_ft.engines.updates import quiet  # noqa: E402
 from torchtitan_rl_ft.host import process  # noqa: E402
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder  # noqa: E402
-from torchtitan_rl_ft.serving.engine import Engine  # noqa: E402
-from torchtitan_rl_ft.serving.requests import (  # noqa: E402
+from torchtitan_rl_ft.samples import (  # noqa: E402
     GenerateRequest,
     RequestFailed,
     RequestRejected,
 )
 from torchtitan_rl_ft.serving.service import ServingService  # noqa: E402
-from torchtitan_rl_ft.serving.states import EngineState  # noqa: E402
-from torchtitan_rl_ft.serving.updates import quiet  # noqa: E402
 
 INTERVAL_S, TIMEOUT_S = 1.0, 2.0
 LONG_PROMPT = 30_000
@@ -79,7 +79,7 @@ class Bench:
         self.asked += 1
         sampling: dict[str, object] = {"max_new_tokens": tokens, "ignore_eos": True}
         with contextlib.suppress(RequestFailed, RequestRejected):
-            await self.service.generate(
+            await self.service.sampler.generate(
                 GenerateRequest(f"r{self.asked}", list(prompt), n, sampling, None, 60.0)
             )
 

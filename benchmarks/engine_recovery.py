@@ -31,16 +31,16 @@ import aiohttp
 from report import Aim, finish, transport_of
 
 ROOT = Path(__file__).parents[1]
-sys.path[:0] = [str(ROOT / "tests" / "fakes"), str(ROOT / "tests" / "integration")]
+sys.path[:0] = [str(ROOT / "tests" / "fakes"), str(ROOT / "tests" / "support")]
 from job_run import Job  # noqa: E402
 from policies import token_of, write_policy  # noqa: E402
 
 from torchtitan_rl_ft.config.sections import RolloutSection  # noqa: E402
+from torchtitan_rl_ft.engines.launch import SGLangLauncher, has_accelerator  # noqa: E402
+from torchtitan_rl_ft.events.log import EventList, Kind  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
-from torchtitan_rl_ft.observability.events import EventList, Kind  # noqa: E402
 from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
-from torchtitan_rl_ft.serving.launch import SGLangLauncher, has_accelerator  # noqa: E402
-from torchtitan_rl_ft.serving.requests import GenerateRequest  # noqa: E402
+from torchtitan_rl_ft.samples import GenerateRequest  # noqa: E402
 from torchtitan_rl_ft.serving.service import ServingService  # noqa: E402
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport  # noqa: E402
 
@@ -117,7 +117,7 @@ class Bench:
         while True:
             count += 1
             request = GenerateRequest(f"{caller}-{count}", [3, 4, 5], 4, sampling, None, LIMIT_S)
-            samples = await self._service.generate(request)
+            samples = await self._service.sampler.generate(request)
             assert {v for s in samples for v in s.versions} == {self._service.version}
 
 

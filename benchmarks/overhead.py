@@ -39,7 +39,7 @@ import psutil
 from benchmarks.live.arms import LOADS
 from benchmarks.live.driver import Job
 from benchmarks.report import Aim, finish, transport_of
-from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import write_atomic
 
 ROOT = Path(__file__).parents[1]

@@ -25,11 +25,11 @@ from report import Aim, also_written_to, finish
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.rows import micro_batches, row_length
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
-from torchtitan_rl_ft.trainer.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.packing import pack, plan_rows
-from torchtitan_rl_ft.trainer.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.rows import micro_batches, row_length
 
 VOCAB, SYSTEM, PROMPT, ANSWER, SAMPLES = 49152, 24, 45, 8, 8
 

@@ -25,11 +25,11 @@ import aiohttp
 import numpy as np
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "integration"))
-from conftest import TOKEN, ServingRole, serving_role  # noqa: E402
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+from serving_role import TOKEN, ServingRole, serving_role  # noqa: E402
 
+from torchtitan_rl_ft.events.log import EventList  # noqa: E402
 from torchtitan_rl_ft.journal.store import Journal, NewGroup  # noqa: E402
-from torchtitan_rl_ft.observability.events import EventList  # noqa: E402
 from torchtitan_rl_ft.rollout.generation import GenerateRequest, ServingClient  # noqa: E402
 from torchtitan_rl_ft.rollout.partials import PartialKeeper  # noqa: E402
 

@@ -29,8 +29,8 @@ from run_host import made_up_batch  # noqa: E402
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.config_registry import base, finished  # noqa: E402
 from torchtitan_rl_ft.journal.views import prefix_views  # noqa: E402
-from torchtitan_rl_ft.trainer.packed_loss import packed_loss  # noqa: E402
-from torchtitan_rl_ft.trainer.packing import pack, plan_rows  # noqa: E402
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss  # noqa: E402
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import without_needless_fsdp  # noqa: E402
 
 SHAPE = [int(v) for v in sys.argv[4:7]]

@@ -29,7 +29,7 @@ from typing import Any
 from report import Aim, finish
 
 ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT / "tests" / "integration"))
+sys.path.insert(0, str(ROOT / "tests" / "support"))
 from job_run import COMMAND, SUPERVISOR, Job  # noqa: E402
 from phase_strike import POINTS, EventTail, strike  # noqa: E402
 from trainer_run import TOKEN, TrainerRun, assert_each_step_once  # noqa: E402

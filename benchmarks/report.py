@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.observability.events import Event
+    from torchtitan_rl_ft.events.log import Event
 
 
 @dataclass(frozen=True)

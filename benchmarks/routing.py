@@ -19,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "integration"))
-from conftest import ServingRole, serving_role  # noqa: E402
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+from serving_role import ServingRole, serving_role  # noqa: E402
 
 SAMPLES = 4
 SAMPLING = {"max_new_tokens": 16, "ignore_eos": True}

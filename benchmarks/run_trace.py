@@ -25,9 +25,9 @@ from typing import Any
 
 from report import Aim, finish
 
-from torchtitan_rl_ft.observability.events import EventLog, Kind
+from torchtitan_rl_ft.engines.sample_times import LegTimes
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
-from torchtitan_rl_ft.serving.sample_times import LegTimes
 
 SAMPLES_PER_GROUP, GROUPS_PER_STEP = 16, 64
 MESSAGES = 8

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "integration"))
-from conftest import ServingRole, serving_role  # noqa: E402
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+from serving_role import ServingRole, serving_role  # noqa: E402
 
 WORK = {"128 x 16": (16, 8, 16), "32 x 256": (4, 8, 256)}
 """Groups asked for at once, samples of a group, tokens of a sample."""

@@ -23,7 +23,7 @@ from pathlib import Path
 from report import Aim, also_written_to, finish
 
 ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT / "tests" / "integration"))
+sys.path.insert(0, str(ROOT / "tests" / "support"))
 from trainer_run import TOKEN, TrainerRun  # noqa: E402
 
 from torchtitan_rl_ft.host.ports import free_port  # noqa: E402

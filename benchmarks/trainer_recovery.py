@@ -41,12 +41,12 @@ from typing import Any
 from report import Aim, finish, transport_of
 
 ROOT = Path(__file__).parents[1]
-sys.path[:0] = [str(ROOT / "tests" / "integration")]
+sys.path[:0] = [str(ROOT / "tests" / "support")]
 PROBED_JOB = str(ROOT / "tests" / "fakes" / "probed_job.py")
 from job_run import SUPERVISOR, Job  # noqa: E402
 
+from torchtitan_rl_ft.events.log import Event, Kind, read_events  # noqa: E402
 from torchtitan_rl_ft.host import process  # noqa: E402
-from torchtitan_rl_ft.observability.events import Event, Kind, read_events  # noqa: E402
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic  # noqa: E402
 
 GROUP = "trainer-1"

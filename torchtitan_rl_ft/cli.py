@@ -31,7 +31,7 @@ from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.roles.status import Target
+    from torchtitan_rl_ft.commands.status import Target
 
 __all__ = ["ROLES", "main", "role_module"]
 
@@ -141,7 +141,7 @@ def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
-    from torchtitan_rl_ft.roles import status
+    from torchtitan_rl_ft.commands import status
 
     with _session_errors(), while_read():
         status.main_status(_target(args.target, overrides), args.json)
@@ -165,7 +165,7 @@ def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _stop(args: argparse.Namespace, overrides: list[Override]) -> int:
-    from torchtitan_rl_ft.roles import status
+    from torchtitan_rl_ft.commands import status
 
     with _session_errors():
         target = _target(args.target, overrides)
@@ -179,7 +179,7 @@ def _stop(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.journal.errors import JournalError
-    from torchtitan_rl_ft.roles import report
+    from torchtitan_rl_ft.reports import report
 
     if args.run is not None:
         folder = RunFolder(args.run)
@@ -232,7 +232,7 @@ def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
-    from torchtitan_rl_ft.roles import doctor
+    from torchtitan_rl_ft.commands import doctor
 
     if args.file is not None:
         overrides = [Override("job.config_file", args.file), *overrides]
@@ -255,7 +255,7 @@ def _session_errors() -> Generator[None]:
 def _target(name: str | None, overrides: list[Override]) -> Target | None:
     """What `status` and `stop` are about; None when nothing is named and the default run folder
     holds no job."""
-    from torchtitan_rl_ft.roles.status import Target
+    from torchtitan_rl_ft.commands.status import Target
 
     if name is not None:
         return Target.of(name)

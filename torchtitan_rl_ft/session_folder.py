@@ -5,11 +5,11 @@ be kept for the next one. All of it is on one host, so its folder is outside the
 
     $XDG_STATE_HOME/torchtitan_rl_ft/sessions/<id>/
         session.json    who serves, who owns, what may not change (written by serving alone)
-        engines.json    what engines hold (written by serving/engine_records.py)
-        scale.json      the slots of a pool that was scaled (written by serving/scaling.py)
+        engines.json    what engines hold (written by engines/records.py)
+        scale.json      the slots of a pool that was scaled (written by engines/scaling.py)
         token           secret of the HTTP routes, mode 0600
         serving.lock    held by the serving process while it lives
-        warden.lock     held by the warden (serving/warden.py)
+        warden.lock     held by the warden (serving/session/reaper.py)
 
 Standard library only: the warden reads it too.
 """
@@ -201,7 +201,7 @@ class SessionFolder:
 
     @property
     def engines(self) -> Path:
-        """The file of serving/engine_records.py."""
+        """The file of engines/records.py."""
         return self.path / "engines.json"
 
     # Record -----------------------------------------------------------------------------

@@ -15,11 +15,11 @@ from benchmarks.live.arms import LOADS, Arm, config_hash
 from benchmarks.live.driver import DISCARDED, Ran, Restart
 from benchmarks.live.trace import TraceFault
 from benchmarks.report import transport_of
+from torchtitan_rl_ft.events.ettr import Ettr, measure
+from torchtitan_rl_ft.events.lives import lives
+from torchtitan_rl_ft.events.log import Event, Kind, read_events
+from torchtitan_rl_ft.events.outage import PHASES, Outage
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
-from torchtitan_rl_ft.observability.ettr import Ettr, measure
-from torchtitan_rl_ft.observability.events import Event, Kind, read_events
-from torchtitan_rl_ft.observability.lives import lives
-from torchtitan_rl_ft.observability.outage import PHASES, Outage
 from torchtitan_rl_ft.run_folder import RunFolder
 
 TOO_OLD = "too old"

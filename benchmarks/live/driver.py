@@ -24,14 +24,14 @@ from torchtitan_rl_ft.chaos.injector import Injector
 from torchtitan_rl_ft.chaos.memory import Memory
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.host import parent_bound, process
 from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.observability.events import EventLog, Kind
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
-sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "integration")]
+sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
 from job_run import SUPERVISOR  # noqa: E402
 from job_run import Job as TestJob  # noqa: E402
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from benchmarks.simulator.parameters import INSPECTION_S, Cause, Symptom
+from torchtitan_rl_ft.engines import verdict
+from torchtitan_rl_ft.engines.prober import REFUSED_DELAY_S
+from torchtitan_rl_ft.engines.states import EngineState
+from torchtitan_rl_ft.engines.verdict import Health, Observation
 from torchtitan_rl_ft.host import phase_limits
 from torchtitan_rl_ft.host.phase_file import PhaseRecord
-from torchtitan_rl_ft.serving import verdict
-from torchtitan_rl_ft.serving.prober import REFUSED_DELAY_S
-from torchtitan_rl_ft.serving.states import EngineState
-from torchtitan_rl_ft.serving.verdict import Health, Observation
 
 LOOK_S = 1.0
 """Between two looks of the watcher of ranks."""

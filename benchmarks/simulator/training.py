@@ -34,7 +34,7 @@ IDLE = GONE | {Trainer.SAVING}
 
 @dataclass
 class Account:
-    """Seconds. `paper`: as `observability/ettr.py` measures it on live runs. `credit`: RobustRL's
+    """Seconds. `paper`: as `events/ettr.py` measures it on live runs. `credit`: RobustRL's
     own words taken literally, for its figures: every compute stage counts, done again or not, and
     while trainers restart or save, rollouts' share of the machines as long as rollouts live,
     whether or not the bound on their age lets them generate. `trainer`: by what

@@ -23,8 +23,8 @@ from benchmarks.simulator.failures import Fault, Role
 from benchmarks.simulator.job import Result
 from benchmarks.simulator.strategies.full_restart import FullRestart
 from benchmarks.simulator.strategies.role_isolated import RoleIsolated
-from torchtitan_rl_ft.escalation import RestartLimits
 from torchtitan_rl_ft.rollout.schedule import Mode
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 TOLERANCE_POINTS = 5.0
 OUTAGE_PHASES = ("detect", "restart", "reconnect")

@@ -24,7 +24,7 @@ from benchmarks.soak.watch import Failed, Watch
 from torchtitan_rl_ft.chaos import engine_wrapper
 from torchtitan_rl_ft.chaos.plan import Fault, parse_deed
 from torchtitan_rl_ft.chaos.targets import Targets
-from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind
+from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
 
 ENDLESS_STEPS = 1_000_000
 PROGRESS_STEPS = 4

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.chaos import engine_wrapper, faults
 from torchtitan_rl_ft.chaos.holds import Holds, NotPossible
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind, kind_of
 from torchtitan_rl_ft.chaos.targets import Victim
-from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.run_folder import RunFolder
 
 LOOK_S = 0.1

@@ -8,10 +8,10 @@ from typing import Any
 
 from benchmarks.live.driver import Job
 from benchmarks.soak.watch import Failed
+from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.audit import Audit, audit_rows, snapshot
 from torchtitan_rl_ft.journal.errors import JournalError
-from torchtitan_rl_ft.observability.events import Event, Kind
 
 VERDICTS = {
     "ended": "jobs that ended early",

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from benchmarks.live.driver import SUPERVISOR, Job
-from torchtitan_rl_ft.observability.events import Kind, read_event
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import Kind, read_event
 
 HANG_S = 150.0
 """The limit of every wait: several cold starts of the whole job on two busy cores."""

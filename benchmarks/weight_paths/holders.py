@@ -17,17 +17,17 @@ from aiohttp import web
 
 from benchmarks.weight_paths.crew import LIMIT_S, Sample
 from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.observability.events import EventList
+from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
-from torchtitan_rl_ft.serving.changes import Changes
-from torchtitan_rl_ft.serving.directory import Answer, Directory, Report
-from torchtitan_rl_ft.serving.holder_book import HolderBook
-from torchtitan_rl_ft.serving.holder_routes import HolderRoutes
+from torchtitan_rl_ft.serving.policy.directory import Answer, Directory, Report
+from torchtitan_rl_ft.serving.policy.holder_book import HolderBook
+from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.offers import Offered, Offers
-from torchtitan_rl_ft.trainer.source import Source
+from torchtitan_rl_ft.trainer.publishing.offers import Offered, Offers
+from torchtitan_rl_ft.trainer.publishing.source import Source
 from torchtitan_rl_ft.weights.holder import launch
 from torchtitan_rl_ft.weights.holder.client import HolderClient
 from torchtitan_rl_ft.weights.holder.leftovers import remove_run

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from fakes.tiny_trainer import TinyTrainer  # noqa: E402
+from tiny_trainer import TinyTrainer
 
 WIDTH = 400
 

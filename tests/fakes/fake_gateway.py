@@ -18,7 +18,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from torchtitan_rl_ft.serving.gateway_process import HOST, KEY_ENV
+from torchtitan_rl_ft.serving.gateway.process import HOST, KEY_ENV
 
 OPEN = ("/fault", "/calls")
 

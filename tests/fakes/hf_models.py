@@ -6,8 +6,8 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
+from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
-from torchtitan_rl_ft.trainer.reference import load_hf_weights
 
 # With three heads, two FSDP ranks split a head.
 SHARED = {

@@ -17,23 +17,23 @@ from policies import token_of, write_policy
 
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.weights import WeightsSection
-from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.ports import HOST, free_ports
-from torchtitan_rl_ft.observability.events import EventList
-from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId, RunFolder
-from torchtitan_rl_ft.serving.gateway import GatewayProgram, smg_program
-from torchtitan_rl_ft.serving.groups import slot_plan
-from torchtitan_rl_ft.serving.holder_routes import HolderRoutes
-from torchtitan_rl_ft.serving.launch import (
+from torchtitan_rl_ft.engines.groups import slot_plan
+from torchtitan_rl_ft.engines.launch import (
     Launch,
     fingerprint,
     make_scratch,
     stream_arguments,
 )
-from torchtitan_rl_ft.serving.parking import ParkingTimes
-from torchtitan_rl_ft.serving.relays import RelaySetup
-from torchtitan_rl_ft.serving.requests import GenerateRequest
+from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.ports import HOST, free_ports
+from torchtitan_rl_ft.rpc import server
+from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.serving.gateway.gateway import GatewayProgram, smg_program
+from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
+from torchtitan_rl_ft.serving.policy.relays import RelaySetup
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
@@ -148,7 +148,7 @@ class Pool:
             "timeout_s": 20.0,
             **fields,
         }
-        return await self.service.generate(GenerateRequest(**request))
+        return await self.service.sampler.generate(GenerateRequest(**request))
 
     async def fault(self, slot: int, **faults: Any) -> dict[str, Any]:
         engine = self.service.pool.slots[slot].engine

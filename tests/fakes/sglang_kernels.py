@@ -14,8 +14,8 @@ from pathlib import Path
 
 os.environ["TRITON_INTERPRET"] = "1"
 
-import torch  # noqa: E402
-import triton  # noqa: E402
+import torch
+import triton
 
 
 def kernel_module(path: str):

@@ -26,8 +26,8 @@ from torch.distributed.tensor.parallel import (
 )
 
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.offers import Offers
-from torchtitan_rl_ft.trainer.publishing import Announcer, DiskPublisher, HolderPublisher
+from torchtitan_rl_ft.trainer.publishing.offers import Offers
+from torchtitan_rl_ft.trainer.publishing.publisher import Announcer, DiskPublisher, HolderPublisher
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.shards import local_tensor
 

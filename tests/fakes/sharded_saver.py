@@ -17,7 +17,7 @@ from torch.distributed.tensor.debug import CommDebugMode
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from fakes.tiny_trainer import TinyTrainer  # noqa: E402
+from tiny_trainer import TinyTrainer
 
 WIDTH = 512
 

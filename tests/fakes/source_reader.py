@@ -13,13 +13,13 @@ from typing import Any
 from aiohttp import web
 
 from torchtitan_rl_ft.config.weights import WeightsSection
-from torchtitan_rl_ft.observability.events import EventSink
+from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.serving.changes import Changes
-from torchtitan_rl_ft.serving.directory import Directory
-from torchtitan_rl_ft.serving.holder_book import HolderBook
-from torchtitan_rl_ft.serving.holder_routes import HolderRoutes
-from torchtitan_rl_ft.trainer.source import sources_run_id
+from torchtitan_rl_ft.serving.policy.directory import Directory
+from torchtitan_rl_ft.serving.policy.holder_book import HolderBook
+from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
+from torchtitan_rl_ft.trainer.publishing.source import sources_run_id
 from torchtitan_rl_ft.weights.holder.piece_digest import piece_digest
 from torchtitan_rl_ft.weights.holder.settings import Key, run_memory
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE

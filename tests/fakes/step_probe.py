@@ -14,9 +14,9 @@ from typing import Any
 from safetensors.torch import save_file
 from torch.distributed.tensor import DTensor
 
-from torchtitan_rl_ft.replica.group import ReplicaGroup
-from torchtitan_rl_ft.trainer.checkpoint import RLCheckpointManager
-from torchtitan_rl_ft.trainer.publishing import Announcer
+from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
+from torchtitan_rl_ft.trainer.publishing.publisher import Announcer
+from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
 POINTS = {  # point: what is called, and whether it is before or after it

@@ -9,10 +9,10 @@ import torch
 from torchtitan.components.optimizer import LRSchedulersContainer, default_adamw
 
 from torchtitan_rl_ft.journal.checkpoints import Marker
-from torchtitan_rl_ft.trainer.checkpoint import RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
-from torchtitan_rl_ft.trainer.random_state import RandomState
 
 CPU = torch.device("cpu")
 

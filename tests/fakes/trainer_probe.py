@@ -45,9 +45,9 @@ import window_probe  # noqa: E402
 from torch.distributed.tensor import DTensor  # noqa: E402
 from torchft import ProcessGroupGloo  # noqa: E402
 
-from torchtitan_rl_ft.replica.state_transport import StateTransport  # noqa: E402
 from torchtitan_rl_ft.trainer import entry  # noqa: E402
 from torchtitan_rl_ft.trainer.presence import PhaseClock  # noqa: E402
+from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
 from torchtitan_rl_ft.trainer.stepper import HealFailed  # noqa: E402
 from torchtitan_rl_ft.weights.publisher import image_of  # noqa: E402

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable
 
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
-from torchtitan_rl_ft.trainer.windows import WindowAttempt
+from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 
 
 def install(

@@ -22,10 +22,10 @@ from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind, read_event
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.stop_signal import stop_event
-from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind, read_event
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 

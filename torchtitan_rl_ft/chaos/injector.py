@@ -15,8 +15,8 @@ from torchtitan_rl_ft.chaos.memory import Memory
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
 from torchtitan_rl_ft.chaos.schedule import Due, Schedule
 from torchtitan_rl_ft.chaos.targets import Targets, Victim
-from torchtitan_rl_ft.observability.events import EventSink, Kind, read_event
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventSink, Kind, read_event
 from torchtitan_rl_ft.run_folder import RunFolder
 
 POLL_S = 0.02

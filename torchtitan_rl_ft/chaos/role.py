@@ -17,10 +17,10 @@ from torchtitan_rl_ft.chaos.memory import Memory
 from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.stop_signal import stop_event
-from torchtitan_rl_ft.observability.events import EventLog, Kind
-from torchtitan_rl_ft.observability.otel import export_events
+from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 

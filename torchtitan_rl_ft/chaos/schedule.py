@@ -8,7 +8,7 @@ from typing import Any
 
 from torchtitan_rl_ft.chaos.plan import Fault, Moment, When
 from torchtitan_rl_ft.chaos.training_clock import LIFE_STARTS, TrainingClock
-from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.events.log import Kind
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,8 @@ from typing import Any
 import psutil
 
 from torchtitan_rl_ft.chaos.plan import SOURCE_OF
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.observability.events import Kind
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 WORKER_TITLES = {"scheduler": "sglang::scheduler", "detokenizer": "sglang::detokenizer"}

@@ -17,8 +17,8 @@ from typing import Any
 
 from torchtitan_rl_ft.chaos.plan import Fault, FaultInvalid, parse, parse_command
 from torchtitan_rl_ft.chaos.training_clock import LIFE_STARTS, TrainingClock
-from torchtitan_rl_ft.observability.events import Kind, read_event
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import Kind, read_event
 
 FORMAT = "torchtitan_rl_ft fault trace 1"
 LEAST_S = 0.001

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.events.log import Kind
 
 LIFE_STARTS = frozenset({"start", "resume", "reattach"})
 

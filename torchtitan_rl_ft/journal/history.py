@@ -7,12 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError
 from torchtitan_rl_ft.journal.protocol import BatchRef, State
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Share
 from torchtitan_rl_ft.journal.registry import Registry
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 
 _UNKNOWN = ""
 """The token, or the digest, of a step before the one that the history began after."""

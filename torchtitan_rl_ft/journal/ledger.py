@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import Found
@@ -38,7 +39,6 @@ from torchtitan_rl_ft.journal.protocol import (
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 
 RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
 

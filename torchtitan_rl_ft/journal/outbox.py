@@ -9,9 +9,9 @@ import sqlite3
 from collections.abc import Callable
 from typing import Any
 
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind, read_event
 from torchtitan_rl_ft.journal.database import Database
-from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind, read_event
-from torchtitan_rl_ft.observability.jsonl import JsonlTail
 
 
 class Outbox:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.journal.tables import Tables
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 
 
 class Registry(Tables):

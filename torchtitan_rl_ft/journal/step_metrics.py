@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
+from torchtitan_rl_ft.events import json_text
 from torchtitan_rl_ft.journal.drop_kinds import KINDS, PREFIX
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.history import Commit
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.observability import json_text
 
 # Keys that each line has; null where neither the report nor the batch told a value.
 REQUIRED = (

@@ -21,6 +21,7 @@ from typing import Any, Self
 import numpy as np
 from safetensors.numpy import load, save
 
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.audit import Audit, audit_rows
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
@@ -30,7 +31,6 @@ from torchtitan_rl_ft.journal.owner import OwnerLock
 from torchtitan_rl_ft.journal.partials import Partials, forget
 from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, digest
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 
 
 @dataclass(frozen=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.outbox import Outbox
-from torchtitan_rl_ft.observability.events import EventSink
 
 
 class Tables:

@@ -1,7 +1,7 @@
 """Attention over a packed row, with one mask rule for FlexAttention and for the CPU.
 
-A packed row is a prefix tree in depth-first order (trainer/packing.py). `ends_S[k]` is the index
-after the last descendant of token k, so a query attends to itself and its ancestors.
+A packed row is a prefix tree in depth-first order (trainer/losses/packing.py). `ends_S[k]` is the
+index after the last descendant of token k, so a query attends to itself and its ancestors.
 """
 
 from __future__ import annotations

@@ -24,11 +24,11 @@ import psutil
 from aiohttp import web
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
-from torchtitan_rl_ft.observability.events import EventLog, Kind, read_events
-from torchtitan_rl_ft.observability.otel import export_events
+from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.watcher import Lessons, job_limits
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder

@@ -25,11 +25,11 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.roles import transport
-from torchtitan_rl_ft.roles.lifecycle import Duty
-from torchtitan_rl_ft.roles.role_spec import RoleSpec
 from torchtitan_rl_ft.roles.session import SERVING, Session
 from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
+from torchtitan_rl_ft.supervisor.lifecycle import Duty
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
 

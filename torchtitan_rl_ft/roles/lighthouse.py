@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.host.stop_signal import stop_event
-from torchtitan_rl_ft.observability.events import EventLog, Kind
-from torchtitan_rl_ft.observability.otel import export_events
+from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 

@@ -12,11 +12,11 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.escalation import Rung, fault_of_exit, retry_at
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import phase_file, process, regroup
-from torchtitan_rl_ft.observability.events import EventSink, Kind
-from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.escalation import Rung, fault_of_exit, retry_at
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 JOIN_TIMEOUT_S = 30.0
 """How long a living rank may take to see that the others are gone, or begin again."""

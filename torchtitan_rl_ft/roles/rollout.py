@@ -18,6 +18,8 @@ from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.profile_steps import parse_steps
+from torchtitan_rl_ft.events.live_ettr import LiveEttr
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.journal import service as ledger_service
@@ -27,22 +29,20 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.observability.ettr_metrics import EttrMetrics
-from torchtitan_rl_ft.observability.events import EventLog, Kind
-from torchtitan_rl_ft.observability.live_ettr import LiveEttr
-from torchtitan_rl_ft.observability.otel import export_events
-from torchtitan_rl_ft.roles.exits import exits_of, note_of
+from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
+from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.reports.sinks import sinks_of
 from torchtitan_rl_ft.roles.rollout_failures import (
     end_job_if_deterministic,
     stop_trainers_when_fatal,
 )
-from torchtitan_rl_ft.roles.sinks import sinks_of
 from torchtitan_rl_ft.rollout import plugins, service
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
-from torchtitan_rl_ft.rollout.evaluation_log import EvaluationLog
-from torchtitan_rl_ft.rollout.evaluator import Evaluator
+from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
+from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.generation import ServingClient
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
@@ -52,7 +52,6 @@ from torchtitan_rl_ft.rollout.partials import PartialKeeper
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
 from torchtitan_rl_ft.rollout.protocols import HeldOutSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
-from torchtitan_rl_ft.rollout.run_exports import RunExports
 from torchtitan_rl_ft.rollout.settings import (
     dump_settings,
     dump_source,
@@ -67,6 +66,7 @@ from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.supervisor.exits import exits_of, note_of
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

@@ -6,16 +6,16 @@ import asyncio
 import contextlib
 import os
 
-from torchtitan_rl_ft import fatal
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.plugins.loading import describe_error
-from torchtitan_rl_ft.roles.exits import note_of
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.exits import note_of
 
 POLL_S = 0.5
 

@@ -14,15 +14,15 @@ from aiohttp import web
 from torchtitan_rl_ft.config.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.model_folder import has_trainers
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.observability.events import Kind
+from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.roles.job import trainer_spec
-from torchtitan_rl_ft.roles.keeper import RoleKeeper
-from torchtitan_rl_ft.roles.role_spec import replica_id
-from torchtitan_rl_ft.roles.supervised import Role
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import write_atomic
-from torchtitan_rl_ft.serving.scaling import DRAIN_WAIT_S
+from torchtitan_rl_ft.supervisor.keeper import RoleKeeper
+from torchtitan_rl_ft.supervisor.role_spec import replica_id
+from torchtitan_rl_ft.supervisor.supervised import Role
 
 logger = logging.getLogger(__name__)
 

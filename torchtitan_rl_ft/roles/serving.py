@@ -15,41 +15,39 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
-from torchtitan_rl_ft import fatal
 from torchtitan_rl_ft.config.groups import engine_groups
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.session_identity import identify
-from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.loop_beats import beating
-from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind
-from torchtitan_rl_ft.observability.otel import export_events
-from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
-from torchtitan_rl_ft.roles.session import claim_of
-from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, TOKEN_ENV, ProcessId, RunFolder
-from torchtitan_rl_ft.serving import warden as warden_file
-from torchtitan_rl_ft.serving.engine_records import RecordsCorrupt
-from torchtitan_rl_ft.serving.holder_routes import HolderRoutes
-from torchtitan_rl_ft.serving.kept_child import ChildFailed
-from torchtitan_rl_ft.serving.launch import (
+from torchtitan_rl_ft.engines.kept_child import ChildFailed
+from torchtitan_rl_ft.engines.launch import (
     SGLangLauncher,
     check_model_folder,
     has_accelerator,
     interpreter_problem,
 )
+from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.engines.pool import PoolFailed
+from torchtitan_rl_ft.engines.profiles import EngineProfiles
+from torchtitan_rl_ft.engines.records import RecordsCorrupt
+from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.loop_beats import beating
+from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.roles.session import claim_of
+from torchtitan_rl_ft.rpc import server
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, TOKEN_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
-from torchtitan_rl_ft.serving.ownership import Claim, NotOwner, Ownership
-from torchtitan_rl_ft.serving.parking import ParkingTimes
-from torchtitan_rl_ft.serving.pool import PoolFailed
+from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
+from torchtitan_rl_ft.serving.policy.relays import RelaySetup, RelaysFailed
+from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
 from torchtitan_rl_ft.serving.profile_routes import ProfileRoutes
-from torchtitan_rl_ft.serving.profiles import EngineProfiles
-from torchtitan_rl_ft.serving.relays import RelaySetup, RelaysFailed
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
-from torchtitan_rl_ft.serving.session_routes import SessionRoutes
-from torchtitan_rl_ft.serving.versions import VersionsCorrupt
+from torchtitan_rl_ft.serving.session import reaper as warden_file
+from torchtitan_rl_ft.serving.session.ownership import Claim, NotOwner, Ownership
+from torchtitan_rl_ft.serving.session.routes import SessionRoutes
 from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
@@ -57,6 +55,8 @@ from torchtitan_rl_ft.session_folder import (
     SessionFolder,
     SessionUnreadable,
 )
+from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.weights.holder.settings import run_memory
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 

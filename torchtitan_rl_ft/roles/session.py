@@ -15,16 +15,15 @@ from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.session_identity import frozen, identify
+from torchtitan_rl_ft.engines.health_times import HealthTimes
+from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.engines.process import end_recorded
+from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.roles.role_spec import RoleSpec
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.serving.engine_process import end_recorded
-from torchtitan_rl_ft.serving.engine_records import EngineRecords, RecordsCorrupt
-from torchtitan_rl_ft.serving.health_times import HealthTimes
-from torchtitan_rl_ft.serving.ownership import Claim, why_not_attached
-from torchtitan_rl_ft.serving.parking import ParkingTimes
+from torchtitan_rl_ft.serving.session.ownership import Claim, why_not_attached
 from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
@@ -32,6 +31,7 @@ from torchtitan_rl_ft.session_folder import (
     SessionRecord,
     SessionUnreadable,
 )
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers
 
 SERVING = "serving"

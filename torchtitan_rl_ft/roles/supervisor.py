@@ -17,29 +17,30 @@ from pathlib import Path
 from torchtitan_rl_ft.config import start_state
 from torchtitan_rl_ft.config.placement import slot_ranks
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.unread_output import while_read
-from torchtitan_rl_ft.observability.events import EventLog, Kind
-from torchtitan_rl_ft.observability.otel import export_events
-from torchtitan_rl_ft.observability.reward_curve import save_png
-from torchtitan_rl_ft.observability.summary import Summary, render
-from torchtitan_rl_ft.restarts import RestartLimits
-from torchtitan_rl_ft.roles import exits, job, transport, watcher
-from torchtitan_rl_ft.roles.keeper import RoleKeeper
-from torchtitan_rl_ft.roles.loans import BorrowedPlaces
-from torchtitan_rl_ft.roles.minimums import Minimums
-from torchtitan_rl_ft.roles.outcome import Outcome
-from torchtitan_rl_ft.roles.report import SUPERVISOR as NAME
-from torchtitan_rl_ft.roles.report import summary_of
-from torchtitan_rl_ft.roles.role_spec import RoleSpec
+from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.reports.report import SUPERVISOR as NAME
+from torchtitan_rl_ft.reports.report import summary_of
+from torchtitan_rl_ft.reports.reward_curve import save_png
+from torchtitan_rl_ft.reports.showing import show
+from torchtitan_rl_ft.reports.summary import Summary, render
+from torchtitan_rl_ft.roles import job, transport, watcher
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
-from torchtitan_rl_ft.roles.showing import show
-from torchtitan_rl_ft.roles.standby import Places, Standbys
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
-from torchtitan_rl_ft.trainer.source import remove_memory
+from torchtitan_rl_ft.supervisor import exits
+from torchtitan_rl_ft.supervisor.keeper import RoleKeeper
+from torchtitan_rl_ft.supervisor.loans import BorrowedPlaces
+from torchtitan_rl_ft.supervisor.minimums import Minimums
+from torchtitan_rl_ft.supervisor.outcome import Outcome
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
+from torchtitan_rl_ft.supervisor.standby import Places, Standbys
+from torchtitan_rl_ft.trainer.publishing.source import remove_memory
 
 logger = logging.getLogger(__name__)
 

@@ -20,14 +20,12 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.recovery import RecoverySection
-from torchtitan_rl_ft.escalation import RestartLimits
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_port
-from torchtitan_rl_ft.observability.events import EventLog, Kind
-from torchtitan_rl_ft.observability.otel import export_events
-from torchtitan_rl_ft.roles.lifecycle import COMPLETE
+from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
 from torchtitan_rl_ft.roles.watcher import Watcher, job_limits
 from torchtitan_rl_ft.run_folder import (
@@ -40,6 +38,8 @@ from torchtitan_rl_ft.run_folder import (
     TOKEN_ENV,
     RunFolder,
 )
+from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
 from torchtitan_rl_ft.host.phase_limits import (
@@ -28,7 +29,6 @@ from torchtitan_rl_ft.host.phase_limits import (
     judge,
     parse_phase_timeouts,
 )
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
 from torchtitan_rl_ft.trainer.watch import STACKS_SIGNAL, limits_of
 

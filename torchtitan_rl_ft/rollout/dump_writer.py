@@ -12,10 +12,10 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.config.debug_mode import dump_path
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, Origin, check_dump, make_dump, save_dump
 
 MAX_BACKLOG = 4

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
 
 VERDICT_S = 1.0

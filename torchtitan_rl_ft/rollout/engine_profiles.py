@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Protocol
 
-from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
 
 LOOK_S = 5.0

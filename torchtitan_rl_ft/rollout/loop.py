@@ -17,17 +17,17 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG, TOO_OLD
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import NewGroup, PromptGroup
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
-from torchtitan_rl_ft.rollout.evaluator import Evaluator
+from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.rollout.group_rollout import Dropped, GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialKeeper

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.partials import Piece
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.rollout.generation import HeldSample
 
 

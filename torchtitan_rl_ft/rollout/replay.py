@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from torchtitan_rl_ft.config.debug_mode import dump_path
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.observability.events import EventSink, Kind
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, check_dump, load_dump
 from torchtitan_rl_ft.rollout.subsampling import subsample
 

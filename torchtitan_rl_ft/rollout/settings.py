@@ -12,8 +12,8 @@ from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.windows import groups_per_batch
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.models.hf_config import end_token_ids
-from torchtitan_rl_ft.observability.events import EventLog
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.events.log import EventSink, Kind
 
 FIRST_WARNING_S = 5.0
 FLAT_BATCHES = 10

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from torchtitan_rl_ft.engines.lending import NotLent
 from torchtitan_rl_ft.rpc.server import RequestError, json_body
-from torchtitan_rl_ft.serving.lending import NotLent
-from torchtitan_rl_ft.serving.ownership import NotOwner, Ownership
 from torchtitan_rl_ft.serving.service import ServingService
+from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
 
 
 class LendingRoutes:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from aiohttp import web
 
+from torchtitan_rl_ft.engines.profiles import EngineProfiles
 from torchtitan_rl_ft.rpc.server import RequestError, json_body
-from torchtitan_rl_ft.serving.profiles import EngineProfiles
 
 
 class ProfileRoutes:

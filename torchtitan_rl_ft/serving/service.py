@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -15,46 +14,41 @@ import aiohttp
 
 from torchtitan_rl_ft.config.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
-from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.engines.adoption import Inheritance, inherit
+from torchtitan_rl_ft.engines.deregistration import Deregistration
+from torchtitan_rl_ft.engines.duties import Duty
+from torchtitan_rl_ft.engines.groups import slot_plans
+from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
+from torchtitan_rl_ft.engines.held_versions import highest_held
+from torchtitan_rl_ft.engines.launch import Launcher
+from torchtitan_rl_ft.engines.lending import Lending
+from torchtitan_rl_ft.engines.loans import FILE_NAME as LOANS_FILE
+from torchtitan_rl_ft.engines.loans import Loans
+from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.engines.pool import EnginePool, PoolFailed
+from torchtitan_rl_ft.engines.prober import Prober
+from torchtitan_rl_ft.engines.process import end_recorded
+from torchtitan_rl_ft.engines.records import EngineRecords
+from torchtitan_rl_ft.engines.samples import FROZEN_VERSION
+from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S, ScaleRefused, Scaling
+from torchtitan_rl_ft.engines.scaling import FILE_NAME as SCALE_FILE
+from torchtitan_rl_ft.engines.shared import Shared, Target
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.serving.admission import Admission
-from torchtitan_rl_ft.serving.adoption import Inheritance, inherit
-from torchtitan_rl_ft.serving.changes import Changes
-from torchtitan_rl_ft.serving.continuation import can_continue, stop_tokens
-from torchtitan_rl_ft.serving.deregistration import Deregistration
-from torchtitan_rl_ft.serving.directory import Directory
-from torchtitan_rl_ft.serving.duties import Duty
-from torchtitan_rl_ft.serving.engine_process import end_recorded
-from torchtitan_rl_ft.serving.engine_records import EngineRecords
-from torchtitan_rl_ft.serving.gateway import Gateway, GatewayProgram, smg_program
-from torchtitan_rl_ft.serving.groups import GroupUnknown, chosen, slot_plans
-from torchtitan_rl_ft.serving.health_times import HealthTimes, limits_of
-from torchtitan_rl_ft.serving.held_versions import highest_held
-from torchtitan_rl_ft.serving.holder_book import HolderBook
-from torchtitan_rl_ft.serving.launch import Launcher
-from torchtitan_rl_ft.serving.lending import Lending
-from torchtitan_rl_ft.serving.loans import FILE_NAME as LOANS_FILE
-from torchtitan_rl_ft.serving.loans import Loans
-from torchtitan_rl_ft.serving.parking import ParkingTimes
-from torchtitan_rl_ft.serving.pool import EnginePool, PoolFailed
-from torchtitan_rl_ft.serving.prober import Prober
-from torchtitan_rl_ft.serving.progress import Progress
-from torchtitan_rl_ft.serving.relays import EngineRelay, Relays, RelaySetup, Site
-from torchtitan_rl_ft.serving.releases import Announcement, Releases
-from torchtitan_rl_ft.serving.requests import GenerateRequest, RequestRejected
-from torchtitan_rl_ft.serving.router import Router
-from torchtitan_rl_ft.serving.samples import FROZEN_VERSION, Sample
-from torchtitan_rl_ft.serving.scaling import DRAIN_WAIT_S, ScaleRefused, Scaling
-from torchtitan_rl_ft.serving.scaling import FILE_NAME as SCALE_FILE
-from torchtitan_rl_ft.serving.shared import Shared, Target
+from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
+from torchtitan_rl_ft.serving.policy.directory import Directory
+from torchtitan_rl_ft.serving.policy.holder_book import HolderBook
+from torchtitan_rl_ft.serving.policy.relays import EngineRelay, Relays, RelaySetup, Site
+from torchtitan_rl_ft.serving.policy.releases import Announcement, Releases
+from torchtitan_rl_ft.serving.sampling.sampler import Sampler
+from torchtitan_rl_ft.serving.session.admission import Admission
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, checkpoint_manifest
 from torchtitan_rl_ft.weights.proof import derive_proof
 from torchtitan_rl_ft.weights.reading import read_in_thread
 from torchtitan_rl_ft.weights.transports.base import Release, WeightTransport
 from torchtitan_rl_ft.weights.transports.nixl import NixlTransport
-
-MAX_SEED = 2**31 - 1
 
 
 class NotColocated(Exception):
@@ -83,8 +77,6 @@ class ServingService:
         come from holders too; else from `transport` alone."""
         self._rollout, self._events, self._launcher = rollout, events, launcher
         self._groups = engine_groups(rollout)
-        self._random = randomness or random.SystemRandom()
-        self._vocabularies = {g.name: _vocabulary(launcher.model_path(g)) for g in self._groups}
         self.admission = Admission()
         self._changes = Changes()
         self._gateway_runs: list[asyncio.Task[None]] = []
@@ -119,16 +111,7 @@ class ServingService:
         if self.relays is not None:
             self.relays.book.needed = self._releases.needed
         self.gateway = self._make_gateway(gateway_program) if rollout.router == "smg" else None
-        self._router = Router(
-            self.pool,
-            self._changes,
-            events,
-            rollout.request_timeout_s,
-            rollout.stream_interval_tokens,
-            {g.name: stop_tokens(launcher.model_path(g)) for g in self._groups},
-            self.gateway,
-            installing=self.pool.installing,
-        )
+        self.sampler = Sampler(self.pool, self._shared, self.gateway, randomness)
 
     def _make_relays(self, setup: RelaySetup) -> Relays:
         shared = self._shared
@@ -431,59 +414,6 @@ class ServingService:
         checked, retired = await self.pool.check(timeout_s)
         return {"checked": checked, "retired": retired}
 
-    # Generation -----------------------------------------------------------------------------
-
-    @property
-    def stream_interval_tokens(self) -> int:
-        return self._rollout.stream_interval_tokens
-
-    async def generate(
-        self, request: GenerateRequest, progress: Progress | None = None
-    ) -> list[Sample]:
-        """`progress` shows what there is of the samples as it comes. Raises RequestRejected,
-        RequestFailed."""
-        try:
-            groups = chosen(self._groups, request.group)
-        except GroupUnknown as e:
-            raise RequestRejected(str(e)) from e
-        vocabulary = min(self._vocabularies[g.name] for g in groups)
-        self._check_tokens(request.input_ids, vocabulary)
-        if request.held:
-            self._check_held(request, vocabulary, groups)
-        # Its owner has done with the batch, which the trainer refused: another one is wanted.
-        self.pool.take_memory_back()
-        if not self._rollout.external_urls and not all(self._launcher.seeded(g) for g in groups):
-            request = replace(request, seeds=None)
-        elif request.seeds is None:
-            # An engine that honours seeds, as those of others may, gives every request without one
-            # the same seed.
-            seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
-            request = replace(request, seeds=seeds)
-        return await self._router.generate(request, progress)
-
-    def _check_held(
-        self, request: GenerateRequest, vocabulary: int, groups: Sequence[EngineGroup]
-    ) -> None:
-        """Whether the caller's part of each sample can go on."""
-        if not can_continue(request.sampling):
-            raise RequestRejected("samples drawn like this cannot go on from held tokens")
-        if not all(takes_versions(g) for g in groups):
-            raise RequestRejected("held tokens are of the policy")
-        for held in request.held:
-            if held.output_ids:
-                self._check_tokens(held.output_ids, vocabulary)
-
-    def _check_tokens(self, tokens: Sequence[int], vocabulary: int) -> None:
-        """A token outside the vocabulary ends SGLang's scheduler on a CPU."""
-        if not tokens:
-            raise RequestRejected("input_ids is empty")
-        low, high = min(tokens), max(tokens)
-        if low < 0 or high >= vocabulary:
-            raise RequestRejected(
-                f"input_ids has token {low if low < 0 else high}; the model's vocabulary is "
-                f"0..{vocabulary - 1}"
-            )
-
     # Status ---------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
@@ -498,12 +428,5 @@ class ServingService:
             "relays": [] if self.relays is None else self.relays.to_json(),
             "engines": [slot.to_json() for slot in self.pool.slots],
             "in_flight": sum(e.in_flight for e in self.pool.engines),
-            "drawn_tokens": self._router.drawn_tokens,
-            "wasted_tokens": self._router.wasted_tokens,
-            "continued_tokens": self._router.continued_tokens,
+            **self.sampler.status(),
         }
-
-
-def _vocabulary(model_path: Path) -> int:
-    """Number of tokens of the model in `model_path`. Raises OSError, ValueError, KeyError."""
-    return int(json.loads((model_path / "config.json").read_bytes())["vocab_size"])

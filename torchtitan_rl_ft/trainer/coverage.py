@@ -15,7 +15,7 @@ from enum import IntEnum
 import numpy as np
 import torch
 
-from torchtitan_rl_ft.trainer.policy_loss import Stat
+from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
 
 HASH_BITS = 40  # 40-bit hashes of up to 8192 groups sum exactly in float64
 NONCE_BITS = 32

@@ -33,13 +33,13 @@ def main() -> int:
     import torchtitan.train
 
     from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
-    from torchtitan_rl_ft.replica.group import MinimumMismatch, NoQuorum
     from torchtitan_rl_ft.trainer import rl_trainer, standby  # noqa: F401  TorchTitan's, early
     from torchtitan_rl_ft.trainer.addresses import RunNotUp
-    from torchtitan_rl_ft.trainer.checkpoint_folder import FoldersDiffer
-    from torchtitan_rl_ft.trainer.last_save import JobFailed
+    from torchtitan_rl_ft.trainer.checkpoint.folder import FoldersDiffer
+    from torchtitan_rl_ft.trainer.checkpoint.last_save import JobFailed
+    from torchtitan_rl_ft.trainer.guards.rerun import WrongResult
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError
-    from torchtitan_rl_ft.trainer.rerun import WrongResult
+    from torchtitan_rl_ft.trainer.replica.group import MinimumMismatch, NoQuorum
     from torchtitan_rl_ft.trainer.stepper import NumericStop
     from torchtitan_rl_ft.weights.shards import ShardsUnclear
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 import torch
 
-from torchtitan_rl_ft.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.replica.shards import local_shard
 
 BUCKET_BYTES = 32 * 1024 * 1024
 BUCKETS_IN_FLIGHT = 3

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.observability.events import EventSink, Kind
-from torchtitan_rl_ft.replica.group import Heal
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.trainer.replica.group import Heal
 
 SLOW_S = 1.0
 """A transfer that is shorter is worth no warning, whatever its share."""

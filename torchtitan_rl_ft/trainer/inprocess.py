@@ -29,23 +29,23 @@ from torch.distributed.tensor._redistribute import clear_redistribute_planner_ca
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
-from torchtitan_rl_ft.escalation import Fault, Rung, retry_at
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import regroup
 from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
-from torchtitan_rl_ft.observability.events import EventSink, Kind
-from torchtitan_rl_ft.replica.group import MinimumMismatch
-from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
+from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, retry_at
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.trainer import watch
 from torchtitan_rl_ft.trainer.addresses import RunNotUp
-from torchtitan_rl_ft.trainer.checkpoint_folder import FoldersDiffer
+from torchtitan_rl_ft.trainer.checkpoint.folder import FoldersDiffer
+from torchtitan_rl_ft.trainer.checkpoint.last_save import JobFailed
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
-from torchtitan_rl_ft.trainer.last_save import JobFailed
+from torchtitan_rl_ft.trainer.guards.rerun import WrongResult
 from torchtitan_rl_ft.trainer.model_spec import ModelConfigError
 from torchtitan_rl_ft.trainer.presence import event_sink
-from torchtitan_rl_ft.trainer.rerun import WrongResult
+from torchtitan_rl_ft.trainer.replica.group import MinimumMismatch
 from torchtitan_rl_ft.trainer.standby import waits
 from torchtitan_rl_ft.trainer.stepper import NumericStop
 from torchtitan_rl_ft.weights.shards import ShardsUnclear

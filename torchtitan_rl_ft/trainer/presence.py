@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
 from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.journal.records import Member
-from torchtitan_rl_ft.observability.events import EventLog, EventSink, Kind
-from torchtitan_rl_ft.observability.otel import export_events, forward_torchft
+from torchtitan_rl_ft.reports.otel import export_events, forward_torchft
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import Owner

@@ -36,47 +36,52 @@ from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
-from torchtitan_rl_ft.replica.group import ReplicaGroup
-from torchtitan_rl_ft.replica.live_state import LiveState
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
-from torchtitan_rl_ft.trainer import flight_record, last_save, watch
+from torchtitan_rl_ft.trainer import flight_record, watch
 from torchtitan_rl_ft.trainer.addresses import find_run, require_roles, role_url, set_lighthouse
 from torchtitan_rl_ft.trainer.attempt import Attempt, Parts, Placement
-from torchtitan_rl_ft.trainer.checkpoint import OPTIMIZER, RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint import last_save
+from torchtitan_rl_ft.trainer.checkpoint.layout import group_layout, model_identity
+from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
+from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
+from torchtitan_rl_ft.trainer.checkpoint.saving import Saving
 from torchtitan_rl_ft.trainer.exits import ASK_TIMEOUT_S, STARTED_AGAIN, SignalWatch
-from torchtitan_rl_ft.trainer.fragment_stream import fragment_stream
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.layout import group_layout, model_identity
+from torchtitan_rl_ft.trainer.guards.numeric_guards import guards_of, watch_of
 from torchtitan_rl_ft.trainer.lineage import Lineage
-from torchtitan_rl_ft.trainer.numeric_guards import guards_of, watch_of
-from torchtitan_rl_ft.trainer.outer_optimizer import outer_optimizer
-from torchtitan_rl_ft.trainer.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.packing import PackedRow
-from torchtitan_rl_ft.trainer.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.losses.packing import PackedRow
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.reference import (
+    ReferencePolicy,
+    build_reference,
+    load_hf_weights,
+)
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.presence import (
     PhaseClock,
     SessionMember,
     event_sink,
     this_member,
 )
-from torchtitan_rl_ft.trainer.publishing import (
+from torchtitan_rl_ft.trainer.publishing.publisher import (
     LiveWeights,
     PolicyPublisher,
     PublishSettings,
     make_publisher,
 )
-from torchtitan_rl_ft.trainer.random_state import RandomState, seed_all
-from torchtitan_rl_ft.trainer.reference import ReferencePolicy, build_reference, load_hf_weights
-from torchtitan_rl_ft.trainer.rows import MicroBatch
-from torchtitan_rl_ft.trainer.saving import Saving
+from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
+from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
+from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import fragment_stream
+from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
+from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
+from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
 from torchtitan_rl_ft.trainer.standby import BUILT, Place, await_place, waits
 from torchtitan_rl_ft.trainer.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.stepper import POLL_S, RunStopped, Seams, Stepper
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
-from torchtitan_rl_ft.trainer.window_work import WindowWork
-from torchtitan_rl_ft.trainer.windows import WindowAttempt
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +118,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         method = config.fault_tolerance.semi_sync_method
         # TorchTitan would wrap the model in torchft's own DiLoCo or LocalSGD.
         group = dataclasses.replace(config.fault_tolerance, semi_sync_method=None)
-        # The rollout role writes for the run as a whole (observability/metric_sinks.py).
+        # The rollout role writes for the run as a whole (reports/metric_sinks.py).
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
         config = without_needless_fsdp(config)
         super().__init__(dataclasses.replace(config, fault_tolerance=group, metrics=metrics))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import Share
-from torchtitan_rl_ft.replica.group import Quorum, trainer_name
+from torchtitan_rl_ft.trainer.replica.group import Quorum, trainer_name
 
 
 def shares(quorum: Quorum, owners: np.ndarray, lengths: np.ndarray) -> tuple[Share, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from torchtitan_rl_ft.trainer.coverage import Outcome
-from torchtitan_rl_ft.trainer.policy_loss import Stat
+from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
 
 
 def step_metrics(

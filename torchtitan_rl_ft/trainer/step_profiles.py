@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 from torch.profiler import ProfilerActivity, profile
 
-from torchtitan_rl_ft.observability.events import EventSink, Kind
+from torchtitan_rl_ft.events.log import EventSink, Kind
 
 logger = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
 from torchtitan_rl_ft.journal.client import (
     BatchWaitTimeout,
@@ -28,19 +29,18 @@ from torchtitan_rl_ft.journal.client import (
 )
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, BatchRef, CheckpointRef, State
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
-from torchtitan_rl_ft.observability.events import EventSink, Kind
-from torchtitan_rl_ft.replica.group import Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer import coverage
 from torchtitan_rl_ft.trainer.attempt import Attempt, Result, Work
 from torchtitan_rl_ft.trainer.flight_record import FlightRecord
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.numeric_watch import NumericWatch
 from torchtitan_rl_ft.trainer.heal_events import tell_heal
 from torchtitan_rl_ft.trainer.lineage import Lineage
-from torchtitan_rl_ft.trainer.numeric_watch import NumericWatch
 from torchtitan_rl_ft.trainer.presence import PhaseClock
-from torchtitan_rl_ft.trainer.publishing import PolicyPublisher
+from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher
 from torchtitan_rl_ft.trainer.refusals import Refusals
+from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.trainer.shares import shares
 from torchtitan_rl_ft.trainer.step_metrics import step_metrics
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from torchtitan_rl_ft.config.debug_mode import dump_path
+from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.dump_files import (
     SAMPLE_INDICES,
     DumpInvalid,
@@ -22,8 +23,7 @@ from torchtitan_rl_ft.journal.dump_files import (
     write_dump,
 )
 from torchtitan_rl_ft.journal.records import CommitRecord, SealedBatch
-from torchtitan_rl_ft.observability.events import EventSink, Kind
-from torchtitan_rl_ft.trainer.policy_loss import MAX_LOG_RATIO
+from torchtitan_rl_ft.trainer.losses.policy_loss import MAX_LOG_RATIO
 
 KIND = "train"
 COPIED = ("group_ids", "sample_offsets", "prompt_lens", "advantages", "loss_mask", "weights")
@@ -101,7 +101,7 @@ def _arrays(batch: SealedBatch, logprobs: np.ndarray, ratio_cap: float) -> dict[
     a = batch.arrays
     trained = a["weights"] > 0
     behaviour = np.where(trained, a["logprobs"], 0.0)
-    # As in the loss (trainer/policy_loss.py).
+    # As in the loss (trainer/losses/policy_loss.py).
     log_ratio = np.clip(logprobs - behaviour, -MAX_LOG_RATIO, MAX_LOG_RATIO)
     ratio = np.where(trained, np.minimum(np.exp(log_ratio), ratio_cap), 0.0)
     index = batch.meta.get(SAMPLE_INDICES) or range(batch.n_samples)

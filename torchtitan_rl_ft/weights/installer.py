@@ -69,7 +69,7 @@ class Installer:
     def _flushes(self) -> bool:
         """What the prefix cache holds is of the old weights, and an engine has to confirm that it
         is gone. In place, running requests keep their cache, so it cannot be flushed; the engine
-        then runs without a prefix cache (serving/launch.py)."""
+        then runs without a prefix cache (engines/launch.py)."""
         return self._pause_mode != "in_place"
 
     async def install(

@@ -12,10 +12,10 @@ from benchmarks.simulator.parameters import Symptom
 from benchmarks.simulator.strategies.base import Steps, restart_job
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.engines import verdict
 from torchtitan_rl_ft.host import phase_limits
-from torchtitan_rl_ft.restarts import RestartLimits, RestartPolicy
-from torchtitan_rl_ft.roles.lifecycle import Action, Duty, after_exit
-from torchtitan_rl_ft.serving import verdict
+from torchtitan_rl_ft.supervisor.lifecycle import Action, Duty, after_exit
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 if TYPE_CHECKING:
     from benchmarks.simulator.job import Job

@@ -1,4 +1,4 @@
-"""What holders have left in memory, and its end. Standard library only, for serving/warden.py."""
+"""What holders have left in memory, and its end. Standard library only, for the reaper."""
 
 from __future__ import annotations
 

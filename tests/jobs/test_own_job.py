@@ -1,0 +1,100 @@
+"""One real job with a user's data file and reward file, from the CSV to the exported model. The
+reward kills its worker on one prompt, and the rollout role is killed during an evaluation."""
+
+import json
+
+import pytest
+import torch
+from job_run import Job
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host import process
+
+pytestmark = pytest.mark.timeout(300)
+
+REWARDS = """
+import os, time
+
+def closeness(data_source, solution_str, ground_truth, extra_info):
+    if extra_info["Note"] == "crash":
+        os._exit(41)
+    return sum(a == b for a, b in zip(solution_str, ground_truth)) / 2
+
+def digits(completions, Note, trainer_state, **_):
+    if Note[0] == "eval" and trainer_state.global_step == 2 and not os.path.exists("evaluating"):
+        open("evaluating", "w").close()
+        time.sleep(600)
+    return [sum(c.isdigit() for c in text) / 2 for text in completions]
+"""
+
+
+def write_rows(path, numbers, note):
+    rows = [f"{n}>;{''.join(sorted(str(n)))};{'crash' if n == 21 else note}" for n in numbers]
+    path.write_text("\r\n".join(["Question;Answer;Note", *rows]), encoding="utf-8-sig")
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("own")
+    write_rows(folder / "train.csv", range(20, 40), "train")  # five steps of four
+    write_rows(folder / "eval.csv", range(50, 56), "eval")
+    (folder / "mine.py").write_text(REWARDS)
+    with Job(folder / "run") as job:
+        job.start(
+            *("--data.path", "train.csv", "--data.eval_path", "eval.csv", "--export.best"),
+            *("--rl.reward", "mine.py:closeness,mine.py:digits", "--rl.reward_weights", "1,0.5"),
+            *("--training.steps", "5", "--rl.eval_interval", "2", "--rollout.engines", "1"),
+            *("--rollout.temperature", "0.6", "--rl.kl_coef", "0.01"),
+        )
+        job.wait_for((folder / "evaluating").exists, "the evaluation of step 2", 180)
+        process.kill(job.process_of("rollout"))
+        assert job.end(timeout_s=120) == 0, job.story()
+        yield job
+
+
+def test_the_ledger_is_clean_and_nothing_is_left(job):
+    assert job.audit().ok and job.attempts("rollout") == 2
+    assert job.left(within_s=10) == []
+
+
+def test_log_probs_agree_below_temperature_one(job):
+    assert max(row["logprob_diff/mean"] for row in job.metrics()) < 1e-3
+
+
+def test_the_crash_is_counted_and_named(job):
+    rows = job.metrics()
+    assert sum(row["rewards/closeness/failed"] for row in rows) == 4
+    assert sum(row["reward/missing"] for row in rows) == 4
+    assert "mine.py:closeness failed on prompt '21>'" in job.out() and "exit code 41" in job.out()
+    for row in (row for row in rows if not row["reward/missing"]):
+        parts = row["rewards/closeness/mean"] + 0.5 * row["rewards/digits/mean"]
+        assert row["reward/mean"] == pytest.approx(parts)
+
+
+def test_each_evaluation_is_recorded_once(job):
+    events = job.events(Kind.EVAL)
+    assert [e.step for e in events] == [0, 2, 4, 5]
+    rewards = {e.step: e.data["reward"] for e in events}
+    assert {row["eval/step"]: row["eval/reward/mean"] for row in job.metrics()} == rewards
+    assert f"({rewards[0]:.3f} before training)" in job.out()
+
+
+@pytest.mark.parametrize("name", ["export", "export_best"])
+def test_transformers_repeats_the_evaluated_answers(job, name):
+    best = max(job.events(Kind.EVAL), key=lambda e: e.data["reward"]).step
+    record = json.loads(job.folder.evaluation(5 if name == "export" else best).read_text())
+    model = AutoModelForCausalLM.from_pretrained(job.folder.path / name)
+    tokenizer = AutoTokenizer.from_pretrained(job.folder.path / name)
+    ids = tokenizer([a["prompt"] for a in record["answers"]], return_tensors="pt").input_ids
+    tokens = model.generate(ids, max_new_tokens=2, do_sample=False)[:, ids.shape[1] :]
+    responses = tokenizer.batch_decode(tokens, skip_special_tokens=True)
+    assert responses == [a["response"] for a in record["answers"]]
+
+
+def test_the_last_checkpoint_exports_to_the_same_model(job, tmp_path):
+    done = job.command("export", str(job.folder.path), "--step", "5", str(tmp_path / "out"))
+    assert done.returncode == 0, done.stderr
+    folders = (tmp_path / "out", job.folder.export)
+    states = [AutoModelForCausalLM.from_pretrained(folder).state_dict() for folder in folders]
+    torch.testing.assert_close(*states, rtol=0, atol=0)

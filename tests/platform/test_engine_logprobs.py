@@ -1,0 +1,55 @@
+"""A real engine's log-probs are those that the trainer computes, however it samples."""
+
+import httpx
+import pytest
+import torch
+from job_run import Job
+from transformers import AutoModelForCausalLM
+
+from torchtitan_rl_ft.trainer.losses.policy_loss import logprob_temperature
+
+pytestmark = pytest.mark.timeout(240)
+
+PROMPT = [3 + i % 11 for i in range(20)]
+
+
+@pytest.fixture(scope="module")
+def policy(real_serving):
+    """The model that the engines serve."""
+    real_serving.until_served(real_serving.publish(0, token="c" * 32)["version"])
+    return AutoModelForCausalLM.from_pretrained(real_serving.model)
+
+
+@pytest.mark.parametrize(
+    ("temperature", "top_p", "top_k"),
+    [(0.6, 1, -1), (0.05, 1, -1), (1.7, 0.5, -1), (0.6, 0.9, 3), (0.6, 1, 1), (0, 1, -1)],
+)
+def test_logprobs_are_tempered_but_not_truncated(real_serving, policy, temperature, top_p, top_k):
+    sampling = {"temperature": temperature, "top_p": top_p, "top_k": top_k, "max_new_tokens": 6}
+    name = f"tempered-{temperature}-{top_k}"
+    for sample in real_serving.generate(name, input_ids=PROMPT, sampling=sampling, seeds=[1, 2]):
+        answer = sample["output_ids"]
+        logits = policy(torch.tensor([PROMPT + answer])).logits[0, len(PROMPT) - 1 : -1]
+        logprobs = (logits / logprob_temperature(temperature, top_k)).log_softmax(-1)
+        expected = logprobs[range(len(answer)), answer].tolist()
+        assert sample["logprobs"] == pytest.approx(expected, abs=1e-4)
+
+
+def test_samples_that_arrive_together_prefill_their_prompt_once(real_serving, policy):
+    body = {"input_ids": [PROMPT[::-1]] * 8, "sampling_params": {"max_new_tokens": 2}}
+    answers = httpx.post(real_serving.engines()[0]["url"] + "/generate", json=body, timeout=60)
+    cached = sorted(a["meta_info"]["cached_tokens"] for a in answers.json())
+    assert cached[1:] == [len(PROMPT) - 1] * 7
+
+
+def test_an_on_policy_job_has_ratios_of_one_at_another_temperature(tmp_path):
+    with Job(tmp_path / "run") as job:
+        job.start(
+            *("--rollout.temperature=0.6", "--rollout.top_p=0.95", "--rl.kl_coef=0.1"),
+            *("--rollout.engines=1", "--fault_tolerance.replica_groups=1", "--training.steps=3"),
+        )
+        assert job.end(timeout_s=200) == 0, job.story()
+        steps = job.metrics()
+    assert len(steps) == 3
+    assert all(m["logprob_diff/mean"] < 1e-5 and m["ratio/clipped"] == 0 for m in steps)
+    assert steps[0]["kl/mean"] < 1e-9 < steps[-1]["kl/mean"]

@@ -1,0 +1,70 @@
+"""Which group writes the last checkpoint of a job that has failed."""
+
+import errno
+import fcntl
+import subprocess
+import sys
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from torchtitan_rl_ft.journal.checkpoints import MARKER, folder_name
+from torchtitan_rl_ft.trainer.checkpoint import last_save
+from torchtitan_rl_ft.trainer.checkpoint.folder import LOCK_FILE
+from torchtitan_rl_ft.trainer.checkpoint.saving import Saving
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+
+WRITER = """
+import fcntl, sys
+file = open(sys.argv[1], "a")
+fcntl.flock(file, fcntl.LOCK_EX)
+print(flush=True)
+input()
+"""
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / folder_name(3, "abc")
+
+
+@pytest.fixture
+def writer(path):
+    """Another group, in the middle of writing the same state."""
+    path.mkdir()
+    command = [sys.executable, "-c", WRITER, path / LOCK_FILE]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        yield process
+        process.kill()
+
+
+def writes(path, wait_s=60.0):
+    claims = []
+    checkpointer = Mock(folder=path.parent)
+    checkpointer.save_for_exit = lambda step, duty: claims.append(duty.claim())
+    lineage = SimpleNamespace(step=3, token="abc")
+    saving = Saving(Mock(), lineage, GroupLink(), [], Mock(), "model", {}, Mock())
+    last_save.save_after_failure(checkpointer, saving, 0, wait_s)
+    (claimed,) = claims
+    return claimed
+
+
+def test_a_group_takes_over_from_a_writer_that_dies(path, writer, monkeypatch):
+    monkeypatch.setattr(last_save.time, "sleep", lambda _: (writer.kill(), writer.wait()))
+    assert writes(path) and writer.poll() is not None
+
+
+def test_a_checkpoint_that_another_group_completes_is_not_written_again(path, writer, monkeypatch):
+    monkeypatch.setattr(last_save.time, "sleep", lambda _: (path / MARKER).touch())
+    assert not writes(path)
+
+
+def test_the_wait_for_a_frozen_writer_has_a_limit(path, writer):
+    assert not writes(path, wait_s=0.0)
+
+
+def test_without_locks_only_the_creator_of_the_folder_writes(path, monkeypatch):
+    monkeypatch.setattr(fcntl, "flock", Mock(side_effect=OSError(errno.ENOLCK, "no locks")))
+    assert [writes(path, wait_s=0.0) for _ in range(2)] == [True, False]

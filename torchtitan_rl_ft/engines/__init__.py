@@ -1,0 +1,1 @@
+"""One SGLang server from command line to health verdict, and the pool of them."""

@@ -1,0 +1,154 @@
+"""Change the number of policy engines while a job runs.
+
+The new set of slots is stored before any engine starts or drains, so a restarted serving role
+completes the change. The count holds only for the job that asked for it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from torchtitan_rl_ft.config.groups import engine_groups, policy_engines, takes_versions
+from torchtitan_rl_ft.engines.capacity import device_problem, memory_problem
+from torchtitan_rl_ft.engines.duties import TAKES_VERSIONS, Duty
+from torchtitan_rl_ft.engines.groups import scaled_plans
+from torchtitan_rl_ft.engines.pool import EnginePool
+from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.engines.slot import Slot
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.run_folder import write_atomic
+
+FILE_NAME = "scale.json"
+
+DRAIN_WAIT_S = 15.0
+"""How long a request waits for earlier leavers. Callers wait longer, so that a request that they
+report as failed is not applied later."""
+
+
+class ScaleRefused(Exception):
+    """The pool keeps its size; the message says why."""
+
+
+class Scaling:
+    """The size of one pool, in its event loop."""
+
+    def __init__(self, pool: EnginePool, shared: Shared, file: Path) -> None:
+        self._pool, self._shared, self._file = pool, shared, file
+        self._attempt = ""
+        self._scaled = False
+
+    @property
+    def count(self) -> int:
+        """Slots that should serve the policy, parked and lent ones included."""
+        return len(self._active())
+
+    def restore(self, attempt: str) -> None:
+        """Before the pool opens: use the slots that the job `attempt` last asked for."""
+        self._attempt = attempt
+        try:
+            stored = json.loads(self._file.read_bytes())
+            if (stored["attempt"], stored["configured"]) == (attempt, self._configured):
+                self._pool.plan(scaled_plans(self._shared.rollout, stored["slots"]))
+                self._scaled = True
+        except FileNotFoundError:
+            return
+        except (ValueError, LookupError, TypeError) as e:
+            cause = f"{self._file} cannot be read ({e!r}); using the configured number of engines"
+            self._shared.events.emit(Kind.WARN, cause=cause)
+
+    def finish_removals(self, ended: Iterable[int]) -> None:
+        """Report the leavers among `ended`, the slots of an earlier role's rejected engines."""
+        if self._scaled:
+            for index in sorted(set(ended) - {s.index for s in self._pool.slots}):
+                self._tell("removed", f"engine-{index}")
+
+    def reset(self, attempt: str) -> None:
+        """Return to the configured count if `attempt` is a new job. Raises OSError."""
+        if attempt == self._attempt:
+            return
+        self._attempt = attempt
+        if self._scaled:
+            change = self._configured - self.count
+            self._apply(self._free_slots(change), self._leavers(-change))
+
+    def scale(self, engines: int) -> None:
+        """Does not wait for engines to start or drain. Raises ScaleRefused, OSError."""
+        previous = self.count
+        if engines != previous:
+            if problem := self._layout_problem() or self._size_problem(engines):
+                raise ScaleRefused(f"cannot scale from {previous} to {engines} engines: {problem}")
+            self._apply(self._free_slots(engines - previous), self._leavers(previous - engines))
+
+    def save(self) -> None:
+        """Write the file again after somebody has removed it. Raises OSError."""
+        if self._scaled:
+            self._write([s.index for s in self._pool.members])
+
+    @property
+    def _configured(self) -> int:
+        return policy_engines(engine_groups(self._shared.rollout))
+
+    def _active(self) -> list[Slot]:
+        return [s for s in self._pool.members if s.plan.takes_versions and s.duty in TAKES_VERSIONS]
+
+    async def drained(self, timeout_s: float = math.inf) -> None:
+        """Await this before a change: a leaver holds its number and devices until it exits.
+        Raises ScaleRefused."""
+        slots = self._pool.slots
+        await self._shared.changes.wait_until(lambda: not any(s.leaving for s in slots), timeout_s)
+        if leaving := [s.name for s in slots if s.leaving]:
+            raise ScaleRefused(f"still stopping {', '.join(leaving)}; try again in a moment")
+
+    def _layout_problem(self) -> str | None:
+        rollout = self._shared.rollout
+        if any(s.duty is Duty.EXTERNAL for s in self._pool.slots):
+            return "the job uses external engines (rollout.external_urls), which it does not manage"
+        if sum(map(takes_versions, engine_groups(rollout))) > 1:
+            return "several groups serve the policy; change rollout.groups and start a new job"
+        if rollout.placement == "colocated":
+            return 'trainers run on the engines\' devices (rollout.placement = "colocated")'
+        return None
+
+    def _size_problem(self, engines: int) -> str | None:
+        if (more := engines - self.count) > 0:
+            devices = self._shared.launcher.devices
+            pids = [e.process.id.pid for e in self._pool.engines]
+            return memory_problem(more, pids) or device_problem(
+                [d for slot in self._free_slots(more) for d in devices(slot)],
+                [d for slot in self._pool.slots for d in devices(slot.index)],
+            )
+        minimum = self._shared.rollout.min_engines
+        lent = sum(s.loan is not None for s in self._active())
+        if engines - lent < minimum:
+            loans = f", and slots lent to trainers ({lent}) do not count" if lent else ""
+            return f"rollout.min_engines is {minimum}{loans}"
+        return None
+
+    def _free_slots(self, n: int) -> list[int]:
+        used = {s.index for s in self._pool.slots}
+        return list(itertools.islice((i for i in itertools.count() if i not in used), max(0, n)))
+
+    def _leavers(self, n: int) -> list[Slot]:
+        """Parked slots first, then those whose engine is not up, then the highest."""
+        slots = [s for s in self._active() if s.loan is None]
+        return sorted(slots, key=lambda s: (s.given_up is None, s.up, -s.index))[: max(0, n)]
+
+    def _apply(self, added: Sequence[int], removed: Sequence[Slot]) -> None:
+        """Never yields, so no loan or promotion comes between the choice and its effect."""
+        self._write([*(s.index for s in self._pool.slots if s not in removed), *added])
+        self._scaled = True
+        for slot in removed:
+            self._pool.remove(slot, lambda name: self._tell("removed", name))
+        for slot in [self._pool.add(index) for index in added]:
+            self._tell("added", slot.name)
+
+    def _tell(self, phase: str, name: str) -> None:
+        self._shared.events.emit(Kind.SCALE, phase=phase, subject=name, count=self.count)
+
+    def _write(self, slots: Sequence[int]) -> None:
+        stored = {"attempt": self._attempt, "configured": self._configured, "slots": sorted(slots)}
+        write_atomic(self._file, json.dumps(stored).encode())

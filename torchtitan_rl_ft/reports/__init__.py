@@ -1,0 +1,1 @@
+"""Views of the run model: console, status page, Prometheus, OpenTelemetry and trace."""

@@ -1,0 +1,1 @@
+"""The optional SGLang gateway in front of the engines (`rollout.router = "smg"`)."""

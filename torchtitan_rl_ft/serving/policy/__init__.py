@@ -1,0 +1,1 @@
+"""Numbers the published policy versions and decides which one is served."""

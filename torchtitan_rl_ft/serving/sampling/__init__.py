@@ -1,0 +1,1 @@
+"""Answers sample requests: routing, retries and partial samples."""

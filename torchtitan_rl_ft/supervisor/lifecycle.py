@@ -1,0 +1,81 @@
+"""What a role's exit means: finished, restart, park, or end the run. No effects."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.process import describe
+from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, fault_of_exit, retry_at
+from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
+
+COMPLETE = (ExitCode.DONE, ExitCode.REQUEUE)
+"""Ends of a role that has done its part, at least for now."""
+
+
+class Duty(StrEnum):
+    """What a role's exit code 0 means to the run."""
+
+    DRIVER = "driver"  # the run is done
+    WORKER = "worker"  # its part is done
+    SERVICE = "service"  # a fault: it serves until it is told to stop
+    HELPER = "helper"  # a fault, but the run goes on without it
+    STANDBY = "standby"  # a fault; the run goes on without it
+
+    @property
+    def optional(self) -> bool:
+        return self in (Duty.HELPER, Duty.STANDBY)
+
+    @property
+    def rung(self) -> Rung:
+        return Rung.GROUP if self is Duty.WORKER else Rung.ROLE
+
+
+class Action(StrEnum):
+    FINISHED = "finished"  # nothing to do
+    STOPPED = "stopped"  # it was told to, or the run ends anyway
+    RESTART = "restart"  # start it again after delay_s
+    PARK = "park"  # go on without it if the minimums allow, and retry it after delay_s
+    DONE = "done"  # end the run: complete
+    FAIL = "fail"  # end the run with exit_code
+
+
+@dataclass(frozen=True)
+class Verdict:
+    action: Action
+    reason: str
+    delay_s: float | None = 0.0
+    """None: only on request."""
+
+    exit_code: int = ExitCode.DONE
+    """Of the run, if this exit ends it now or later."""
+
+
+def after_exit(
+    duty: Duty, returncode: int | None, policy: RestartPolicy, *, ending: bool, now_s: float
+) -> Verdict:
+    """Decide on a role that has ended, and record a failure in its `policy`.
+
+    `returncode` is negative for a signal, and None for an adopted role. `ending`: the run's
+    outcome is settled, or the role is no longer wanted.
+    """
+    if ending and (returncode not in COMPLETE or duty is not Duty.WORKER):
+        return Verdict(Action.STOPPED, "the run is ending")
+    if returncode == ExitCode.DONE and duty is Duty.DRIVER:
+        return Verdict(Action.DONE, "complete")
+    if returncode == ExitCode.DONE and duty is Duty.WORKER:
+        return Verdict(Action.FINISHED, "its part is complete")
+    if returncode == ExitCode.REQUEUE and duty is Duty.DRIVER:
+        return Verdict(Action.DONE, "to be started again", exit_code=ExitCode.REQUEUE)
+    if returncode == ExitCode.REQUEUE and duty is Duty.WORKER:
+        return Verdict(Action.FINISHED, "it has left at a step boundary")
+    fault = fault_of_exit(returncode)
+    retry = retry_at(duty.rung, fault, policy, now_s)
+    if not retry.parked:
+        reason = "it ended although the run goes on" if returncode == 0 else describe(returncode)
+        return Verdict(Action.RESTART, reason, retry.delay_s)
+    code = ExitCode.FAILED if fault is Fault.PROCESS else ExitCode(returncode or 0)
+    restarts_off = policy.limits.max_restarts == 0 and fault is not Fault.WRONG_RESULT
+    fails = not duty.optional and (restarts_off or fault is Fault.NUMERIC)
+    return Verdict(Action.FAIL if fails else Action.PARK, retry.reason, retry.delay_s, code)

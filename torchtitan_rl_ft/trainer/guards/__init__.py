@@ -1,0 +1,1 @@
+"""Numeric guards: anomaly detection, recomputation and state comparison."""

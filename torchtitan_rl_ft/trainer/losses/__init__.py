@@ -1,0 +1,1 @@
+"""Policy losses, and the micro-batch layouts that they run on."""

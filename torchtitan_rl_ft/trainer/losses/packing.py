@@ -1,0 +1,103 @@
+"""Pack samples into one row per micro-batch, storing shared prefixes once.
+
+The row is the prefix tree of its samples in depth-first order. For the inputs `a b c`, `a b d e`
+and `f g`:
+
+    input      a b c d e f g
+    position   0 1 2 2 3 0 1
+    end        5 5 3 5 5 7 7     the index after the token's last descendant
+
+Each token attends to its ancestors (platform/packed_attention.py), so its hidden state is the same
+as in a row of its own. Dimension key: S positions, A answer tokens, C label channels.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch, token_labels
+
+ROW_MULTIPLE = 8  # sequence parallelism splits a row evenly over the tensor-parallel ranks
+
+
+@dataclass(frozen=True)
+class PackedRow(MicroBatch):
+    """A micro-batch of one row. `labels_BSC` is [1, A, C]: it covers answer tokens only."""
+
+    ends_S: torch.Tensor
+    predictors_A: torch.Tensor
+    """For each answer token, the index in the row of the hidden state that predicts it."""
+
+    tokens_A: np.ndarray
+    """For each answer token, its index in the batch's token arrays."""
+
+    def scatter(self, batch: SealedBatch, values: torch.Tensor, target: np.ndarray) -> None:
+        target[self.tokens_A] = values.flatten()[: len(self.tokens_A)].cpu().numpy()
+
+
+class Branch(NamedTuple):
+    """A sample in a row. Its first `shared` inputs are those of the sample before it."""
+
+    sample: int
+    shared: int
+
+
+def plan_rows(batch: SealedBatch, samples: np.ndarray, capacity: int) -> list[list[Branch]]:
+    """Fill rows of at most `capacity` positions with `samples`, in the given order.
+
+    Any order is correct; that of `journal.views.prefix_views` shares the most.
+    """
+    tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
+    rows: list[list[Branch]] = []
+    previous, used = tokens[:0], 0
+    for sample in samples.tolist():
+        inputs = tokens[offsets[sample] : offsets[sample + 1]][:-1]
+        shared = _common_prefix(previous, inputs)
+        if not rows or used + len(inputs) - shared > capacity:
+            rows.append([])
+            shared = used = 0
+        rows[-1].append(Branch(sample, shared))
+        previous, used = inputs, used + len(inputs) - shared
+    return rows
+
+
+def pack(batch: SealedBatch, branches: list[Branch], capacity: int, *, fixed: bool) -> PackedRow:
+    """One row of `plan_rows`, padded to `capacity` if `fixed`. Without branches it is padding
+    only, and adds nothing to the loss."""
+    tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
+    index = np.arange(capacity)
+    inputs, positions, path = (np.zeros(capacity, np.int64) for _ in range(3))
+    ends = index + 1  # padding attends to itself
+    predictors, targets, used = [index[:0]], [index[:0]], 0
+    for sample, shared in branches:
+        start = offsets[sample]
+        n = max(offsets[sample + 1] - start - 1, 0)
+        new = slice(used, used + n - shared)
+        inputs[new], positions[new] = tokens[start + shared : start + n], index[shared:n]
+        path[shared:n] = index[new]
+        ends[path[:n]] = used = new.stop
+        (answer,) = batch.arrays["loss_mask"][start + 1 : start + 1 + n].nonzero()
+        predictors.append(path[answer])
+        targets.append(start + 1 + answer)
+    length = capacity if fixed else -(-max(used, 1) // ROW_MULTIPLE) * ROW_MULTIPLE
+    tokens_A = np.concatenate(targets)
+    return PackedRow(
+        input_BS=torch.from_numpy(inputs[None, :length]),
+        labels_BSC=torch.from_numpy(token_labels(batch, tokens_A)[None]),
+        positions_BS=torch.from_numpy(positions[None, :length]),
+        samples=np.array([b.sample for b in branches], np.int64),
+        ends_S=torch.from_numpy(ends[:length]),
+        predictors_A=torch.from_numpy(np.concatenate(predictors)),
+        tokens_A=tokens_A,
+    )
+
+
+def _common_prefix(a: np.ndarray, b: np.ndarray) -> int:
+    n = min(len(a), len(b))
+    (differing,) = (a[:n] != b[:n]).nonzero()
+    return int(differing[0]) if len(differing) else n

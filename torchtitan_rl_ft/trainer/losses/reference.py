@@ -1,0 +1,90 @@
+"""The frozen reference policy of the KL term."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torchtitan.components.checkpoint import ModelWrapper
+from torchtitan.distributed import ParallelDims
+from torchtitan.distributed.utils import SpmdContext
+from torchtitan.models.common.attention import FlexAttention
+from torchtitan.protocols import BaseModel
+from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
+from torchtitan.trainer import Trainer
+
+from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.losses.packing import PackedRow
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
+
+
+def load_hf_weights(
+    model_parts: list[torch.nn.Module], adapter: BaseStateDictAdapter, directory: str
+) -> None:
+    """Load a Hugging Face directory in place. Raises OSError, CheckpointException."""
+    model = ModelWrapper(model_parts)
+    weights = adapter.to_hf(model.state_dict())
+    dcp.load(weights, storage_reader=adapter.get_hf_storage_reader(directory))
+    model.load_state_dict(adapter.from_hf(weights))
+
+
+def build_reference(
+    config: Trainer.Config,
+    model_config: BaseModel.Config,
+    parallel_dims: ParallelDims,
+    device: torch.device,
+) -> torch.nn.Module:
+    """A second model, sharded like the trained one, without weights yet."""
+    spec = config.model_spec
+    assert spec is not None
+    with torch.device("meta"):
+        model = model_config.build()
+    model = spec.parallelize_fn(
+        model,
+        parallel_dims=parallel_dims,
+        training=config.training,
+        parallelism=config.parallelism,
+        compile_config=config.compile,
+        ac_config=None,
+        dump_folder=config.dump_folder,
+    )
+    model.to_empty(device=device)
+    with torch.no_grad():
+        model.init_states(buffer_device=None)
+    torchtitan_cpu.prepare_model([model])
+    return model
+
+
+class ReferencePolicy:
+    """Fills in the log-probs of a frozen model, one micro-batch at a time."""
+
+    def __init__(
+        self, model: torch.nn.Module, context: SpmdContext, temperature: float = 1.0
+    ) -> None:
+        self._model: Any = model.eval().requires_grad_(False)
+        self._context = context
+        # The policy's own arithmetic, so that equal weights give a KL of exactly 0.
+        self._recorder = PolicyLoss(PolicyLoss.Config(temperature=temperature, record=True))
+
+    @torch.no_grad()
+    def fill(self, rows: MicroBatch) -> torch.Tensor:
+        """`rows.labels_BSC` with the reference channel set, on the device of the model."""
+        device = next(self._model.parameters()).device
+        labels = rows.labels_BSC.to(device)
+        with self._context():
+            if isinstance(rows, PackedRow):
+                packed_loss(self._model, self._recorder, rows, labels)
+            else:
+                self._recorder(self._padded_logits(rows, device), labels)
+        logprobs = self._recorder.take_logprobs().view(len(labels), -1)
+        labels[..., REFERENCE_LOGPROB] = logprobs[:, : labels.shape[1]]
+        return labels
+
+    def _padded_logits(self, rows: MicroBatch, device: torch.device) -> torch.Tensor:
+        inputs = {"positions": rows.positions_BS.to(device)}
+        if any(isinstance(m, FlexAttention) for m in self._model.modules()):
+            inputs["attention_masks"] = self._model.get_attention_masks(inputs["positions"])
+        return self._model(rows.input_BS.to(device), **inputs)

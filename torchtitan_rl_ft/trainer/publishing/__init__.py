@@ -1,0 +1,1 @@
+"""Publishes the trained weights as a policy version."""

@@ -1,0 +1,1 @@
+"""One replica group in torchft's quorum."""

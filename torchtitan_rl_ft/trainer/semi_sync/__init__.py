@@ -1,0 +1,1 @@
+"""Semi-synchronous training: LocalSGD and DiLoCo."""
