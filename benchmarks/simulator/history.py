@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from torchtitan_rl_ft.journal import protocol
-from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef, LedgerView, MemberView, State
+from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef, LedgerView, MemberView
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, next_token
+from torchtitan_rl_ft.version import Version
 
 KEPT_CHECKPOINTS = 3
 
@@ -27,8 +28,8 @@ class History:
         return sum(self._alive)
 
     @property
-    def state(self) -> State:
-        return State(self.step, self._tokens[-1])
+    def state(self) -> Version:
+        return Version(self.step, self._tokens[-1])
 
     def commit(self) -> None:
         """Raises RuntimeError when our rules do not take the next step."""
@@ -71,9 +72,9 @@ class History:
             if alive and g != group
         ]
         answer = protocol.decide_attach(self._view(others), uuid)
-        state = State(0, GENESIS)
+        state = Version(0, GENESIS)
         if answer.start == "restore" and answer.checkpoint is not None:
-            state = State(answer.checkpoint.step, answer.checkpoint.token)
+            state = Version(answer.checkpoint.step, answer.checkpoint.token)
         for _ in range(3):
             verdict = protocol.decide_begin(self._view(others), uuid, state, None)
             for effect in verdict.effects:
@@ -86,7 +87,7 @@ class History:
                 state = self.state
             elif verdict.decision is Decision.RESTORE:
                 ref = verdict.checkpoint
-                state = State(ref.step, ref.token) if ref else State(0, GENESIS)
+                state = Version(ref.step, ref.token) if ref else Version(0, GENESIS)
             else:
                 break
         raise RuntimeError(f"{uuid} cannot train: {verdict.decision}, {verdict.reason}")

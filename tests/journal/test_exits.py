@@ -7,12 +7,13 @@ from journal_cases import make_ledger, member, record, seal
 
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.exits import ExitNote, ExitRules, Exits, RequestFile, decide_exit
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, State
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE
 from torchtitan_rl_ft.journal.records import GENESIS, Decision
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.version import Version
 
 A, B, C = member("a", 0), member("b", 1), member("c", 2)
-START = State(0, GENESIS)
+START = Version(0, GENESIS)
 
 
 def decided(rules, step=7, last_step=20, elapsed_s=0.0, asked=None, requested=lambda: False):
@@ -237,7 +238,7 @@ def test_a_commit_whose_report_was_lost_counts(make):
     seal(run.journal)
     seal(run.journal)
     done = record(run.journal)
-    state = State(done.step, done.token)
+    state = Version(done.step, done.token)
     verdict = run.ledger.begin(A, state, done, participants=1, quorum_id=1)
     assert verdict.decision is Decision.STOP and verdict.outcome == "requeue"
 

@@ -24,9 +24,10 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import SAVE, BatchRef, State
+from torchtitan_rl_ft.journal.protocol import SAVE, BatchRef
 from torchtitan_rl_ft.journal.records import GENESIS, Decision
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.version import Version
 
 A, B = member("a", 0), member("b", 1)
 
@@ -65,7 +66,7 @@ def test_the_newest_complete_checkpoint_is_gone_on_from(tmp_path: Path) -> None:
         assert answer.start == "restore" and answer.checkpoint is not None
         assert answer.checkpoint.path == str(newest)
         assert answer.skipped == (f"{torn}: no {MARKER}: it was not finished",)
-        state = State(4, "four")
+        state = Version(4, "four")
         ledger.live(A, state, "waiting_for_batch")
         assert ledger.begin(A, state, None, participants=1, quorum_id=1).decision is Decision.WAIT
         info = seal(ledger.journal)
@@ -75,7 +76,7 @@ def test_the_newest_complete_checkpoint_is_gone_on_from(tmp_path: Path) -> None:
         done = record(ledger.journal)
         assert ledger.committed(A, done, {"loss": 0.5})[0] == "committed"
         path = save(tmp_path, 5, done.token)
-        removable = ledger.duty_done(A, SAVE, State(5, done.token), {"path": str(path)})
+        removable = ledger.duty_done(A, SAVE, Version(5, done.token), {"path": str(path)})
         assert [Path(p).name for p in removable] == ["step-2-two"]
         rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
         assert [(row["step"], row["commit"]) for row in rows] == [(5, 1)]
@@ -93,16 +94,16 @@ def test_a_checkpoint_that_proves_damaged_gives_way_to_the_one_before(tmp_path: 
         assert any("its SHA-256 differs" in reason for reason in answer.skipped), answer.skipped
         ledger.unusable(A, str(older), "its SHA-256 differs too")
         assert ledger.attach(A).start == "fresh"
-        assert ledger.journal.tip == State(0, GENESIS) and seal(ledger.journal).step == 1
+        assert ledger.journal.tip == Version(0, GENESIS) and seal(ledger.journal).step == 1
 
 
 def test_groups_that_outlive_the_rollout_role_come_back_to_the_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 4, "four")
     with started(tmp_path) as ledger:
-        verdict = ledger.begin(A, State(5, "five"), None, participants=1, quorum_id=1)
+        verdict = ledger.begin(A, Version(5, "five"), None, participants=1, quorum_id=1)
         assert verdict.decision is Decision.RESTORE and verdict.checkpoint is not None
         assert verdict.checkpoint.step == 4
-        at_it = ledger.begin(B, State(4, "four"), None, participants=1, quorum_id=1)
+        at_it = ledger.begin(B, Version(4, "four"), None, participants=1, quorum_id=1)
         assert at_it.decision is Decision.WAIT  # for a batch
 
 
@@ -110,16 +111,16 @@ def test_of_two_histories_of_one_step_the_later_is_gone_on_from(tmp_path: Path) 
     for name, written_s in (("aaa", 2000.0), ("zzz", 1000.0)):
         os.utime(save(tmp_path, 4, name) / MARKER, (written_s, written_s))
     with started(tmp_path) as ledger:
-        assert ledger.journal.tip == State(4, "aaa")
+        assert ledger.journal.tip == Version(4, "aaa")
 
 
 def test_a_journal_that_is_kept_says_itself_where_the_run_stands(tmp_path: Path) -> None:
     save(tmp_path, 4, "four")
     with started(tmp_path, durable=True) as ledger:
-        assert ledger.journal.tip == State(0, GENESIS)
+        assert ledger.journal.tip == Version(0, GENESIS)
         (skipped,) = ledger.attach(A).skipped or ("",)
         assert "superseded" in skipped
     with started(tmp_path / "other") as ledger:
         seal(ledger.journal)
         with pytest.raises(JournalStateError, match="goes on from step 0"):
-            ledger.journal.begin_after(State(4, "four"), BatchRef(14, "d4"))
+            ledger.journal.begin_after(Version(4, "four"), BatchRef(14, "d4"))

@@ -21,9 +21,10 @@ from torchtitan_rl_ft.journal.checkpoints import (
     read_marker,
     write_marker,
 )
-from torchtitan_rl_ft.journal.protocol import SAVE, CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import SAVE, CheckpointRef
 from torchtitan_rl_ft.journal.records import GENESIS
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.version import Version
 
 
 def save(folder: Path, step: int, token: str) -> CheckpointRef:
@@ -88,12 +89,12 @@ def test_a_marker_counts_although_its_notice_was_lost(tmp_path: Path) -> None:
             why_incomplete=checker(tmp_path),
             find_checkpoints=finder(tmp_path / "checkpoint"),
         )
-        states = [State(0, GENESIS)]
+        states = [Version(0, GENESIS)]
         for _ in range(4):
             seal(journal)
             done = record(journal)
             ledger.committed(member("a"), done, {})
-            states.append(State(done.step, done.token))
+            states.append(Version(done.step, done.token))
         told = save(tmp_path, 2, states[2].token)
         ledger.duty_done(member("a"), SAVE, states[2], {"path": told.path})
         save(tmp_path, 3, states[3].token)  # killed before it was told

@@ -14,14 +14,15 @@ from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.members import Members, process_gone
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, State, Verdict
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, Verdict
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.version import Version
 
 A, B, C = member("a", 0), member("b", 1), member("c", 2)
-START = State(0, GENESIS)
+START = Version(0, GENESIS)
 
 
 @dataclass
@@ -64,7 +65,7 @@ class Run:
         assert self.ledger.committed(who, done, {"loss": 0.5, **metrics})[0] == "committed"
         return done
 
-    def begin(self, who: Member, state: State, tail: CommitRecord | None = None) -> Verdict:
+    def begin(self, who: Member, state: Version, tail: CommitRecord | None = None) -> Verdict:
         return self.ledger.begin(who, state, tail, participants=1, quorum_id=1)
 
 
@@ -76,8 +77,8 @@ def run(tmp_path: Path) -> Iterator[Run]:
     made.journal.close()
 
 
-def after(done: CommitRecord) -> State:
-    return State(done.step, done.token)
+def after(done: CommitRecord) -> Version:
+    return Version(done.step, done.token)
 
 
 # Metrics ------------------------------------------------------------------------------------
@@ -284,12 +285,12 @@ def test_a_member_lives_by_its_beats_and_its_process() -> None:
     assert members.alive("a") and not members.alive("b")
     now[0] = 10.5
     assert not members.alive("a")
-    members.holds(A, State(3, "t3"))
+    members.holds(A, Version(3, "t3"))
     assert members.alive("a")
-    members.beats(A, State(2, "t2"), "late")  # a beat that overtook nothing
-    assert members.views()[0].state == State(3, "t3")
-    members.beats(A, State(4, "t4"), "publish")
-    assert members.views()[0].state == State(4, "t4")
+    members.beats(A, Version(2, "t2"), "late")  # a beat that overtook nothing
+    assert members.views()[0].state == Version(3, "t3")
+    members.beats(A, Version(4, "t4"), "publish")
+    assert members.views()[0].state == Version(4, "t4")
     dead.add("a")
     assert not members.alive("a") and members.living() == frozenset()
     assert members.forget_dead() == ["a"] and "a" not in members

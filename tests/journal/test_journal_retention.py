@@ -20,9 +20,10 @@ from torchtitan_rl_ft.journal.checkpoints import (
     write_marker,
 )
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import SAVE, State
+from torchtitan_rl_ft.journal.protocol import SAVE
 from torchtitan_rl_ft.journal.records import GENESIS
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.version import Version
 
 A = member("a")
 
@@ -32,7 +33,7 @@ class Run:
 
     def __init__(self, path: Path, journal: Journal, keep: int = 2) -> None:
         self.path, self.journal, self.keep, self.events = path, journal, keep, EventList()
-        self.states = [State(0, GENESIS)]
+        self.states = [Version(0, GENESIS)]
         self.dead: set[str] = set()
         self.ledger = self.open()
 
@@ -52,12 +53,12 @@ class Run:
             seal(self.journal)
             done = record(self.journal)
             self.ledger.committed(A, done, {})
-            self.states.append(State(done.step, done.token))
+            self.states.append(Version(done.step, done.token))
 
-    def folder(self, state: State) -> Path:
+    def folder(self, state: Version) -> Path:
         return self.path / "checkpoint" / folder_name(state.step, state.token)
 
-    def write(self, state: State, whole: bool = True) -> Path:
+    def write(self, state: Version, whole: bool = True) -> Path:
         path = self.folder(state)
         path.mkdir(parents=True)
         (path / "shard").write_bytes(b"x" * 100)
@@ -135,7 +136,7 @@ def test_resume_takes_the_newest_complete_one_and_names_what_it_skips(run):
     truncated = run.write(run.states[15])
     (truncated / "shard").write_bytes(b"x" * 60)
     unfinished = run.write(run.states[20], whole=False)
-    superseded = run.write(State(21, "another history"))
+    superseded = run.write(Version(21, "another history"))
     damaged = run.write(run.states[25])
     (damaged / MARKER).write_text("{")
     (run.path / "checkpoint" / "latest").write_text("25")
@@ -182,7 +183,7 @@ def test_each_rollback_is_a_branch_of_its_own_and_old_files_stay_as_they_were(tm
                 for nonce in (10 * branch, 10 * branch + 1):
                     done = record(journal, nonce)
                     run.ledger.committed(A, done, {})
-                    run.states[done.step] = State(done.step, done.token)
+                    run.states[done.step] = Version(done.step, done.token)
             run.save(3)
             found = {p: p.read_bytes() for p in (tmp_path / "checkpoint").glob("step-3-*/*")}
             assert contents.items() <= found.items()

@@ -12,13 +12,13 @@ from journal_cases import make_ledger, record, seal
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats, Offer, Ready, Stop
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import State
 from torchtitan_rl_ft.journal.records import GENESIS, Decision, Member
 from torchtitan_rl_ft.journal.service import routes
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused
 from torchtitan_rl_ft.rpc.server import make_app, start
+from torchtitan_rl_ft.version import Version
 
 TOKEN = "secret"
 
@@ -49,7 +49,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 async def test_one_step_over_http(served: Served) -> None:
     a, b = served.client("a", 0), served.client("b", 1)
     start_answer, tip = await asyncio.to_thread(a.attach)
-    assert (start_answer.start, tip) == ("fresh", State(0, GENESIS))
+    assert (start_answer.start, tip) == ("fresh", Version(0, GENESIS))
     await asyncio.to_thread(b.attach)
 
     # The initial policy is to be published: offered to who waits, granted to one.
@@ -103,7 +103,7 @@ async def test_errors_name_what_is_wrong(served: Served) -> None:
     with pytest.raises(RoleRefused, match="KeyError: 'member'"):
         await asyncio.to_thread(lambda: rpc.post("/v1/ledger/attach", {}, deadline_s=2))
     with pytest.raises(RoleRefused, match="'version'"):
-        await asyncio.to_thread(client.duty_done, "publish", State(0, GENESIS), {})
+        await asyncio.to_thread(client.duty_done, "publish", Version(0, GENESIS), {})
 
 
 async def test_long_poll_ends_at_its_timeout(served: Served) -> None:
@@ -117,7 +117,7 @@ async def test_long_poll_ends_at_its_timeout(served: Served) -> None:
 async def test_beats_keep_a_member_alive(served: Served) -> None:
     client = served.client("a")
     beats = LiveBeats(client, interval_s=0.05)
-    beats.start(State(0, GENESIS), "starting")
+    beats.start(Version(0, GENESIS), "starting")
     for _ in range(100):
         await asyncio.sleep(0.05)
         if served.ledger.status()["members"]:

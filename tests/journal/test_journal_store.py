@@ -24,9 +24,10 @@ from torchtitan_rl_ft.journal.errors import (
     JournalStateError,
     JournalWriteError,
 )
-from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.records import GENESIS, SealedBatch
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.version import Version
 
 
 def reopen(folder: Path, **kwargs) -> Journal:
@@ -135,7 +136,7 @@ def test_rewind_supersedes_and_replays_the_same_batches(journal: Journal) -> Non
         commit(journal, nonce)
     first = journal.tokens[1]
     journal.rewind(1, reason="restart", member="a")
-    assert journal.tip == State(1, first) and journal.head() == refs[1]
+    assert journal.tip == Version(1, first) and journal.head() == refs[1]
     assert journal.counts()["sealed"] == 4 and journal.counts()["trained"] == 2
     commit(journal, 7)
     found = journal.audit()

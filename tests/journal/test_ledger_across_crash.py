@@ -18,8 +18,9 @@ from rollout_parts import MEMBER, Host, ScriptedServing
 
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
-from torchtitan_rl_ft.journal.protocol import SAVE, State
+from torchtitan_rl_ft.journal.protocol import SAVE
 from torchtitan_rl_ft.journal.records import Decision
+from torchtitan_rl_ft.version import Version
 
 GROUPS, STEPS, SAVED, KILLED = 6, 11, 3, 5
 STALE = 8  # a prompt group that is slow until its policy is too old
@@ -87,7 +88,7 @@ async def go_on(folder: Path) -> tuple[Host, ScriptedServing]:
     assert checkpoint is not None and checkpoint.step == SAVED
     verdict = host.ledger.begin(
         newcomer,
-        State(checkpoint.step, checkpoint.token),
+        Version(checkpoint.step, checkpoint.token),
         None,
         participants=1,
         quorum_id=1,

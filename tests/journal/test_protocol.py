@@ -19,7 +19,6 @@ from torchtitan_rl_ft.journal.protocol import (
     Outcome,
     Refusals,
     Rewind,
-    State,
     decide_attach,
     decide_begin,
     decide_commit,
@@ -29,11 +28,12 @@ from torchtitan_rl_ft.journal.protocol import (
     publish_due,
 )
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision
+from torchtitan_rl_ft.version import Version
 
 TOKENS = (GENESIS, "t1", "t2", "t3")
 PLAN = {k: BatchRef(k, f"d{k}") for k in range(1, 6)}
 VIEW = LedgerView(tokens=TOKENS, plan=PLAN, known_history=True)  # at step 3, batch 4 is next
-FRESH = State(0, GENESIS)
+FRESH = Version(0, GENESIS)
 
 
 def commit(step: int, prev: str, token: str, batch: int | None = None) -> CommitRecord:
@@ -42,7 +42,7 @@ def commit(step: int, prev: str, token: str, batch: int | None = None) -> Commit
 
 
 def lives(uuid: str, step: int | None = None, token: str = "", alive: bool = True) -> MemberView:
-    return MemberView(uuid, alive, None if step is None else State(step, token))
+    return MemberView(uuid, alive, None if step is None else Version(step, token))
 
 
 def checkpoint(step: int, token: str) -> CheckpointRef:
@@ -53,7 +53,7 @@ def checkpoint(step: int, token: str) -> CheckpointRef:
 
 
 def test_at_the_tip_goes() -> None:
-    verdict = decide_begin(VIEW, "a", State(3, "t3"), commit(3, "t2", "t3"))
+    verdict = decide_begin(VIEW, "a", Version(3, "t3"), commit(3, "t2", "t3"))
     assert (verdict.decision, verdict.batch, verdict.effects) == (Decision.GO, PLAN[4], ())
 
 
@@ -64,13 +64,13 @@ def test_the_first_step_of_a_run_goes() -> None:
 
 def test_waits_while_the_batch_is_not_sealed() -> None:
     view = replace(VIEW, plan={k: PLAN[k] for k in (1, 2, 3)})
-    verdict = decide_begin(view, "a", State(3, "t3"), None)
+    verdict = decide_begin(view, "a", Version(3, "t3"), None)
     assert verdict.decision is Decision.WAIT and "step 4 is not sealed" in verdict.reason
 
 
 def test_a_lost_report_is_adopted() -> None:
     tail = commit(4, "t3", "t4")
-    verdict = decide_begin(VIEW, "a", State(4, "t4"), tail)
+    verdict = decide_begin(VIEW, "a", Version(4, "t4"), tail)
     assert (verdict.decision, verdict.batch) == (Decision.GO, PLAN[5])
     assert verdict.effects == (Adopt(tail),)
 
@@ -78,10 +78,10 @@ def test_a_lost_report_is_adopted() -> None:
 def test_a_lost_report_is_adopted_also_when_there_is_nothing_to_train_next() -> None:
     view = replace(VIEW, plan={k: PLAN[k] for k in range(1, 5)})
     tail = commit(4, "t3", "t4")
-    verdict = decide_begin(view, "a", State(4, "t4"), tail)
+    verdict = decide_begin(view, "a", Version(4, "t4"), tail)
     assert verdict.decision is Decision.WAIT and verdict.effects == (Adopt(tail),)
     over = replace(view, outcome=Outcome("drained", "signal"))
-    verdict = decide_begin(over, "a", State(4, "t4"), tail)
+    verdict = decide_begin(over, "a", Version(4, "t4"), tail)
     assert verdict.decision is Decision.STOP and verdict.effects == (Adopt(tail),)
     assert verdict.outcome == "drained"
 
@@ -98,13 +98,13 @@ def test_a_lost_report_is_adopted_also_when_there_is_nothing_to_train_next() -> 
 )
 def test_ahead_without_a_chain_heals(tail: CommitRecord | None) -> None:
     view = replace(VIEW, members=[lives("b", 3, "t3")])
-    verdict = decide_begin(view, "a", State(4, "t4"), tail)
+    verdict = decide_begin(view, "a", Version(4, "t4"), tail)
     assert verdict.decision is Decision.HEAL and "heal from b" in verdict.reason
 
 
 def test_another_token_heals_from_a_living_holder() -> None:
     view = replace(VIEW, members=[lives("a", 3, "fork"), lives("b", 2, "t2")])
-    assert decide_begin(view, "a", State(3, "fork"), None).decision is Decision.HEAL
+    assert decide_begin(view, "a", Version(3, "fork"), None).decision is Decision.HEAL
 
 
 @pytest.mark.parametrize(
@@ -117,18 +117,18 @@ def test_another_token_heals_from_a_living_holder() -> None:
 )
 def test_another_token_without_a_holder_restores(other: MemberView) -> None:
     view = replace(VIEW, members=[other], checkpoints=[checkpoint(2, "t2")])
-    verdict = decide_begin(view, "a", State(3, "fork"), None)
+    verdict = decide_begin(view, "a", Version(3, "fork"), None)
     assert (verdict.decision, verdict.checkpoint) == (Decision.RESTORE, checkpoint(2, "t2"))
     assert verdict.effects == ()
 
 
 def test_another_token_without_holder_or_checkpoint_takes_the_initial_weights() -> None:
-    verdict = decide_begin(VIEW, "a", State(3, "fork"), None)
+    verdict = decide_begin(VIEW, "a", Version(3, "fork"), None)
     assert (verdict.decision, verdict.checkpoint) == (Decision.RESTORE, None)
 
 
 def test_a_trainer_of_another_run_is_stopped() -> None:
-    verdict = decide_begin(LedgerView(plan=PLAN), "a", State(3, "t3"), None)
+    verdict = decide_begin(LedgerView(plan=PLAN), "a", Version(3, "t3"), None)
     assert verdict.decision is Decision.STOP and "another run" in verdict.reason
     assert verdict.outcome == "failed"
 
@@ -144,7 +144,7 @@ def test_a_trainer_of_another_run_is_stopped() -> None:
 )
 def test_behind_waits_for_a_living_later_holder(other: MemberView) -> None:
     view = replace(VIEW, members=[lives("a", 1, "t1"), other], checkpoints=[checkpoint(3, "t3")])
-    for state in (State(1, "t1"), FRESH):
+    for state in (Version(1, "t1"), FRESH):
         verdict = decide_begin(view, "a", state, None)
         assert verdict.decision is Decision.WAIT and "b lives" in verdict.reason
         assert verdict.effects == ()
@@ -162,16 +162,16 @@ def test_behind_waits_for_a_living_later_holder(other: MemberView) -> None:
 )
 def test_behind_and_alone_rewinds(other: MemberView) -> None:
     view = replace(VIEW, members=[other], checkpoints=[checkpoint(3, "t3")])
-    verdict = decide_begin(view, "a", State(1, "t1"), commit(1, GENESIS, "t1"))
+    verdict = decide_begin(view, "a", Version(1, "t1"), commit(1, GENESIS, "t1"))
     assert (verdict.decision, verdict.batch) == (Decision.GO, PLAN[2])
     assert verdict.effects == (Rewind(1),)
 
 
 def test_behind_the_freed_batches_cannot_rewind() -> None:
     view = replace(VIEW, freed_through=2, checkpoints=[checkpoint(2, "t2")])
-    verdict = decide_begin(view, "a", State(1, "t1"), None)
+    verdict = decide_begin(view, "a", Version(1, "t1"), None)
     assert (verdict.decision, verdict.checkpoint) == (Decision.RESTORE, checkpoint(2, "t2"))
-    assert decide_begin(view, "a", State(2, "t2"), None).effects == (Rewind(2),)
+    assert decide_begin(view, "a", Version(2, "t2"), None).effects == (Rewind(2),)
 
 
 def test_a_fresh_state_restores_the_newest_complete_checkpoint() -> None:
@@ -201,7 +201,7 @@ def test_a_fresh_state_with_its_batches_freed_and_no_checkpoint_is_stopped() -> 
 
 def test_nothing_begins_after_the_end() -> None:
     view = replace(VIEW, outcome=Outcome("done", "all steps"))
-    for state in (State(3, "t3"), State(1, "t1"), State(9, "fork")):
+    for state in (Version(3, "t3"), Version(1, "t1"), Version(9, "fork")):
         verdict = decide_begin(view, "a", state, None)
         assert verdict.decision is Decision.STOP
         assert (verdict.outcome, verdict.reason, verdict.effects) == ("done", "all steps", ())
@@ -280,31 +280,31 @@ def held(holder: str = "b", alive: bool = True, left_s: float = 30, done: bool =
 @pytest.mark.parametrize(
     ("kind", "state", "duty", "granted", "reason"),
     [
-        (PUBLISH, State(3, "t3"), None, True, "granted"),
-        (PUBLISH, State(3, "t3"), held("a"), True, "held by the caller"),
-        (PUBLISH, State(3, "t3"), held(), False, "held by b"),
-        (PUBLISH, State(3, "t3"), held(alive=False), True, "it is dead"),
-        (PUBLISH, State(3, "t3"), held(left_s=0), True, "its lease is over"),
-        (PUBLISH, State(3, "t3"), held(alive=False, done=True), False, "done"),
-        (PUBLISH, State(2, "t2"), None, False, "overtaken"),
-        (SAVE, State(2, "t2"), None, True, "granted"),
-        (SAVE, State(3, "fork"), None, False, "not in the ledger's history"),
-        ("paint", State(3, "t3"), None, False, "no such duty"),
+        (PUBLISH, Version(3, "t3"), None, True, "granted"),
+        (PUBLISH, Version(3, "t3"), held("a"), True, "held by the caller"),
+        (PUBLISH, Version(3, "t3"), held(), False, "held by b"),
+        (PUBLISH, Version(3, "t3"), held(alive=False), True, "it is dead"),
+        (PUBLISH, Version(3, "t3"), held(left_s=0), True, "its lease is over"),
+        (PUBLISH, Version(3, "t3"), held(alive=False, done=True), False, "done"),
+        (PUBLISH, Version(2, "t2"), None, False, "overtaken"),
+        (SAVE, Version(2, "t2"), None, True, "granted"),
+        (SAVE, Version(3, "fork"), None, False, "not in the ledger's history"),
+        ("paint", Version(3, "t3"), None, False, "no such duty"),
     ],
 )
-def test_duty(kind: str, state: State, duty: DutyView | None, granted: bool, reason: str) -> None:
+def test_duty(kind: str, state: Version, duty: DutyView | None, granted: bool, reason: str) -> None:
     answer, why = decide_duty(VIEW, kind, state, "a", duty)
     assert answer is granted and reason in why
 
 
 def test_publish_is_offered_to_who_can_do_it() -> None:
-    tip = State(3, "t3")
+    tip = Version(3, "t3")
     assert publish_due(VIEW, tip, "a", None)
     assert publish_due(VIEW, tip, "a", held("a"))  # waiting, so its own try has failed
     assert publish_due(VIEW, tip, "a", held(alive=False))
     assert not publish_due(VIEW, tip, "a", held())
     assert not publish_due(VIEW, tip, "a", held("a", done=True))
-    assert not publish_due(VIEW, State(2, "t2"), "a", None)
+    assert not publish_due(VIEW, Version(2, "t2"), "a", None)
 
 
 # refused ------------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, CheckpointRef
 from torchtitan_rl_ft.journal.records import (
     GENESIS,
     CommitRecord,
@@ -43,6 +43,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer import coverage
 from torchtitan_rl_ft.trainer.replica.group import Quorum, replica_name
 from torchtitan_rl_ft.trainer.shares import shares
+from torchtitan_rl_ft.version import Version
 
 FAULTY_ROUNDS = 70
 CALM_ROUNDS = 150
@@ -79,7 +80,7 @@ class Group:
     """A trainer process. `params` are the batches its parameters were trained on, in order."""
 
     member: Member
-    state: State = State(0, GENESIS)
+    state: Version = Version(0, GENESIS)
     tail: CommitRecord | None = None
     params: list[int] = field(default_factory=list)
     manager_step: int = 0
@@ -92,7 +93,7 @@ class Group:
 
 @dataclass(frozen=True)
 class Saved:
-    state: State
+    state: Version
     tail: CommitRecord | None
     params: list[int]
 
@@ -236,11 +237,11 @@ class World:
 
     def load(self, group: Group, checkpoint: CheckpointRef | None) -> None:
         if checkpoint is None:
-            group.take(Saved(State(0, GENESIS), None, []))
+            group.take(Saved(Version(0, GENESIS), None, []))
             return
         assert checkpoint.path not in self.torn
         group.take(self.saved[checkpoint.path])
-        assert group.state == State(checkpoint.step, checkpoint.token)
+        assert group.state == Version(checkpoint.step, checkpoint.token)
 
     def present(self) -> Iterator[Group]:
         for group in list(self.groups.values()):
@@ -450,7 +451,7 @@ class World:
             self.quorum_id,
             shares(seen, proof.owners, self.sealed[batch.batch_id].lengths()),
         )
-        group.state, group.tail = State(record.step, token), record
+        group.state, group.tail = Version(record.step, token), record
         group.params.append(batch.batch_id)
         group.manager_step = record.step
         if self.chance(0.04):
@@ -493,7 +494,7 @@ class World:
         whole = [
             c
             for c in view.checkpoints
-            if c.path not in self.torn and view.on_chain(State(c.step, c.token))
+            if c.path not in self.torn and view.on_chain(Version(c.step, c.token))
         ]
         if self.chance(0.2) and len(whole) > 1:
             self.torn.add(self.rng.choice(whole[:-1]).path)

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.journal.dump_files import (
 )
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import PUBLISH, State
+from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, SealedBatch, digest, next_token
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -42,6 +42,7 @@ from torchtitan_rl_ft.rollout.dumps import (
 from torchtitan_rl_ft.rollout.generation import sample_seed
 from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
 from torchtitan_rl_ft.rollout.subsampling import subsample
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.initial import release_directory
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, read_and_verify
 
@@ -336,7 +337,7 @@ class Trainers:
                     whole = split(trained[-1], 1)
                     record = CommitRecord(tip.step + 1, *ref, tip.token, token, 1, 1, whole)
                     assert self.ledger.committed(MEMBER, record, {})[2] == []
-                    state = State(tip.step + 1, token)
+                    state = Version(tip.step + 1, token)
                     assert self.ledger.next_now(state.step, MEMBER.uuid) != {
                         "status": "waiting",
                         "duties": [PUBLISH],

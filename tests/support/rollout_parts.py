@@ -11,7 +11,6 @@ from journal_cases import split
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import State
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch, next_token
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import EOS, tiny_tokenizer
@@ -36,6 +35,7 @@ from torchtitan_rl_ft.rollout.schedule import Rules
 from torchtitan_rl_ft.rollout.starvation import Starvation
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.version import Version
 
 TOKENIZER = tiny_tokenizer()
 MEMBER = Member(0, "uuid-0", 1, 0.0, "elsewhere")
@@ -63,7 +63,7 @@ class ScriptedServing:
         self.check_fails: Exception | None = None
         self._changed = asyncio.Event()
 
-    def serve(self, version: int, state: State) -> None:
+    def serve(self, version: int, state: Version) -> None:
         self.served = ServedPolicy(version, state.step, state.token)
         self._changed.set()
 

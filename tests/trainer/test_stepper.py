@@ -9,7 +9,7 @@ from test_policy_loss import SAMPLES, sealed
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
 from torchtitan_rl_ft.journal.client import BeginAnswer, CommitAnswer, Offer, Ready, Stop
-from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef, CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer import stepper as module
@@ -21,6 +21,7 @@ from torchtitan_rl_ft.trainer.presence import PhaseClock
 from torchtitan_rl_ft.trainer.refusals import TooManyRefusals
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.stepper import HealFailed, NumericStop, RunStopped, Seams, Stepper
+from torchtitan_rl_ft.version import Version
 
 REF = BatchRef(1, "cd" * 32)
 OWNERS = np.arange(len(SAMPLES)) % 2
@@ -251,8 +252,8 @@ def test_a_checkpoint_that_proves_damaged_is_told_and_the_one_before_is_taken(mo
     made, _, script, events = build(
         monkeypatch,
         ledger__attach=[
-            (AttachAnswer("restore", newer), State(5, "t5")),
-            (AttachAnswer("restore", older, skipped), State(5, "t5")),
+            (AttachAnswer("restore", newer), Version(5, "t5")),
+            (AttachAnswer("restore", older, skipped), Version(5, "t5")),
         ],
         model__restore=[CheckpointDamaged("a shard is not what was written"), None],
     )

@@ -7,12 +7,13 @@ from pathlib import Path
 
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Found
-from torchtitan_rl_ft.journal.protocol import AttachAnswer, CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import AttachAnswer, CheckpointRef
 from torchtitan_rl_ft.journal.records import GENESIS
 from torchtitan_rl_ft.journal.retention import superfluous
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.version import Version
 
-OnChain = Callable[[State], bool]
+OnChain = Callable[[Version], bool]
 """Is a state of the history that the ledger has now?"""
 
 
@@ -42,7 +43,7 @@ class CheckpointRegister:
             if found.token is not None and self.why_incomplete(_ref(found)) is None:
                 newest = found
         if newest is None:
-            self._journal.begin_after(State(0, GENESIS), None)
+            self._journal.begin_after(Version(0, GENESIS), None)
         else:
             self._journal.begin_after(_state(newest), newest.batch)
             self._journal.add_checkpoint(_ref(newest))
@@ -58,10 +59,10 @@ class CheckpointRegister:
         self.begin_after_newest()
         return True
 
-    def saved(self, state: State) -> bool:
+    def saved(self, state: Version) -> bool:
         """Is there a complete checkpoint of `state`?"""
         return any(
-            State(c.step, c.token) == state and self.why_incomplete(c) is None
+            Version(c.step, c.token) == state and self.why_incomplete(c) is None
             for c in self._journal.checkpoints
         )
 
@@ -69,26 +70,26 @@ class CheckpointRegister:
         """Take note of complete checkpoints whose notice was lost: their marker is the commit,
         the notice is not."""
         known = {
-            State(c.step, c.token)
+            Version(c.step, c.token)
             for c in self._journal.checkpoints
             if self.why_incomplete(c) is None
         }
         for found in self._find():
-            if found.token is None or State(found.step, found.token) in known:
+            if found.token is None or Version(found.step, found.token) in known:
                 continue
-            if on_chain(State(found.step, found.token)):
+            if on_chain(Version(found.step, found.token)):
                 self._journal.add_checkpoint(CheckpointRef(found.step, found.token, found.path))
         self.free_covered(on_chain)
 
     def left_behind(self, answer: AttachAnswer) -> list[str]:
         """Why folders that the journal does not know of are not what a new process loads."""
         loaded = answer.checkpoint.step if answer.checkpoint else 0
-        known = {State(c.step, c.token) for c in self._journal.checkpoints}
+        known = {Version(c.step, c.token) for c in self._journal.checkpoints}
         return [
             f"{found.path}: {self._unusable.get(found.path) or self._left_why(found)}"
             for found in self._find()
             if found.step > loaded
-            and (found.token is None or State(found.step, found.token) not in known)
+            and (found.token is None or Version(found.step, found.token) not in known)
         ]
 
     def _left_why(self, found: Found) -> str:
@@ -97,7 +98,7 @@ class CheckpointRegister:
         superseded = protocol.SUPERSEDED.format(step=found.step)
         return "its marker is of another format" if found.token is None else superseded
 
-    def superfluous(self, on_chain: OnChain, being_saved: Collection[State]) -> list[str]:
+    def superfluous(self, on_chain: OnChain, being_saved: Collection[Version]) -> list[str]:
         """Paths of checkpoints that need not be kept."""
         return superfluous(
             self._find(),
@@ -115,15 +116,15 @@ class CheckpointRegister:
             if Path(checkpoint.path).name in gone:
                 continue
             if (
-                on_chain(State(checkpoint.step, checkpoint.token))
+                on_chain(Version(checkpoint.step, checkpoint.token))
                 and self.why_incomplete(checkpoint) is None
             ):
                 self._journal.free_through(checkpoint.step)
                 return
 
 
-def _state(found: Found) -> State:
-    return State(found.step, found.token or "")
+def _state(found: Found) -> Version:
+    return Version(found.step, found.token or "")
 
 
 def _ref(found: Found) -> CheckpointRef:

@@ -16,10 +16,10 @@ from torchtitan_rl_ft.journal.protocol import (
     BatchRef,
     CheckpointRef,
     OutcomeKind,
-    State,
 )
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, Member, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
@@ -84,13 +84,13 @@ class LedgerClient:
         self.member = member
         self._member = asdict(member)
 
-    def attach(self) -> tuple[AttachAnswer, State]:
+    def attach(self) -> tuple[AttachAnswer, Version]:
         """What a new process loads, and the ledger's tip."""
         answer = self._post("attach")
         start = AttachAnswer(
             answer["start"], _checkpoint(answer["checkpoint"]), tuple(answer["skipped"])
         )
-        return start, State(answer["tip"]["step"], answer["tip"]["token"])
+        return start, Version(answer["tip"]["step"], answer["tip"]["token"])
 
     def next_batch(self, step: int, deadline_s: float, token: str = "") -> Ready | Offer | Stop:
         """Wait for something to do at `step`; with the state's `token`, `Ready.heal` is told.
@@ -127,13 +127,13 @@ class LedgerClient:
         return SealedBatch.from_bytes(data, ref.digest)
 
     def begin(
-        self, state: State, tail: CommitRecord | None, *, participants: int, quorum_id: int
+        self, state: Version, tail: CommitRecord | None, *, participants: int, quorum_id: int
     ) -> BeginAnswer:
         """Ask after the quorum, before the forward pass; also before a refused step is tried
         again."""
         answer = self._post(
             "begin",
-            **asdict(state),
+            **state.to_json(),
             tail=None if tail is None else tail.to_json(),
             participants=participants,
             quorum_id=quorum_id,
@@ -152,15 +152,15 @@ class LedgerClient:
         answer = self._post("committed", record=record.to_json(), metrics=sent)
         return CommitAnswer(answer["status"], answer["reason"], tuple(answer["duties"]))
 
-    def duty(self, kind: str, state: State) -> tuple[bool, str]:
+    def duty(self, kind: str, state: Version) -> tuple[bool, str]:
         """Ask to be the one that does `kind` ("publish", "save") for `state`: (granted, why)."""
-        answer = self._post("duty", kind=kind, **asdict(state))
+        answer = self._post("duty", kind=kind, **state.to_json())
         return answer["granted"], answer["reason"]
 
-    def duty_done(self, kind: str, state: State, result: dict[str, Any]) -> list[str]:
+    def duty_done(self, kind: str, state: Version, result: dict[str, Any]) -> list[str]:
         """publish: result = {"version": v}; save: {"path": p}, once it is durable. Returns paths
         of checkpoints that are not needed any more."""
-        return self._post("duty_done", kind=kind, **asdict(state), result=result)["removable"]
+        return self._post("duty_done", kind=kind, **state.to_json(), result=result)["removable"]
 
     def unusable(self, path: str, reason: str) -> None:
         """The checkpoint at `path` is damaged: ask again for what to load."""
@@ -171,8 +171,8 @@ class LedgerClient:
         published = self.status()["published"]
         return None if published is None else published["version"]
 
-    def live(self, state: State, phase: str, deadline_s: float) -> None:
-        self._post("live", deadline_s, **asdict(state), phase=phase)
+    def live(self, state: Version, phase: str, deadline_s: float) -> None:
+        self._post("live", deadline_s, **state.to_json(), phase=phase)
 
     def refused(
         self, step: int, batch_id: int, cause: str, *, numeric: bool
@@ -215,15 +215,15 @@ class LiveBeats:
 
     def __init__(self, client: LedgerClient, interval_s: float = 2.0) -> None:
         self._client, self._interval_s = client, interval_s
-        self._now: tuple[State, str] | None = None
+        self._now: tuple[Version, str] | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ledger-live", daemon=True)
 
-    def start(self, state: State, phase: str) -> None:
+    def start(self, state: Version, phase: str) -> None:
         self.update(state, phase)
         self._thread.start()
 
-    def update(self, state: State, phase: str) -> None:
+    def update(self, state: Version, phase: str) -> None:
         """What the next beats say."""
         self._now = (state, phase)
 

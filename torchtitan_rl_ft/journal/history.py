@@ -10,9 +10,10 @@ from typing import Any
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError
-from torchtitan_rl_ft.journal.protocol import BatchRef, State
+from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Share
 from torchtitan_rl_ft.journal.registry import Registry
+from torchtitan_rl_ft.version import Version
 
 _UNKNOWN = ""
 """The token, or the digest, of a step before the one that the history began after."""
@@ -59,7 +60,7 @@ class History(Registry):
         }
         self._freed_through = int(self._meta("freed_through") or 0)
 
-    def begin_after(self, state: State, batch: BatchRef | None) -> None:
+    def begin_after(self, state: Version, batch: BatchRef | None) -> None:
         """Go on from `state`, whose last batch was `batch`, if known: what came before is final.
         Possible until something is sealed. Raises JournalStateError."""
         with self._mutex:
@@ -95,8 +96,8 @@ class History(Registry):
         return self._plan
 
     @property
-    def tip(self) -> State:
-        return State(len(self._tokens) - 1, self._tokens[-1])
+    def tip(self) -> Version:
+        return Version(len(self._tokens) - 1, self._tokens[-1])
 
     def head(self) -> BatchRef | None:
         """The sealed batch to train next."""
@@ -123,7 +124,7 @@ class History(Registry):
         """Append a commit that continues the tip; returns its id."""
         with self._mutex:
             ref = BatchRef(record.batch_id, record.digest)
-            follows = State(record.step - 1, record.prev_token) == self.tip
+            follows = Version(record.step - 1, record.prev_token) == self.tip
             if not follows or self._plan.get(record.step) != ref:
                 raise JournalStateError(f"commit of step {record.step} does not continue the tip")
             with self._db.write() as db:

@@ -33,12 +33,12 @@ from torchtitan_rl_ft.journal.protocol import (
     OutcomeKind,
     Refusals,
     Rewind,
-    State,
     Verdict,
 )
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.version import Version
 
 RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
 
@@ -92,9 +92,9 @@ class Ledger:
         self._last_verdict: dict[str, str] = {}
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
-        self._committed: tuple[State, float] | None = None  # the newest, and when
+        self._committed: tuple[Version, float] | None = None  # the newest, and when
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
-        self._awaited: tuple[str, State] | None = None
+        self._awaited: tuple[str, Version] | None = None
         self._pulse = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         journal.on_change(self._notify)
@@ -248,7 +248,7 @@ class Ledger:
         gone = [*self._members.succeeded_by(member), *self._members.forget_dead()]
         self.journal.forget_members(gone)
         self.journal.add_member(member)
-        self._members.holds(member, State(0, GENESIS), "starting")
+        self._members.holds(member, Version(0, GENESIS), "starting")
         answer = protocol.decide_attach(self.view(), member.uuid)
         if protocol.holders_after(self.view(), member.uuid, 0):
             return answer  # it heals from a peer
@@ -282,7 +282,7 @@ class Ledger:
                 "batch_id": batch.batch_id,
                 "digest": batch.digest,
                 "step": self._step_of(batch),
-                "heal": bool(token) and protocol.must_heal(view, State(step, token)),
+                "heal": bool(token) and protocol.must_heal(view, Version(step, token)),
             }
         if duties := self._offers(step, uuid):
             return {"status": "waiting", "duties": duties}
@@ -315,7 +315,7 @@ class Ledger:
     def begin(
         self,
         member: Member,
-        state: State,
+        state: Version,
         tail: CommitRecord | None,
         *,
         participants: int,
@@ -338,7 +338,7 @@ class Ledger:
         return verdict
 
     def _tell(
-        self, member: Member, state: State, verdict: Verdict, participants: int, quorum_id: int
+        self, member: Member, state: Version, verdict: Verdict, participants: int, quorum_id: int
     ) -> None:
         """Emit an answer other than GO, once while it stays the same."""
         text = f"{verdict.decision}: {verdict.reason}"
@@ -362,7 +362,7 @@ class Ledger:
         self, member: Member, record: CommitRecord, metrics: dict[str, Any]
     ) -> tuple[protocol.CommitStatus, str, list[str]]:
         """A group reports a commit: (status, reason, duties granted to it)."""
-        state = State(record.step, record.token)
+        state = Version(record.step, record.token)
         self._members.holds(member, state, "committed")
         self._exits.rests(member.uuid)
         status, reason = protocol.decide_commit(self.view(), record)
@@ -380,7 +380,7 @@ class Ledger:
         granted = self._publishes and going_on and self.duty(member, PUBLISH, state)[0]
         return status, reason, [PUBLISH] if granted else []
 
-    def duty(self, member: Member, kind: str, state: State) -> tuple[bool, str]:
+    def duty(self, member: Member, kind: str, state: Version) -> tuple[bool, str]:
         """Ask for a duty."""
         known = self._duties.view(kind, state)
         granted, reason = protocol.decide_duty(self.view(), kind, state, member.uuid, known)
@@ -389,7 +389,7 @@ class Ledger:
         return granted, reason
 
     def duty_done(
-        self, member: Member, kind: str, state: State, result: dict[str, Any]
+        self, member: Member, kind: str, state: Version, result: dict[str, Any]
     ) -> list[str]:
         """A duty's work is durable. Returns paths of checkpoints that the caller may remove. Raises
         KeyError when `result` lacks what the kind needs."""
@@ -411,7 +411,7 @@ class Ledger:
         self._duties.finish(kind, state, member.uuid)
         return removable
 
-    def live(self, member: Member, state: State, phase: str) -> None:
+    def live(self, member: Member, state: Version, phase: str) -> None:
         """A beat: renews the member's life and its leases."""
         if member.uuid not in self._members:
             self.journal.add_member(member)

@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from torchtitan_rl_ft.journal.protocol import MemberView, State
+from torchtitan_rl_ft.journal.protocol import MemberView
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.version import Version
 
 LIVE_TTL_S = 10.0
 
@@ -25,7 +26,7 @@ def process_gone(member: Member) -> bool:
 class _Entry:
     member: Member
     seen_mono_s: float
-    state: State | None = None
+    state: Version | None = None
     phase: str = ""
 
 
@@ -48,11 +49,11 @@ class Members:
     def __contains__(self, uuid: str) -> bool:
         return uuid in self._entries
 
-    def holds(self, member: Member, state: State, phase: str = "") -> None:
+    def holds(self, member: Member, state: Version, phase: str = "") -> None:
         """The member says for certain what it holds."""
         self._entries[member.uuid] = _Entry(member, self._mono_s(), state, phase)
 
-    def beats(self, member: Member, state: State, phase: str) -> None:
+    def beats(self, member: Member, state: Version, phase: str) -> None:
         """A beat from a side thread. It may arrive late, so it never takes a member back."""
         entry = self._entries.get(member.uuid)
         if entry is None or entry.state is None or state.step > entry.state.step:

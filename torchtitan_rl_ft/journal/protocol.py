@@ -14,20 +14,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision
+from torchtitan_rl_ft.version import Version
 
 PUBLISH, SAVE = "publish", "save"
-
-
-@dataclass(frozen=True)
-class State:
-    """What a trainer holds: the state after `step` commits, named by `token`."""
-
-    step: int
-    token: str
-
-    @property
-    def fresh(self) -> bool:
-        return self.step == 0
 
 
 @dataclass(frozen=True)
@@ -49,7 +38,7 @@ class MemberView:
 
     uuid: str
     alive: bool
-    state: State | None = None
+    state: Version | None = None
 
 
 OutcomeKind = Literal["done", "failed", "drained", "requeue", "left"]
@@ -85,15 +74,15 @@ class LedgerView:
     outcome: Outcome | None = None
 
     @property
-    def tip(self) -> State:
-        return State(len(self.tokens) - 1, self.tokens[-1])
+    def tip(self) -> Version:
+        return Version(len(self.tokens) - 1, self.tokens[-1])
 
     @property
     def head(self) -> BatchRef | None:
         """The batch to train next, once it is sealed."""
         return self.plan.get(len(self.tokens))
 
-    def on_chain(self, state: State) -> bool:
+    def on_chain(self, state: Version) -> bool:
         return state.step < len(self.tokens) and self.tokens[state.step] == state.token
 
     def others(self, uuid: str) -> list[MemberView]:
@@ -139,7 +128,7 @@ def _stop(outcome: OutcomeKind, reason: str, effects: tuple[Effect, ...] = ()) -
 # begin --------------------------------------------------------------------------------------
 
 
-def decide_begin(view: LedgerView, uuid: str, state: State, tail: CommitRecord | None) -> Verdict:
+def decide_begin(view: LedgerView, uuid: str, state: Version, tail: CommitRecord | None) -> Verdict:
     """May the process `uuid`, which holds `state`, train the next batch?
 
     PROTOCOL rules 4 and 5, in this order: a lost report is adopted; the tip goes; a state
@@ -165,11 +154,11 @@ def decide_begin(view: LedgerView, uuid: str, state: State, tail: CommitRecord |
     return _behind_and_alone(view, state)
 
 
-def continues(view: LedgerView, state: State, tail: CommitRecord | None) -> bool:
+def continues(view: LedgerView, state: Version, tail: CommitRecord | None) -> bool:
     """True when `state` is the tip plus the one commit that `tail` tells of."""
     return (
         tail is not None
-        and state == State(tail.step, tail.token)
+        and state == Version(tail.step, tail.token)
         and tail.step == view.tip.step + 1
         and tail.prev_token == view.tip.token
         and view.plan.get(tail.step) == BatchRef(tail.batch_id, tail.digest)
@@ -211,7 +200,7 @@ def newest_complete(view: LedgerView) -> tuple[CheckpointRef | None, list[str]]:
     """The newest checkpoint of this history that can be loaded, and why newer ones cannot."""
     skipped = []
     for checkpoint in view.checkpoints:
-        if not view.on_chain(State(checkpoint.step, checkpoint.token)):
+        if not view.on_chain(Version(checkpoint.step, checkpoint.token)):
             skipped.append(f"{checkpoint.path}: {SUPERSEDED.format(step=checkpoint.step)}")
         elif checkpoint.step < view.freed_through:
             skipped.append(f"{checkpoint.path}: the batches after step {checkpoint.step} are freed")
@@ -231,7 +220,7 @@ def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = 
     return Verdict(Decision.GO, reason, effects, batch=batch)
 
 
-def _off_chain(view: LedgerView, uuid: str, state: State) -> Verdict:
+def _off_chain(view: LedgerView, uuid: str, state: Version) -> Verdict:
     what = f"step {state.step} ({state.token[:8]}) is not in the ledger's history"
     if donor := donors(view, uuid):
         return Verdict(Decision.HEAL, f"{what}: heal from {donor[0].uuid}")
@@ -253,7 +242,7 @@ def _fresh_and_alone(view: LedgerView) -> Verdict:
     return verdict
 
 
-def _behind_and_alone(view: LedgerView, state: State) -> Verdict:
+def _behind_and_alone(view: LedgerView, state: Version) -> Verdict:
     why = f"no living holder of a step after {state.step}"
     if state.step < view.freed_through:
         return _restore(view, f"{why}, and the batches after it are freed")
@@ -303,7 +292,7 @@ CommitStatus = Literal["committed", "confirmed", "refused"]
 
 def decide_commit(view: LedgerView, record: CommitRecord) -> tuple[CommitStatus, str]:
     """The first report of the next step commits it, the same one again confirms it."""
-    state = State(record.step, record.token)
+    state = Version(record.step, record.token)
     if view.on_chain(state):
         return "confirmed", "already committed"
     if continues(view, state, record):
@@ -342,7 +331,7 @@ def tip_lives(view: LedgerView) -> bool:
     )
 
 
-def must_heal(view: LedgerView, state: State) -> bool:
+def must_heal(view: LedgerView, state: Version) -> bool:
     """True when `begin` would not take `state`, so that it must not be offered to peers.
 
     torchft heals towards the largest step, whatever its history: a process that slept through a
@@ -370,7 +359,7 @@ class DutyView:
 
 
 def decide_duty(
-    view: LedgerView, kind: str, state: State, uuid: str, duty: DutyView | None
+    view: LedgerView, kind: str, state: Version, uuid: str, duty: DutyView | None
 ) -> tuple[bool, str]:
     """One holder per (kind, state), until it is done, dead or its lease is over."""
     if kind not in (PUBLISH, SAVE):
@@ -393,7 +382,7 @@ def decide_duty(
     return False, f"held by {duty.holder}"
 
 
-def publish_due(view: LedgerView, state: State, uuid: str, duty: DutyView | None) -> bool:
+def publish_due(view: LedgerView, state: Version, uuid: str, duty: DutyView | None) -> bool:
     """Should `uuid`, which holds `state` and waits, be offered the publish duty?
 
     Its holder too: one that waits for a batch is not publishing, so its try has failed.
@@ -438,3 +427,8 @@ def decide_refused(
     if count < limit:
         return after, "retry", f"numeric refusal {count} of {limit}"
     return after, at_limit, f"batch {batch_id} was refused {count} times on numeric grounds"
+
+
+def State(step: int, token: str) -> Version:
+    """The released spelling of `Version`, for callers of `LedgerClient`."""
+    return Version(step, token)

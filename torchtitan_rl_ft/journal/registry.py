@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.database import Database
-from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.journal.tables import Tables
+from torchtitan_rl_ft.version import Version
 
 
 class Registry(Tables):
@@ -54,7 +55,7 @@ class Registry(Tables):
         rows = self._db.all("SELECT step, token, path FROM checkpoints ORDER BY step DESC, id DESC")
         return [CheckpointRef(*row) for row in rows]
 
-    def add_published(self, version: int, state: State) -> None:
+    def add_published(self, version: int, state: Version) -> None:
         """A policy version was announced; telling it again changes nothing."""
         emit = None
         with self._db.write() as db:
@@ -70,12 +71,12 @@ class Registry(Tables):
             emit()
         self._changed()
 
-    def published(self) -> tuple[int, State] | None:
+    def published(self) -> tuple[int, Version] | None:
         """The newest announced policy: (version, state)."""
         row = self._db.one("SELECT version, step, token FROM published ORDER BY version DESC")
-        return None if row is None else (row[0], State(row[1], row[2]))
+        return None if row is None else (row[0], Version(row[1], row[2]))
 
-    def version_of(self, state: State) -> int | None:
+    def version_of(self, state: Version) -> int | None:
         """The newest version that was published from `state`."""
         row = self._db.one(
             "SELECT max(version) FROM published WHERE step = ? AND token = ?",
@@ -86,7 +87,7 @@ class Registry(Tables):
 
     # Duties and members ---------------------------------------------------------------------
 
-    def grant_duty(self, kind: str, state: State, era: int, holder: str) -> None:
+    def grant_duty(self, kind: str, state: Version, era: int, holder: str) -> None:
         with self._db.write() as db:
             db.execute(
                 "INSERT INTO duties VALUES (?, ?, ?, ?, ?, 0) ON CONFLICT DO UPDATE"
@@ -95,7 +96,7 @@ class Registry(Tables):
             )
         self._changed()
 
-    def finish_duty(self, kind: str, state: State, era: int, holder: str) -> None:
+    def finish_duty(self, kind: str, state: Version, era: int, holder: str) -> None:
         with self._db.write() as db:
             db.execute(
                 "INSERT OR REPLACE INTO duties VALUES (?, ?, ?, ?, ?, 1)",
@@ -103,7 +104,7 @@ class Registry(Tables):
             )
         self._changed()
 
-    def reopen_duty(self, kind: str, state: State, era: int) -> None:
+    def reopen_duty(self, kind: str, state: Version, era: int) -> None:
         """It has to be done again."""
         with self._db.write() as db:
             db.execute(
@@ -112,7 +113,7 @@ class Registry(Tables):
             )
         self._changed()
 
-    def duty(self, kind: str, state: State, era: int) -> tuple[str, bool] | None:
+    def duty(self, kind: str, state: Version, era: int) -> tuple[str, bool] | None:
         """(holder, done), or None when it was never granted."""
         row = self._db.one(
             "SELECT holder, done FROM duties WHERE kind = ? AND step = ? AND token = ? AND era = ?",

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from torchtitan_rl_ft.journal.checkpoints import Found, folder_name
-from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.version import Version
 
 
 def superfluous(
     found: Sequence[Found],
     *,
     keep: int,
-    on_chain: Callable[[State], bool],
+    on_chain: Callable[[Version], bool],
     why_incomplete: Callable[[CheckpointRef], str | None],
-    being_saved: Collection[State],
+    being_saved: Collection[Version],
 ) -> list[str]:
     """Paths to remove so that the newest `keep` complete checkpoints of this history stay, and
     with them whatever is newer or still being written. 0: all stay.
@@ -30,7 +31,7 @@ def superfluous(
             f
             for f in found
             if f.token is not None
-            and on_chain(State(f.step, f.token))
+            and on_chain(Version(f.step, f.token))
             and why_incomplete(CheckpointRef(f.step, f.token, f.path)) is None
         ),
         key=lambda f: f.step,

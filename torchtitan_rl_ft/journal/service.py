@@ -10,9 +10,10 @@ from aiohttp import web
 
 from torchtitan_rl_ft.journal.errors import JournalError, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Member
 from torchtitan_rl_ft.rpc.server import RequestError
+from torchtitan_rl_ft.version import Version
 
 MAX_POLL_S = 30.0
 
@@ -168,8 +169,8 @@ def _member(body: Answer) -> Member:
     return Member.from_json(body["member"])
 
 
-def _state(body: Answer) -> State:
-    return State(int(body["step"]), str(body["token"]))
+def _state(body: Answer) -> Version:
+    return Version(int(body["step"]), str(body["token"]))
 
 
 def _checkpoint(checkpoint: CheckpointRef | None) -> Answer | None:

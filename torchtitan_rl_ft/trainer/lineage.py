@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.journal.protocol import State
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Share, next_token
+from torchtitan_rl_ft.version import Version
 
 
 @dataclass
@@ -23,8 +23,8 @@ class Lineage:
     batches_committed: int = 0
 
     @property
-    def state(self) -> State:
-        return State(self.step, self.token)
+    def state(self) -> Version:
+        return Version(self.step, self.token)
 
     def next_record(
         self,

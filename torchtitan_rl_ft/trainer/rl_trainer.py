@@ -33,7 +33,7 @@ from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
-from torchtitan_rl_ft.journal.protocol import CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.rpc.client import RoleClient
@@ -82,6 +82,7 @@ from torchtitan_rl_ft.trainer.standby import BUILT, Place, await_place, waits
 from torchtitan_rl_ft.trainer.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.stepper import POLL_S, RunStopped, Seams, Stepper
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
+from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
@@ -415,7 +416,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.load_progress(Lineage().to_json())
         else:
             self.checkpointer.restore(self.run_folder.path / checkpoint.path)
-            if self.lineage.state != State(checkpoint.step, checkpoint.token):
+            if self.lineage.state != Version(checkpoint.step, checkpoint.token):
                 raise RuntimeError(
                     f"checkpoint {checkpoint.path} holds {self.lineage.state}, the ledger "
                     f"expects step {checkpoint.step}, token {checkpoint.token}"

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.journal.client import (
     Ready,
     Stop,
 )
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, BatchRef, CheckpointRef, State
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer import coverage
@@ -44,6 +44,7 @@ from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, trainer
 from torchtitan_rl_ft.trainer.shares import shares
 from torchtitan_rl_ft.trainer.step_metrics import step_metrics
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
+from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
@@ -181,7 +182,7 @@ class Stepper:
             logger.info("not saving step %d: %s", state.step, reason)
         return granted
 
-    def saved(self, state: State, path: str) -> list[str]:
+    def saved(self, state: Version, path: str) -> list[str]:
         """The checkpoint of `state` is durable. Returns checkpoints that may be removed."""
         return self._s.link.ask(lambda: self._s.ledger.duty_done(SAVE, state, {"path": path}))
 

@@ -11,12 +11,12 @@ import torch
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.checkpoints import Marker
-from torchtitan_rl_ft.journal.protocol import State
 from torchtitan_rl_ft.trainer.attempt import all_finite
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lineage import Lineage
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
 from torchtitan_rl_ft.trainer.stepper import Stepper
+from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class Saving:
         )
 
     def saved(self, marker: Marker, path: str) -> list[str]:
-        return self.stepper.saved(State(marker.step, marker.token), path)
+        return self.stepper.saved(Version(marker.step, marker.token), path)
 
     def save_failed(self, step: int, reason: str) -> None:
         cause = f"checkpoint of step {step} not written, the run goes on: {reason}"
