@@ -1,12 +1,13 @@
-"""HTTP servers of the roles: loopback unless told otherwise, every route behind the run's token."""
+"""HTTP servers of the roles. They bind to loopback by default and require the run's auth token."""
 
 from __future__ import annotations
 
 import hmac
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, TypeVar
 
+import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.rpc.limited_runner import LimitedRunner
@@ -14,6 +15,8 @@ from torchtitan_rl_ft.rpc.limited_runner import LimitedRunner
 logger = logging.getLogger(__name__)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+T = TypeVar("T")
 
 MAX_BODY_BYTES = 256 * 1024 * 1024
 
@@ -27,14 +30,28 @@ class RequestError(Exception):
 
 
 async def json_body(request: web.Request) -> dict[str, Any]:
-    """Raises RequestError (400)."""
+    """The body as a JSON object, with unchecked fields. Raises RequestError (400)."""
     try:
         body = await request.json()
-    except (ValueError, RecursionError) as e:  # the latter: nested too deep
+    except (ValueError, RecursionError) as e:  # RecursionError: nested too deeply
         raise RequestError(400, f"body is not JSON: {e}") from e
     if not isinstance(body, dict):
         raise RequestError(400, "body is not a JSON object")
     return body
+
+
+async def read_body(request: web.Request, body_type: type[T]) -> T:
+    """Decode the JSON body into `body_type`, usually a `msgspec.Struct`. No body counts as `{}`.
+
+    Raises RequestError (400) that names the invalid field. A ValueError in the struct's
+    `__post_init__` becomes the same error.
+    """
+    # Not msgspec.json.decode: it rejects the NaN and Infinity that Python clients send.
+    body = await json_body(request) if request.body_exists else {}
+    try:
+        return msgspec.convert(body, body_type)
+    except msgspec.ValidationError as e:
+        raise RequestError(400, f"invalid request: {e}") from e
 
 
 def error_response(status: int, message: str) -> web.Response:
@@ -63,7 +80,7 @@ def authorised(token: str) -> Any:
 
 
 def make_app(token: str, routes: list[web.RouteDef]) -> web.Application:
-    """An application whose every route, present and future, needs the token."""
+    """An application that requires the auth token on every route, also on ones added later."""
     app = web.Application(middlewares=[authorised(token)], client_max_size=MAX_BODY_BYTES)
     app.router.add_routes(routes)
     return app
@@ -77,8 +94,8 @@ async def start(
     grace_s: float = 2.0,
     limited: bool = False,
 ) -> tuple[str, web.AppRunner]:
-    """Bind and serve; returns (url, runner). `port=0` takes a free one. The runner's clean-up waits
-    `grace_s` for answers that are under way. `limited`: as limited_runner.py says.
+    """Start serving and return (url, runner). `port=0` picks a free port. The runner's cleanup
+    waits `grace_s` for pending responses. `limited` caps the number of connections.
 
     Raises OSError when the port is in use.
     """

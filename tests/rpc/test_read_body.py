@@ -1,0 +1,48 @@
+"""Request bodies are decoded into structs, and a bad one gets a 400 that names the field."""
+
+import math
+
+import msgspec
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+
+from torchtitan_rl_ft.rpc.server import make_app, read_body
+
+
+class Body(msgspec.Struct):
+    step: int
+    loss: float = 0.0
+
+    def __post_init__(self) -> None:
+        if self.step == 13:
+            raise ValueError("step must not be 13")
+
+
+async def post(data: bytes) -> tuple[int, dict]:
+    async def echo(request: web.Request) -> web.Response:
+        return web.json_response(msgspec.to_builtins(await read_body(request, Body)))
+
+    async with TestClient(TestServer(make_app("secret", [web.post("/", echo)]))) as client:
+        response = await client.post("/", data=data, headers={"Authorization": "Bearer secret"})
+        return response.status, await response.json()
+
+
+async def test_unknown_fields_and_nan_are_accepted():
+    status, body = await post(b'{"step": 3, "loss": NaN, "other": 1}')
+    assert (status, body["step"]) == (200, 3) and math.isnan(body["loss"])
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"", "missing required field `step`"),
+        (b'{"step": true}', "Expected `int`, got `bool` - at `$.step`"),
+        (b'{"step": 13}', "step must not be 13"),
+        (b"[]", "not a JSON object"),
+        (b"{", "not JSON"),
+    ],
+)
+async def test_a_bad_body_gets_a_400_with_the_reason(data, message):
+    status, body = await post(data)
+    assert status == 400 and message in body["error"]
