@@ -1,65 +1,177 @@
-"""What is asked of serving, and how a request can fail."""
+"""The wire types of POST /v1/generate, shared by the rollout role and the serving role.
+
+    rollout --GenerateRequest--> serving
+    rollout <--SampleChunk...--- serving    while samples grow, with `partial_interval_tokens`
+    rollout <--Sample x n------- serving    at the end
+
+msgspec checks types and bounds on decoding. The `__post_init__` checks also run on construction.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Sequence
+from typing import Annotated, Any, Self
+
+import msgspec
+from msgspec import Meta, Struct
 
 from torchtitan_rl_ft.config.groups import POLICY
 
+MAX_SAMPLES = 4096
+
+NDJSON = "application/x-ndjson"
+"""Content type of a response that streams chunks."""
+
+FROZEN_VERSION = 0
+"""The version of a frozen engine group's weights. Policy versions count from 1."""
+
+Count = Annotated[int, Meta(ge=0)]
+
+LegTrace = tuple[str, float, float | None, float, int, float | None]
+"""One engine's work on a sample: (engine, sent_ms, first_token_ms, end_ms, tokens, queue_ms).
+Times count from the arrival of the request; `queue_ms` is a duration."""
+
 
 class RequestRejected(Exception):
-    """The request itself is bad: no engine would take it."""
+    """The request is invalid, so no engine would accept it."""
 
 
 class RequestFailed(Exception):
-    """No engine answered within the caller's limit or the number of tries. `tried`: an engine was
-    asked, so the request itself may be what engines fail on."""
+    """No engine completed the request within its timeout or its retries.
+
+    `tried` is True if an engine received it, so the request itself may be the cause.
+    """
 
     def __init__(self, message: str, tried: bool) -> None:
         super().__init__(message)
         self.tried = tried
 
 
-@dataclass(frozen=True)
-class Held:
-    """What a caller has of a sample from an earlier answer. The lists have one length."""
+class SampleChunk(Struct, frozen=True):
+    """Replaces the tokens of a request's sample number `sample` from position `start` on."""
 
+    sample: int = msgspec.field(name="index")
+    start: int
     output_ids: list[int]
     logprobs: list[float]
     versions: list[int]
     finish_reason: str | None = None
 
+    def __post_init__(self) -> None:
+        _check_lengths(self)
 
-@dataclass(frozen=True)
-class GenerateRequest:
-    """`n` samples of one prompt group; `seeds` has one integer for each, or is None. `sampling`
-    has SGLang's names and values; the three that are read here have to be of the right type.
-    `held` has one entry for each sample, from which it goes on, or is empty."""
+
+class Sample(Struct):
+    """One response to a prompt, finished or partial.
+
+    `logprobs` and `versions` have one entry per output token, because the policy can change in the
+    middle of a sample. Serving fills in the fields after `finish_reason` once it is finished.
+    """
+
+    output_ids: list[int] = []
+    logprobs: list[float] = []
+    versions: list[Annotated[int, Meta(ge=1)]] = []
+    finish_reason: str | None = None
+    """Either "stop" or "length"; None while the sample is partial."""
+
+    engine: str = ""
+    """The engine that finished the sample."""
+
+    min_version: int = 0
+    max_version: int = 0
+    legs: list[LegTrace] = []
+    """Empty unless the request asked for a trace."""
+
+    def __post_init__(self) -> None:
+        _check_lengths(self)
+
+    @classmethod
+    def copy_of(cls, other: Sample) -> Self:
+        """A copy of the tokens and the finish reason of `other`."""
+        return cls(other.output_ids[:], other.logprobs[:], other.versions[:], other.finish_reason)
+
+    def chunk(self, index: int, start: int) -> SampleChunk:
+        """The tokens from `start` on. `index` is the sample's position in its request."""
+        tail = self.output_ids[start:], self.logprobs[start:], self.versions[start:]
+        return SampleChunk(index, start, *tail, self.finish_reason)
+
+    def apply(self, chunk: SampleChunk) -> bool:
+        """Apply `chunk`. Returns False and changes nothing if that would leave a gap."""
+        if not 0 <= chunk.start <= len(self.output_ids):
+            return False
+        self.output_ids[chunk.start :] = chunk.output_ids
+        self.logprobs[chunk.start :] = chunk.logprobs
+        self.versions[chunk.start :] = chunk.versions
+        self.finish_reason = chunk.finish_reason
+        return True
+
+    def to_json(self) -> dict[str, Any]:
+        """The form in a response. A sample of a frozen group has null versions, so it does not
+        decode as a Sample and cannot be trained on by mistake."""
+        fields = msgspec.structs.asdict(self)
+        if not self.legs:
+            del fields["legs"]
+        if self.max_version == FROZEN_VERSION:
+            fields |= {"versions": None, "min_version": None, "max_version": None}
+        return fields
+
+
+class StopRules(Struct):
+    """The sampling parameters that serving reads itself, with SGLang's defaults."""
+
+    max_new_tokens: Count = 128
+    min_new_tokens: Count = 0
+    stop_token_ids: list[int] | None = None
+
+
+class GenerateRequest(Struct, frozen=True, omit_defaults=True):
+    """Asks for `n` samples of one prompt."""
 
     request_id: str
     input_ids: list[int]
-    n: int
-    sampling: dict[str, Any]
-    seeds: list[int] | None
-    timeout_s: float
+    n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
+    sampling: dict[str, Any] = {}
+    """SGLang's sampling parameters."""
+
+    seeds: list[int] | None = None
+    """One per sample."""
+
+    timeout_s: float = 0.0
+    """Required, and positive."""
+
     group: str = POLICY
-    held: tuple[Held, ...] = ()
-    partial_interval_tokens: int = 0
-    """The caller is told of unfinished samples: at no time does it lack more tokens of one than
-    this. 0: it is told at the end."""
+    """The engine group to ask; by default, all groups that serve the policy."""
 
-    trace: bool = False
-    """The answer says when which engine worked on each sample."""
+    held: Sequence[Sample] | None = None
+    """Partial samples to resume, one per sample."""
 
-    @property
-    def max_new_tokens(self) -> int:
-        return self.sampling.get("max_new_tokens", 128)  # SGLang's default
+    partial_interval_tokens: Count = 0
+    """Stream chunks, so that the caller is always fewer than this many tokens behind on every
+    sample. 0 turns this off."""
 
-    @property
-    def min_new_tokens(self) -> int:
-        return self.sampling.get("min_new_tokens", 0)
+    trace: bool | None = False
+    """Fill in `Sample.legs`."""
 
-    @property
-    def stop_token_ids(self) -> list[int]:
-        return self.sampling.get("stop_token_ids") or []
+    def __post_init__(self) -> None:
+        if not self.timeout_s > 0:
+            raise ValueError("timeout_s must be a positive number")
+        if self.seeds is not None and len(self.seeds) != self.n:
+            raise ValueError(f"{len(self.seeds)} seeds for {self.n} samples")
+        if self.held and len(self.held) != self.n:
+            raise ValueError(f"held has {len(self.held)} entries for {self.n} samples")
+        for name in ("n", "sampling_seed"):
+            if name in self.sampling:
+                raise ValueError(f"sampling.{name} is set by n and seeds")
+        try:
+            self.stop_rules()
+        except msgspec.ValidationError as e:
+            raise ValueError(str(e).replace("`$.", "`$.sampling.")) from e
+
+    def stop_rules(self) -> StopRules:
+        return msgspec.convert(self.sampling, StopRules)
+
+
+def _check_lengths(tokens: Sample | SampleChunk) -> None:
+    ids, logprobs, versions = len(tokens.output_ids), len(tokens.logprobs), len(tokens.versions)
+    if not ids == logprobs == versions:
+        raise ValueError(f"a sample has {ids} tokens, {logprobs} log-probs, {versions} versions")

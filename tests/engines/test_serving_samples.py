@@ -13,8 +13,8 @@ from torchtitan_rl_ft.engines.streaming import EventSplitter, stream_refusal
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.sampling.continuation import (
     can_continue,
+    finish_if_complete,
     request_body,
-    settle,
     stop_tokens,
 )
 
@@ -131,9 +131,9 @@ def test_tokens_of_unknown_version_are_given_the_older_one() -> None:
 @pytest.mark.parametrize(
     ("broken", "cause"),
     [
-        (message([8, 9], 2, weight_version=None), "none that was published"),
-        (message([8, 9], 2, weight_version="default"), "'default' is none"),
-        (message([8, 9], 2, weight_version="6"), "of before 7"),
+        (message([8, 9], 2, weight_version=None), "was never published"),
+        (message([8, 9], 2, weight_version="default"), "'default' was never"),
+        (message([8, 9], 2, weight_version="6"), "older than 7"),
         (message([8, 9], 2, weight_versions=spans(("7", 3))), "do not cover"),
         (
             message([8, 9], 2, weight_versions=[{"version": "7", "start": 1, "end": 4}]),
@@ -141,11 +141,11 @@ def test_tokens_of_unknown_version_are_given_the_older_one() -> None:
         ),
         (message([8, 9], 2, output_token_logprobs=[[0.0, 8, None]]), "2 to 4 have 1 log-probs"),
         (message([8, 9], 3), "2 to 5 have 2 log-probs"),  # a message was lost
-        (message([8, 9], 0), "not those of"),
+        (message([8, 9], 0), "do not match"),
         (message([], 1), "tokens 2 to 1"),
-        ({**message([8, 9], 2), "output_ids": [8]}, "not those of"),
-        ({**message([8, 9], 2), "output_ids": [8, 9, 9]}, "not those of"),
-        ({**message([8, 9], 2), "output_ids": [8, 10]}, "not those of"),
+        ({**message([8, 9], 2), "output_ids": [8]}, "do not match"),
+        ({**message([8, 9], 2), "output_ids": [8, 9, 9]}, "do not match"),
+        ({**message([8, 9], 2), "output_ids": [8, 10]}, "do not match"),
         (message([8], 2, output_token_logprobs=[[float("nan"), 8, None]]), "not finite"),
         (message([8], 2, output_token_logprobs=[[None, 8, None]]), "not understood"),
         (message([8], 2, finish_reason="length"), "not understood"),
@@ -158,7 +158,7 @@ def test_messages_that_cannot_be_used_name_why_and_change_nothing(broken: Any, c
     one.take(message([5, 6]))
     with pytest.raises(AnswerInvalid, match=cause):
         one.take(broken)
-    assert one.draft == Draft([5, 6], [0.0, -0.5], [7, 7], None, "engine-0", 7)
+    assert one.draft == Draft([5, 6], [0.0, -0.5], [7, 7], None, "engine-0", max_version=7)
 
 
 def test_nothing_comes_after_the_end() -> None:
@@ -171,6 +171,10 @@ def test_nothing_comes_after_the_end() -> None:
 
 
 # Continuation ---------------------------------------------------------------------------------
+
+
+def draft_of(ids: list[int], finish_reason: str | None = None) -> Draft:
+    return Draft(ids, [-0.5] * len(ids), [1] * len(ids), finish_reason)
 
 
 def request(**fields: Any) -> GenerateRequest:
@@ -189,7 +193,7 @@ def request(**fields: Any) -> GenerateRequest:
 
 
 def test_what_is_missing_is_asked_with_the_tokens_so_far() -> None:
-    drafts = [Draft([5, 6]), Draft([7], finish_reason="stop"), Draft()]
+    drafts = [draft_of([5, 6]), draft_of([7], finish_reason="stop"), Draft()]
     asked = request(sampling={"min_new_tokens": 3})
     body = request_body(asked, drafts, [0, 2], 4)
     assert body["input_ids"] == [[3, 4, 5, 6], [3, 4]]
@@ -204,7 +208,7 @@ def test_without_seeds_the_prompt_goes_once_until_something_was_sampled() -> Non
     asked = request(seeds=None)
     body = request_body(asked, [Draft(), Draft(), Draft()], [0, 1, 2], 8)
     assert (body["input_ids"], body["sampling_params"]["n"]) == ([3, 4], 3)
-    body = request_body(asked, [Draft([5]), Draft(), Draft()], [0, 2], 8)
+    body = request_body(asked, [draft_of([5]), Draft(), Draft()], [0, 2], 8)
     assert body["input_ids"] == [[3, 4, 5], [3, 4]]
     assert [p["max_new_tokens"] for p in body["sampling_params"]] == [5, 6]
     assert all("sampling_seed" not in p for p in body["sampling_params"])
@@ -216,7 +220,7 @@ def test_without_seeds_the_prompt_goes_once_until_something_was_sampled() -> Non
 def test_what_one_message_would_tell_is_not_streamed(
     output: int, interval: int, streamed: bool
 ) -> None:
-    body = request_body(request(n=1, seeds=[1]), [Draft([5] * output)], [0], interval)
+    body = request_body(request(n=1, seeds=[1]), [draft_of([5] * output)], [0], interval)
     assert body["stream"] is streamed
 
 
@@ -238,8 +242,8 @@ def test_what_one_message_would_tell_is_not_streamed(
 def test_a_draft_that_is_whole_is_not_extended(
     output: list[int], sampling: dict[str, Any], finish: str | None
 ) -> None:
-    draft = Draft(output)
-    settle(draft, request(sampling=sampling), {2})
+    draft = draft_of(output)
+    finish_if_complete(draft, request(sampling=sampling), {2})
     assert draft.finish_reason == finish
 
 

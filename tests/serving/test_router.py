@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
-from torchtitan_rl_ft.engines.samples import Sample
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected
+from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
 from torchtitan_rl_ft.serving.sampling.router import MAX_ABORTS, EngineGone, Router
 
 EOS = 2

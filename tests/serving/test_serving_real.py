@@ -37,14 +37,13 @@ from tombstone import Tombstone
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.engines.client import EngineClient
-from torchtitan_rl_ft.engines.samples import Sample
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.footprint import IPC_PREFIXES, SHM
 from torchtitan_rl_ft.rpc.client import RoleRefused
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId
-from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.router import Router
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.installer import Installer
@@ -108,8 +107,8 @@ def test_bad_requests_name_what_is_wrong(real_serving: ServingRole) -> None:
         ({"sampling": {"no_such": 1}}, "unknown field `no_such`"),
         ({"sampling": {"n": 2}}, "set by n and seeds"),
         ({"seeds": [1]}, "1 seeds for 2 samples"),
-        ({"n": 0}, "n is 0"),
-        ({"timeout_s": 0}, "timeout_s is missing or no positive number"),
+        ({"n": 0}, r">= 1 - at `\$.n`"),
+        ({"timeout_s": 0}, "timeout_s must be a positive number"),
     ]
     for i, (fields, message) in enumerate(cases):
         with pytest.raises(RoleRefused, match=message) as refused:

@@ -14,24 +14,24 @@ from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, stream_refusal
 
 Take = Callable[[dict[str, Any]], None]
-"""Is given the messages of an answer, in order."""
+"""Receives the messages of a response, in order."""
 
 MEMORY = ("weights", "kv_cache", "cuda_graph")
 """Kinds of an engine's memory (sglang/srt/constants.py)."""
 
 NOWHERE = "2.2.2.2"
-"""SGLang's FAKE_BOOTSTRAP_HOST: a half answers a request by itself, nothing is transferred."""
+"""SGLang's FAKE_BOOTSTRAP_HOST: a prefill or decode engine answers alone, without a transfer."""
 
 PROBE_PREFIX = "probe-"
-"""Of the ids of our probes."""
+"""Starts the request id of every health probe."""
 
 
 class EngineUnreachable(Exception):
-    """No answer: connection refused or lost, or not within the limit."""
+    """The connection was refused or lost, or the request timed out."""
 
 
 class EngineTimeout(EngineUnreachable):
-    """Not within the caller's limit; says little about the engine when the limit was short."""
+    """The request timed out. A short timeout says little about the engine's health."""
 
 
 class EngineRefused(Exception):
@@ -43,9 +43,9 @@ class EngineRefused(Exception):
 
 
 class EngineClient:
-    """Requests to one engine. Every one has a limit; none is repeated here.
+    """Sends requests to one engine, each with a timeout and without retries.
 
-    Raises EngineUnreachable, EngineRefused and AnswerInvalid.
+    Methods raise EngineUnreachable, EngineRefused and AnswerInvalid.
     """
 
     def __init__(
@@ -57,27 +57,26 @@ class EngineClient:
         half: bool = False,
         admin_key: str = "",
     ) -> None:
-        """`half`: a prefill or decode engine, which answers nothing without a room."""
+        """`half` marks a prefill or decode engine, which needs a room in every request."""
         self._http, self.url, self.name = http, url, name
         self._half = half
         self._admin_headers = {"Authorization": f"Bearer {admin_key}"} if admin_key else {}
         self._fenced = False
         self.released: set[str] = set()
-        """Kinds of memory that the engine has given up."""
+        """Kinds of memory that the engine has freed."""
         self.stream_headers = {"Connection": "close"}
 
     def fence(self) -> None:
-        """The engine is retired: no request goes to its address any more, which another process
-        may get, and no answer that is still on its way is used."""
+        """Stop using a retired engine. Another process may take over its address, so later requests
+        fail and pending responses are discarded."""
         self._fenced = True
 
     async def model_info(self, timeout_s: float) -> dict[str, Any]:
         return await self._json("GET", "/model_info", timeout_s=timeout_s)
 
     async def generate(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
-        """Ask /generate and give each message to `take`: those of the stream, until the engine
-        says that it was the last one; or, when `body` asks for none, one for each sample. What
-        `take` raises ends the request, in the engine too, and goes through."""
+        """Call /generate and pass each message to `take`. A response that is not streamed has one
+        message per sample. An exception from `take` aborts the request and propagates."""
         if body.get("stream"):
             await self.stream(body, take, timeout_s)
             return
@@ -88,15 +87,15 @@ class EngineClient:
             take({**message, "index": index})
 
     async def stream(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
-        """As `generate`, with a body that asks for a stream. The connection is used once: two
-        seconds after a bad request SGLang closes the one that it came on, whatever runs there."""
+        """`generate` for a streaming `body`. The connection is not reused: SGLang closes it two
+        seconds after an invalid request, even if another request is using it by then."""
         limit = aiohttp.ClientTimeout(total=timeout_s)
         self._check_fence("/generate")
         try:
             async with self._http.post(
                 self.url + "/generate", json=body, headers=self.stream_headers, timeout=limit
             ) as response:
-                await self._answered(response)
+                await self._check_headers(response)
                 if response.status != 200:
                     raise EngineRefused(response.status, await _message(response))
                 events = EventSplitter()
@@ -105,18 +104,18 @@ class EngineClient:
                     for event in events.feed(data):
                         if event == DONE:
                             return
-                        take(self._understood(event))
+                        take(self._parse_event(event))
         except TimeoutError:
             raise EngineTimeout(f"{self.name} /generate: not done in {timeout_s:.3g} s") from None
         except (aiohttp.ClientError, OSError) as e:
             raise EngineUnreachable(f"{self.name} /generate: {type(e).__name__}: {e}") from e
         raise EngineUnreachable(f"{self.name} /generate: the answer broke off")
 
-    async def _answered(self, response: aiohttp.ClientResponse) -> None:
-        """Looks at the head of an answer, whatever its status."""
+    async def _check_headers(self, response: aiohttp.ClientResponse) -> None:
+        """Lets a subclass inspect the headers of a streamed response, whatever its status."""
 
-    def _understood(self, event: bytes) -> dict[str, Any]:
-        """A message; raises EngineRefused where it is an error, AnswerInvalid where it is none."""
+    def _parse_event(self, event: bytes) -> dict[str, Any]:
+        """Raises EngineRefused if the event is an error, AnswerInvalid if it is malformed."""
         try:
             message = json.loads(event)
             refusal = stream_refusal(message)
@@ -127,9 +126,9 @@ class EngineClient:
         return message
 
     async def probe(self, timeout_s: float) -> None:
-        """Let the engine generate one token; a healthy idle one takes some 10 ms, a paused one
-        does not answer. SGLang's own /health_generate takes a second and is content with any
-        message of the scheduler; this answer is matched to its question."""
+        """Generate one token. A healthy idle engine takes about 10 ms; a paused one does not
+        answer. SGLang's /health_generate takes a second and accepts any scheduler message, whereas
+        this matches the response to the request."""
         rid = PROBE_PREFIX + uuid.uuid4().hex
         body = {
             "rid": rid,
@@ -145,8 +144,8 @@ class EngineClient:
             raise AnswerInvalid(f"{self.name}: probe {rid} got the answer of {found}")
 
     async def load_figures(self, timeout_s: float) -> tuple[float, int]:
-        """What the scheduler published last, without asking it: Unix time of the figures (of the
-        rank that published least lately), and prompt tokens read since the start."""
+        """The load that the scheduler last published, read without involving it. Returns the Unix
+        time of the oldest rank's figures, and the prompt tokens processed since the start."""
         answer = await self._json("GET", "/v1/loads?include=core", timeout_s=timeout_s)
         try:
             loads = answer["loads"]
@@ -171,15 +170,15 @@ class EngineClient:
         await self._bytes("POST", "/abort_request", body, timeout_s)
 
     async def load(self, path: str, version: int, flush_cache: bool, timeout_s: float) -> None:
-        """Take the weights in `path`. With `flush_cache` a cache that could not be flushed is an
-        error (requests still running in `in_place` mode)."""
+        """Load the weights in `path`. With `flush_cache`, it is an error if the cache cannot be
+        flushed (requests still running in `in_place` mode)."""
         body = {"model_path": path, "weight_version": str(version), "flush_cache": flush_cache}
         answer = await self._json("POST", "/update_weights_from_disk", body, timeout_s=timeout_s)
         if answer.get("success") is not True:
             raise AnswerInvalid(f"{self.name}: update not confirmed: {answer}")
 
     async def flush(self, timeout_s: float) -> None:
-        """Empty the prefix cache. An engine that cannot (requests run) refuses."""
+        """Empty the prefix cache. The engine refuses while requests are running."""
         await self._bytes("POST", "/flush_cache", None, timeout_s)
 
     async def held_version(self, timeout_s: float) -> int | None:
@@ -202,8 +201,8 @@ class EngineClient:
     # Memory -------------------------------------------------------------------------------
 
     async def queues(self, timeout_s: float) -> dict[str, int]:
-        """Requests in each of the scheduler's queues, by SGLang's names, over all ranks: those
-        that run or wait, and those of disaggregated engines, which count as neither."""
+        """The length of each scheduler queue, by SGLang's names and summed over ranks. Includes the
+        queues of disaggregated engines, whose requests count as neither running nor waiting."""
         answer = await self._json("GET", "/v1/loads", timeout_s=timeout_s)
         found: Counter[str] = Counter()
         try:
@@ -220,13 +219,13 @@ class EngineClient:
         return dict(found)
 
     async def release_memory(self, timeout_s: float) -> None:
-        """Give up weights, cache and graphs. The engine has to be idle, or its scheduler ends."""
+        """Free weights, KV cache and graphs. The engine must be idle, or its scheduler exits."""
         self.released = set(MEMORY)
         path, body = "/release_memory_occupation", {"tags": list(MEMORY)}
         await self._bytes("POST", path, body, timeout_s)
 
     async def resume_memory(self, kinds: Iterable[str], timeout_s: float) -> None:
-        """Take back those of `kinds` that were given up. Weights come back as anything."""
+        """Reallocate those of `kinds` that were freed. The weights are then uninitialized."""
         tags = [k for k in kinds if k in self.released]
         if tags:
             self.released -= set(tags)
@@ -236,8 +235,8 @@ class EngineClient:
     # Profiles -----------------------------------------------------------------------------
 
     async def start_profile(self, folder: str, name: str, timeout_s: float) -> None:
-        """Traces are written to `folder` when the profile is stopped; `name` begins their names.
-        Never twice: SGLang loses the first one."""
+        """Start profiling. Stopping writes the traces to `folder`, with `name` as their prefix.
+        Do not start twice: SGLang would lose the first profile."""
         # Stacks and shapes make traces that take longer to write than the steps took.
         body: dict[str, Any] = {"output_dir": folder, "profile_id": name}
         body |= {"with_stack": False, "record_shapes": False}
@@ -252,15 +251,15 @@ class EngineClient:
     async def _json(
         self, method: str, path: str, body: dict[str, Any] | None = None, *, timeout_s: float
     ) -> Any:
-        data, response = await self._bytes(method, path, body, timeout_s)
+        data = await self._bytes(method, path, body, timeout_s)
         try:
-            return await response.json(content_type=None)
+            return json.loads(data) if data.strip() else None
         except ValueError as e:
             raise AnswerInvalid(f"{self.name} {path}: not JSON: {data[:100]!r}") from e
 
     async def _bytes(
         self, method: str, path: str, body: dict[str, Any] | None, timeout_s: float
-    ) -> tuple[bytes, aiohttp.ClientResponse]:
+    ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
         self._check_fence(path)
         # Readiness polls carry no key: another program may have taken the port.
@@ -273,7 +272,7 @@ class EngineClient:
                 self._check_fence(path)
                 if r.status != 200:
                     raise EngineRefused(r.status, await _message(r))
-                return data, r
+                return data
         except TimeoutError:
             raise EngineTimeout(f"{self.name} {path}: no answer in {timeout_s:.3g} s") from None
         except (aiohttp.ClientError, OSError) as e:

@@ -1,8 +1,8 @@
-"""A prefill and a decode engine that answer together, as SGLang's disaggregation wants it.
+"""Prefill/decode disaggregation: two engines that answer one request together.
 
-Both are given the same request at the same time, with the place where they meet: the prefill
-engine's host and bootstrap port, and a room, a number that only this request has. The prefill
-engine reads the prompt and hands its cache over, the decode engine generates; its answer counts.
+Both get the same request at the same time, with a rendezvous: the prefill engine's host and
+bootstrap port, and a room, a number unique to the request. The prefill engine processes the prompt
+and transfers its KV cache. The decode engine generates, and its response is the one used.
 Protocol: `bootstrap_*` of GenerateReqInput in sglang/srt/managers/io_struct.py; room 0 means "none"
 in sglang/srt/disaggregation/utils.py.
 """
@@ -23,7 +23,7 @@ LAST_ROOM = 2**63 - 1
 
 
 class Pair:
-    """To the router, one engine: the decode one, with another half."""
+    """A prefill and a decode engine that the router treats as one engine."""
 
     def __init__(self, prefill: Engine, decode: Engine) -> None:
         self._prefill, self._decode = prefill, decode
@@ -50,23 +50,22 @@ class Pair:
             engine.end(samples)
 
     def made_progress(self) -> None:
-        """A token was decoded from a prompt that the other half has read."""
+        """A decoded token shows that the prefill engine works too."""
         self._prefill.made_progress()
         self._decode.made_progress()
 
     def suspect(self, reason: str) -> None:
-        """Nobody can tell from outside which half is at fault."""
+        """A failed request does not show which of the two is at fault."""
         self._prefill.suspect(reason)
         self._decode.suspect(reason)
 
 
 Server = Engine | Pair
-"""What a request goes to."""
+"""The target of a request."""
 
 
 def pairs(ready: Iterable[Engine]) -> list[Pair]:
-    """Each decode engine of `ready` with the prefill engine of its unit that has the fewest
-    samples in flight."""
+    """Pair each decode engine in `ready` with the least loaded prefill engine of its unit."""
     ready = list(ready)
     found = []
     for decode in ready:
@@ -97,7 +96,7 @@ class EitherGone:
 
 
 class PairedClient:
-    """Sends requests to both halves."""
+    """Sends each request to both engines."""
 
     def __init__(self, prefill: Engine, decode: Engine) -> None:
         self._halves: tuple[EngineClient, EngineClient] = (prefill.client, decode.client)
@@ -105,7 +104,7 @@ class PairedClient:
         self._port = prefill.process.bootstrap_port
 
     async def generate(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
-        """As EngineClient.generate. When one half fails, the request is ended in the other."""
+        """Like EngineClient.generate. If one engine fails, the other's request is cancelled."""
         body = with_rooms(body, str(self._host), self._port)
         reads, writes = self._halves
         prefill = asyncio.create_task(reads.generate(body, _drop, timeout_s))
@@ -122,8 +121,8 @@ class PairedClient:
 
 
 def with_rooms(body: dict[str, Any], host: str, port: int | None) -> dict[str, Any]:
-    """`body` with a room for each sample. Samples that share a request become requests: SGLang
-    would give all of them one room."""
+    """`body` with a room for each sample. A request for n samples becomes a batch of n requests,
+    because SGLang would give all samples of one request the same room."""
     ids, parameters = body["input_ids"], body["sampling_params"]
     if isinstance(parameters, dict):
         own = {k: v for k, v in parameters.items() if k != "n"}
@@ -141,4 +140,4 @@ def with_rooms(body: dict[str, Any], host: str, port: int | None) -> dict[str, A
 
 
 def _drop(message: dict[str, Any]) -> None:
-    """What the prefill engine says of a sample; the decode engine says it again."""
+    """Ignore a message of the prefill engine; the decode engine repeats it."""

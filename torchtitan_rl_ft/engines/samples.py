@@ -1,124 +1,70 @@
-"""What engines stream of a sample, checked message by message and put together."""
+"""Checks the messages that an engine streams and assembles them into samples."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from torchtitan_rl_ft.engines.sample_times import LegTimes
-from torchtitan_rl_ft.samples import Held
+from torchtitan_rl_ft.samples import FROZEN_VERSION, Sample
 
 ABORTED = "abort"
 
-FROZEN_VERSION = 0
-"""Of what frozen engines hold: no version of the policy, which count from 1."""
-
 
 class AnswerInvalid(Exception):
-    """An engine's answer lacks what a sample needs; it is not used."""
+    """An engine's response is malformed or inconsistent, and is discarded."""
 
 
-@dataclass(frozen=True)
-class Sample:
-    """One answer. `logprobs` and `versions` are per output token; a sample may span versions.
-    `engine` is the one that finished it. A sample of a frozen group has version 0 throughout,
-    which is none of the policy's."""
+class Draft(Sample):
+    """A sample that engines are still writing. `max_version` is the newest version seen so far."""
 
-    output_ids: list[int]
-    logprobs: list[float]
-    versions: list[int]
-    finish_reason: str  # "stop" or "length"
-    engine: str
-    min_version: int
-    max_version: int
-    legs: list[list[Any]] = field(default_factory=list)
-    """Which engine worked on it when (`sample_times.py`), for a request that is traced."""
-
-    def to_json(self) -> dict[str, Any]:
-        """Without versions when it is not the policy's: nobody can train on it by mistake."""
-        shown = asdict(self)
-        if not self.legs:
-            del shown["legs"]
-        if self.max_version == FROZEN_VERSION:
-            shown |= {"versions": None, "min_version": None, "max_version": None}
-        return shown
-
-
-@dataclass
-class Draft:
-    """A sample in work: what engines have given of it so far. The lists have one length."""
-
-    output_ids: list[int] = field(default_factory=list)
-    logprobs: list[float] = field(default_factory=list)
-    versions: list[int] = field(default_factory=list)
-    finish_reason: str | None = None
-    engine: str = ""
-    version: int = 0
-    """The newest version that was seen: that of a sample without tokens."""
-
-    legs: list[list[Any]] = field(default_factory=list)
-    revised: list[int] = field(default_factory=list)
-    """Lengths up to which it stayed as it was, each time that its end was changed."""
-
-    @classmethod
-    def of(cls, held: Held) -> Draft:
-        return cls(
-            list(held.output_ids), list(held.logprobs), list(held.versions), held.finish_reason
-        )
+    revised: list[int] = []
+    """For each rewrite of the tail, the position where it began. Callers that have received tokens
+    past it need them again."""
 
     def cut(self, length: int) -> int:
-        """Forget the end, and that it was finished; returns the number of tokens forgotten."""
-        forgotten = len(self.output_ids) - length
-        if forgotten or self.finish_reason is not None:
+        """Truncate to `length` tokens and mark as unfinished. Returns the number removed."""
+        removed = len(self.output_ids) - length
+        if removed or self.finish_reason is not None:
             self.revised.append(length)
-        for values in (self.output_ids, self.logprobs, self.versions):
-            del values[length:]
+        del self.output_ids[length:], self.logprobs[length:], self.versions[length:]
         self.finish_reason = None
-        return forgotten
+        return removed
 
     def sample(self) -> Sample:
+        """The finished sample."""
         assert self.finish_reason is not None
-        seen = self.versions or [self.version]
-        return Sample(
-            self.output_ids,
-            self.logprobs,
-            self.versions,
-            self.finish_reason,
-            self.engine,
-            min(seen),
-            max(seen),
-            self.legs,
-        )
+        sample, versions = Sample.copy_of(self), self.versions or [self.max_version]
+        sample.engine, sample.legs = self.engine, self.legs
+        sample.min_version, sample.max_version = min(versions), max(versions)
+        return sample
 
 
 class Leg:
-    """One engine's share of a draft: appends what the engine streams.
+    """One engine's work on a draft: appends the tokens that the engine streams.
 
-    SGLang says which version sampled which token in the last message only. Until then a message
-    names the version that the engine has now; the first one that names another may begin with
-    tokens from before, so all of its tokens are given the older version. They keep it only when
-    the engine dies before the last message.
+    Only SGLang's last message says which version sampled each token. Earlier messages name the
+    engine's current version. The first message with a new version may begin with older tokens, so
+    all its tokens get the older version. That estimate stays only if the engine dies early.
     """
 
     def __init__(self, draft: Draft, engine: str, version: int) -> None:
-        """`version` is the one that the engine serves: it answers with no older one. A frozen
-        engine answers with none."""
+        """`version` is the version that the engine serves; an older one in a message is invalid."""
         self.draft, self.engine = draft, engine
         self._start = len(draft.output_ids)
         self._oldest = self._newest = version
         self.ended = False
-        """The engine has said its last word: finished or aborted."""
+        """The engine has sent its last message, for a finished or an aborted sample."""
         self.times: LegTimes | None = None
 
     @property
     def tokens(self) -> int:
-        """Tokens that this engine gave."""
+        """The number of tokens from this engine."""
         return len(self.draft.output_ids) - self._start
 
     def take(self, message: dict[str, Any]) -> int:
-        """Append one message; returns the number of new tokens. Nothing is appended of a message
-        that is wrong. Raises AnswerInvalid."""
+        """Append one message and return the number of new tokens. An invalid message changes
+        nothing and raises AnswerInvalid."""
         try:
             return self._take(message)
         except (KeyError, TypeError, ValueError, AttributeError, IndexError) as e:
@@ -126,13 +72,13 @@ class Leg:
             raise AnswerInvalid(f"{self.engine}: {cause}") from e
 
     def undo(self) -> int:
-        """Forget what this engine gave; returns the number of tokens."""
+        """Remove this engine's tokens and return their number."""
         return self.draft.cut(self._start)
 
     def _take(self, message: dict[str, Any]) -> int:
         draft, meta = self.draft, message["meta_info"]
         if self.ended:
-            raise AnswerInvalid(f"{self.engine}: a sample goes on after its end")
+            raise AnswerInvalid(f"{self.engine}: a sample continues after its end")
         finish = meta["finish_reason"]
         reason = None if finish is None else str(finish["type"])
         ids, logprobs = self._new_tokens(message, aborted=reason == ABORTED)
@@ -144,14 +90,14 @@ class Leg:
             self._correct(self._spanned(spans, self.tokens + len(ids)))
         draft.output_ids += ids
         draft.logprobs += logprobs
-        draft.version = self._newest = newest
+        draft.max_version = self._newest = newest
         draft.engine = self.engine
         draft.finish_reason = reason if reason != ABORTED else None
         self.ended = reason is not None
         return len(ids)
 
     def _correct(self, versions: list[int]) -> None:
-        """Replace the leg's versions by those that SGLang names at its end."""
+        """Replace the estimated versions with those in SGLang's last message."""
         draft, start = self.draft, self._start
         known = draft.versions[start:]
         wrong = (i for i, (a, b) in enumerate(zip(known, versions, strict=False)) if a != b)
@@ -162,8 +108,8 @@ class Leg:
     def _new_tokens(
         self, message: dict[str, Any], *, aborted: bool
     ) -> tuple[list[int], list[float]]:
-        """The tokens beyond those held, with log-probs. A message has the new tokens or all of
-        the leg; that of an abort in SGLang's queue has all log-probs and repeats a token."""
+        """The new tokens and their log-probs. A message holds either the new tokens or all of the
+        leg. After an abort in SGLang's queue, it holds all log-probs and repeats a token."""
         meta = message["meta_info"]
         held, total = self.tokens, int(meta["completion_tokens"])
         new = total - held
@@ -176,7 +122,7 @@ class Leg:
         ids = [int(t[1]) for t in triples]
         whole = len(given) == total and given == self.draft.output_ids[self._start :] + ids
         if not (given == ids or whole or (aborted and given[:new] == ids)):
-            raise AnswerInvalid(f"{self.engine}: log-probs are not those of the output tokens")
+            raise AnswerInvalid(f"{self.engine}: the log-probs do not match the output tokens")
         logprobs = [float(t[0]) for t in triples]
         if not all(map(math.isfinite, logprobs)):
             raise AnswerInvalid(f"{self.engine}: a log-prob is not finite")
@@ -201,9 +147,9 @@ class Leg:
                 raise AnswerInvalid(f"{self.engine} is frozen and answers with version {text!r}")
             return FROZEN_VERSION
         if not isinstance(text, str) or not text.isdigit():
-            raise AnswerInvalid(
-                f"{self.engine}: weight version {text!r} is none that was published"
-            )
+            raise AnswerInvalid(f"{self.engine}: weight version {text!r} was never published")
         if int(text) < self._oldest:
-            raise AnswerInvalid(f"{self.engine}: weight version {text} of before {self._oldest}")
+            raise AnswerInvalid(
+                f"{self.engine}: weight version {text} is older than {self._oldest}"
+            )
         return int(text)

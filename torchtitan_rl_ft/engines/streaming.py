@@ -1,4 +1,4 @@
-"""The stream of an SGLang 0.5.23 /generate answer: server-sent events, and refusals in them."""
+"""Parses the server-sent events of SGLang 0.5.23's /generate."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ _END = b"\n\n"
 
 
 class EventSplitter:
-    """Bytes as they come in, whole events out. An event may be of any length: an abort in
-    SGLang's queue repeats all log-probs of a sample."""
+    """Splits incoming bytes into events. An event can be of any length: an abort in SGLang's queue
+    repeats all log-probs of a sample."""
 
     def __init__(self) -> None:
         self._rest = bytearray()
@@ -32,8 +32,8 @@ class EventSplitter:
 
 
 def stream_refusal(message: dict[str, Any]) -> tuple[int, str] | None:
-    """(HTTP status, text) of a request that is refused within its stream: a bad one, by an error
-    in place of a message; one that the scheduler gives up, by an abort with a status."""
+    """(HTTP status, text) if the message refuses the request. SGLang sends an error object for an
+    invalid request, and an abort with a status when its scheduler gives up."""
     error = message.get("error")
     if error is not None:
         return int(error["code"]), str(error["message"])

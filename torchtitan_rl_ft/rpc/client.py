@@ -21,10 +21,9 @@ class RoleRefused(Exception):
 
 
 class RoleClient:
-    """JSON requests to one role. Requests that it makes may be repeated, so every POST
-    route of a role is idempotent.
+    """Sends JSON requests to one role. Requests are retried, so every POST route is idempotent.
 
-    `find_url` is asked anew before each try: a restarted role has another port.
+    `find_url` is called before each attempt, because a restarted role has a new port.
     """
 
     def __init__(self, name: str, find_url: Any, token: str, retry_delay_s: float = 0.2) -> None:
@@ -43,9 +42,9 @@ class RoleClient:
         return self._request("POST", path, deadline_s, json=body).json()
 
     def _request(self, method: str, path: str, deadline_s: float, **kwargs: Any) -> httpx.Response:
-        """Repeat until an answer comes or `deadline_s` has passed.
+        """Retry until the role responds or `deadline_s` has passed.
 
-        Raises RoleUnreachable, RoleRefused (never repeated: the role has decided).
+        Raises RoleUnreachable, or RoleRefused for an error response, which is never retried.
         """
         end = time.monotonic() + deadline_s
         last = "no address registered"

@@ -1,4 +1,4 @@
-"""An HTTP server that strangers may ask: with a bound for what they can hold of this process."""
+"""An HTTP server for unauthenticated clients, which limits the connections they can hold."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ from typing import Any, cast
 from aiohttp import web
 
 MOST_CONNECTIONS = 128
-"""Of one server; more are closed at once. Each is an open file of a process that has others to
-open."""
+"""Per server. Further connections are closed at once, to leave the process file descriptors."""
 
 KEEPALIVE_S = 15.0
-"""A connection without a request is closed after this; aiohttp's own limit is an hour."""
+"""An idle connection is closed after this time; aiohttp's default is an hour."""
 
 
 class LimitedRunner(web.AppRunner):
-    """A web.AppRunner whose server takes so many connections at a time."""
+    """A web.AppRunner that accepts at most MOST_CONNECTIONS connections at a time."""
 
     def __init__(self, app: web.Application, **more: Any) -> None:
         super().__init__(app, keepalive_timeout=KEEPALIVE_S, **more)
@@ -24,7 +23,7 @@ class LimitedRunner(web.AppRunner):
 
     @property
     def server(self) -> web.Server | None:
-        """Called for a protocol for each connection."""
+        """The protocol factory, which asyncio calls for each connection."""
         made = super().server
         return None if made is None else cast(web.Server, _Limited(made, self._most))
 

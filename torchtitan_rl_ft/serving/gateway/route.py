@@ -1,4 +1,4 @@
-"""A request's way through the gateway, which chooses the engine."""
+"""Sends one request through the gateway, which chooses the engine."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ CHOSEN = "x-smg-routed-worker-id"
 OWN_ERROR = "x-smg-error-code"
 ROUTING_KEY = "x-smg-routing-key"
 BROKEN = "stream_error"
-"""Type of the message with which the gateway ends a stream that the engine broke off."""
+"""The error type with which the gateway ends a stream that the engine broke off."""
 
 
 class GatewayRoute(EngineClient):
-    """Looks like an engine to the router; which one it is shows with the head of the answer. It
-    serves `version`, and an answer of an older one is refused as an engine's would be."""
+    """Acts as an engine for the router. The response headers show which engine the gateway chose.
+    As with any engine, a response from a version older than `version` is rejected."""
 
     slot = -1  # none: the gateway cannot be told to avoid an engine
 
@@ -43,13 +43,13 @@ class GatewayRoute(EngineClient):
         self.version, self.group, self._engines = version, group, engines
         self.stream_headers |= {**gateway.headers, ROUTING_KEY: uuid.uuid4().hex}
         self.gone = asyncio.Event()
-        """The engine that answers was retired."""
+        """Set when the chosen engine is retired."""
         self._chosen: Engine | None = None
         self._samples = 0
         self._engine_at_fault = True
         self._watch: asyncio.Task[None] | None = None
 
-    # What the router takes for an engine ----------------------------------------------------
+    # The engine interface that the router uses ----------------------------------------------
 
     @property
     def client(self) -> GatewayRoute:
@@ -73,8 +73,8 @@ class GatewayRoute(EngineClient):
             self._chosen.made_progress()
 
     def suspect(self, reason: str) -> None:
-        """The engine that answered, or the one that the gateway names. A connection that the
-        gateway itself has lost says nothing about an engine."""
+        """Suspect the engine that answered, or the one that the gateway's error names. A lost
+        connection to the gateway itself says nothing about an engine."""
         if not self._engine_at_fault:
             return
         if self._chosen is not None:
@@ -89,7 +89,7 @@ class GatewayRoute(EngineClient):
     async def generate(
         self, body: dict[str, Any], take: Callable[[dict[str, Any]], None], timeout_s: float
     ) -> None:
-        """Always as a stream: its head names the engine while that one works."""
+        """Always streams, so that the headers name the engine while it is still working."""
         try:
             await self.stream({**body, "stream": True}, take, timeout_s)
         except _Reported as e:
@@ -100,7 +100,7 @@ class GatewayRoute(EngineClient):
             self._engine_at_fault = False
             raise
 
-    async def _answered(self, response: aiohttp.ClientResponse) -> None:
+    async def _check_headers(self, response: aiohttp.ClientResponse) -> None:
         """Raises EngineUnreachable, AnswerInvalid."""
         if OWN_ERROR in response.headers:
             code = response.headers[OWN_ERROR]
@@ -108,7 +108,7 @@ class GatewayRoute(EngineClient):
         url = response.headers.get(CHOSEN, "").rstrip("/")
         chosen = next((e for e in self._engines() if e.client.url == url), None)
         if chosen is None:
-            raise AnswerInvalid(f"{NAME}: answer of an engine that is not to be asked now: {url!r}")
+            raise AnswerInvalid(f"{NAME}: response from an engine that is not serving: {url!r}")
         self._chosen, self.name = chosen, chosen.name
         chosen.begin(self._samples)
         self._watch = asyncio.create_task(self._until_gone(chosen))
@@ -117,14 +117,14 @@ class GatewayRoute(EngineClient):
         await chosen.gone.wait()
         self.gone.set()
 
-    def _understood(self, event: bytes) -> dict[str, Any]:
-        if BROKEN.encode() in event:  # messages are many and long: each is read once
+    def _parse_event(self, event: bytes) -> dict[str, Any]:
+        if BROKEN.encode() in event:  # avoids parsing every message twice
             with contextlib.suppress(ValueError, TypeError, AttributeError):
                 error = json.loads(event).get("error") or {}
                 if error.get("type") == BROKEN:
                     raise _Reported(f"{self.name}: {error.get('message')}")
-        return super()._understood(event)
+        return super()._parse_event(event)
 
 
 class _Reported(EngineUnreachable):
-    """The gateway says that the engine did not answer, or broke off."""
+    """The gateway reports that the engine did not answer, or broke off."""

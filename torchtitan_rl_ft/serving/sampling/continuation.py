@@ -1,22 +1,20 @@
-"""How a sample that an engine did not finish goes on at another one. Pure but for `stop_tokens`.
+"""Resumes a sample on another engine after the first one failed to finish it.
 
-Engines draw token number p of a sequence with (seed, p), so prompt and tokens so far, with the same
-seed, give the tokens that the first engine would have given, as far as the logits are equal.
+Engines draw token number p of a sequence from (seed, p). The prompt plus the tokens so far, with
+the same seed, therefore yields the same continuation as long as the logits are equal.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.engines.samples import Draft
-from torchtitan_rl_ft.samples import GenerateRequest
-from torchtitan_rl_ft.serving.sampling.progress import stream_limit
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
+from torchtitan_rl_ft.serving.sampling.progress import stream_limits
 
-OVER_THE_OUTPUT: Mapping[str, object] = {
+STATEFUL_PARAMETERS: Mapping[str, object] = {
     "frequency_penalty": 0.0,
     "presence_penalty": 0.0,
     "repetition_penalty": 1.0,
@@ -29,77 +27,75 @@ OVER_THE_OUTPUT: Mapping[str, object] = {
     "custom_params": None,
     "watermark": None,
 }
-"""Sampling parameters that look at all tokens of the output, and where they are off. An engine
-takes the tokens so far for prompt, so such a sample starts anew."""
+"""Sampling parameters that depend on the whole output, with the values that turn them off. A second
+engine would treat the tokens so far as prompt, so a sample that uses one restarts instead."""
 
 
 ALWAYS_STOP = ("<|eom_id|>", "<|content_model_end_sampling|>", "<|ifm|im_end|>")
-"""Texts of tokens that end a sample of any model, in SGLang."""
+"""Tokens that SGLang treats as stop tokens for every model."""
 
 
 def can_continue(sampling: Mapping[str, object]) -> bool:
-    """Whether a sample drawn like this can go on from its tokens."""
-    return all(sampling.get(name) in (None, off) for name, off in OVER_THE_OUTPUT.items())
+    """Whether these sampling parameters allow resuming a partial sample."""
+    return all(sampling.get(name) in (None, off) for name, off in STATEFUL_PARAMETERS.items())
 
 
-def settle(draft: Draft, request: GenerateRequest, stops: Collection[int]) -> None:
-    """Finish a draft that needs no more tokens: SGLang looks neither for a stop token nor at the
-    length in the step in which a request is aborted."""
-    if draft.finish_reason is not None or not draft.output_ids:
+def finish_if_complete(sample: Sample, request: GenerateRequest, stops: Collection[int]) -> None:
+    """Mark a sample as finished if it needs no more tokens. SGLang checks neither stop tokens nor
+    the length in the step in which it aborts a request."""
+    if sample.finish_reason is not None or not sample.output_ids:
         return
-    ends = {*stops, *request.stop_token_ids}
-    if not request.sampling.get("ignore_eos") and draft.output_ids[-1] in ends:
-        draft.finish_reason = "stop"
-    elif len(draft.output_ids) >= request.max_new_tokens:
-        draft.finish_reason = "length"
+    rules = request.stop_rules()
+    ends = {*stops, *(rules.stop_token_ids or ())}
+    if not request.sampling.get("ignore_eos") and sample.output_ids[-1] in ends:
+        sample.finish_reason = "stop"
+    elif len(sample.output_ids) >= rules.max_new_tokens:
+        sample.finish_reason = "length"
 
 
 def request_body(
-    request: GenerateRequest, drafts: Sequence[Draft], missing: Sequence[int], interval_tokens: int
+    request: GenerateRequest, samples: Sequence[Sample], missing: Sequence[int], interval: int
 ) -> dict[str, Any]:
-    """SGLang's /generate body for what the drafts `missing` lack; answers come in their order.
+    """SGLang's /generate body that completes the samples with the indices `missing`, in that order.
 
-    With seeds, or tokens so far, they go as one request each, because SGLang gives one seed to
-    all samples of a request. Otherwise the prompt goes once: its cache is shared. Nothing is
-    streamed when an engine would tell the first token and the end only.
+    Samples with seeds or earlier tokens go as a batch of single requests, because SGLang gives all
+    samples of a request one seed. Otherwise the prompt is sent once. The response is streamed only
+    if it can be longer than `interval`, the engine's number of tokens per message.
     """
+    sampling, rules = request.sampling, request.stop_rules()
     if request.partial_interval_tokens:
-        own = stream_limit(request.partial_interval_tokens, interval_tokens)[0]
-        if own < interval_tokens:
-            interval_tokens = own
-            sampling = {**request.sampling, "stream_interval": own}
-            request = replace(request, sampling=sampling)
-    begun = any(drafts[i].output_ids for i in missing)
-    longest = request.max_new_tokens - min(len(drafts[i].output_ids) for i in missing)
-    if request.seeds is None and not begun:
+        needed, _ = stream_limits(request.partial_interval_tokens, interval)
+        if needed < interval:
+            interval, sampling = needed, {**sampling, "stream_interval": needed}
+
+    def parameters_of(index: int) -> dict[str, Any]:
+        own = dict(sampling)
+        if done := len(samples[index].output_ids):
+            own["max_new_tokens"] = rules.max_new_tokens - done
+            if rules.min_new_tokens:
+                own["min_new_tokens"] = max(0, rules.min_new_tokens - done)
+        if request.seeds is not None:
+            own["sampling_seed"] = request.seeds[index]
+        return own
+
+    lengths = [len(samples[i].output_ids) for i in missing]
+    if request.seeds is None and not any(lengths):
         ids: Any = request.input_ids
-        parameters: Any = {**request.sampling, "n": len(missing)}
+        parameters: Any = {**sampling, "n": len(missing)}
     else:
-        ids = [request.input_ids + drafts[i].output_ids for i in missing]
-        parameters = [_parameters(request, drafts[i], i) for i in missing]
+        ids = [request.input_ids + samples[i].output_ids for i in missing]
+        parameters = [parameters_of(i) for i in missing]
     return {
         "input_ids": ids,
         "sampling_params": parameters,
         "return_logprob": True,
-        "stream": longest > interval_tokens,
+        "stream": rules.max_new_tokens - min(lengths) > interval,
     }
 
 
-def _parameters(request: GenerateRequest, draft: Draft, index: int) -> dict[str, object]:
-    held = len(draft.output_ids)
-    parameters = dict(request.sampling)
-    if held:
-        parameters["max_new_tokens"] = request.max_new_tokens - held
-        if request.min_new_tokens:
-            parameters["min_new_tokens"] = max(0, request.min_new_tokens - held)
-    if request.seeds is not None:
-        parameters["sampling_seed"] = request.seeds[index]
-    return parameters
-
-
 def stop_tokens(model: Path) -> frozenset[int]:
-    """Tokens that end a sample of the model in folder `model` by themselves, as SGLang reads
-    them: from its configurations and its tokenizer. Raises OSError, ValueError."""
+    """The stop tokens of the model in the folder `model`, read as SGLang reads them from its
+    configuration and tokenizer files. Raises OSError, ValueError."""
     stops: set[int] = set()
     for name in ("config.json", "generation_config.json"):
         found = _read(model / name).get("eos_token_id")

@@ -1,91 +1,75 @@
-"""What engines have given of a request so far, and what a caller has been told of it. Pure but for
-the waking of waiters."""
+"""Tracks which tokens of a request the engines have generated and which its callers have."""
 
 from __future__ import annotations
 
-from typing import Any
-
 from torchtitan_rl_ft.engines.samples import Draft
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
 
 class Progress:
-    """The drafts of a request in work."""
+    """The growing samples of one request."""
 
     def __init__(self, request: GenerateRequest) -> None:
-        held = request.held
-        self.drafts = [Draft.of(h) for h in held] if held else [Draft() for _ in range(request.n)]
+        self.drafts = [Draft.copy_of(sample) for sample in request.held or [Sample()] * request.n]
         self.changes = Changes()
-        self.told = [len(draft.output_ids) for draft in self.drafts]
-        """Tokens of each sample that some caller has."""
+        self.sent = [len(draft.output_ids) for draft in self.drafts]
+        """Per sample, the number of tokens that some caller has."""
 
     @property
-    def untold(self) -> int:
-        """Tokens that no caller has."""
-        pairs = zip(self.drafts, self.told, strict=True)
-        return sum(max(0, len(draft.output_ids) - told) for draft, told in pairs)
+    def unsent_tokens(self) -> int:
+        pairs = zip(self.drafts, self.sent, strict=True)
+        return sum(max(0, len(draft.output_ids) - sent) for draft, sent in pairs)
 
 
-class Account:
-    """What one caller knows of a request: `news` is what it lacks. Together with the tokens that
-    engines have drawn and not sent yet, at most `stream_interval`, that is less than the caller's
-    interval."""
+class CallerView:
+    """How much of each sample one caller has received."""
 
     def __init__(
         self, progress: Progress, request: GenerateRequest, stream_interval_tokens: int
     ) -> None:
+        held = request.held or [Sample()] * request.n
         self._progress = progress
-        self._known = [len(h.output_ids) for h in request.held] or [0] * request.n
-        self._ended = [h.finish_reason is not None for h in request.held] or [False] * request.n
+        self._lengths = [len(sample.output_ids) for sample in held]
+        self._finished = [sample.finish_reason is not None for sample in held]
         self._revisions = [0] * request.n
-        self._most = stream_limit(request.partial_interval_tokens, stream_interval_tokens)[1]
+        _, self._max_lag = stream_limits(request.partial_interval_tokens, stream_interval_tokens)
 
     @property
     def due(self) -> bool:
-        """Whether the caller should be told now."""
+        """Whether the caller is too far behind, or has tokens that were revised."""
         for i, draft in enumerate(self._progress.drafts):
-            if len(draft.output_ids) - self._known[i] >= self._most:
+            if len(draft.output_ids) - self._lengths[i] >= self._max_lag:
                 return True
-            if any(at < self._known[i] for at in draft.revised[self._revisions[i] :]):
+            if any(at < self._lengths[i] for at in draft.revised[self._revisions[i] :]):
                 return True
         return False
 
     @property
-    def lacks(self) -> bool:
-        """Whether there is anything that the caller does not know."""
+    def behind(self) -> bool:
+        """Whether the caller lacks any token."""
         drafts = enumerate(self._progress.drafts)
-        return self.due or any(len(draft.output_ids) != self._known[i] for i, draft in drafts)
+        return self.due or any(len(draft.output_ids) != self._lengths[i] for i, draft in drafts)
 
-    def news(self) -> list[dict[str, Any]]:
-        """What has come, or was changed, since the last time: of each sample, everything from
-        token `start` on."""
-        found = []
+    def catch_up(self) -> list[SampleChunk]:
+        """The chunks that bring the caller up to date. They count as sent."""
+        chunks = []
         for i, draft in enumerate(self._progress.drafts):
-            start = min([self._known[i], *draft.revised[self._revisions[i] :]])
-            ended = draft.finish_reason is not None
-            length = len(draft.output_ids)
-            if start == self._known[i] == length and ended == self._ended[i]:
+            start = min([self._lengths[i], *draft.revised[self._revisions[i] :]])
+            length, finished = len(draft.output_ids), draft.finish_reason is not None
+            if start == self._lengths[i] == length and finished == self._finished[i]:
                 continue
-            found.append(
-                {
-                    "index": i,
-                    "start": start,
-                    "output_ids": draft.output_ids[start:],
-                    "logprobs": draft.logprobs[start:],
-                    "versions": draft.versions[start:],
-                    "finish_reason": draft.finish_reason,
-                }
-            )
-            self._revisions[i] = len(draft.revised)
-            self._known[i], self._ended[i] = length, ended
-            self._progress.told[i] = length
-        return found
+            chunks.append(draft.chunk(i, start))
+            self._revisions[i], self._finished[i] = len(draft.revised), finished
+            self._lengths[i] = self._progress.sent[i] = length
+        return chunks
 
 
-def stream_limit(partial_tokens: int, stream_tokens: int) -> tuple[int, int]:
-    """(tokens between two messages of an engine, untold tokens at which the caller is told), such
-    that a caller never lacks `partial_tokens` of a sample: of two messages, one may be under way
-    here and one in the engine."""
+def stream_limits(partial_tokens: int, stream_tokens: int) -> tuple[int, int]:
+    """Returns (tokens per engine message, unsent tokens at which a chunk is due).
+
+    The caller stays fewer than `partial_tokens` behind, even with one message in transit and
+    another building up in the engine.
+    """
     interval = min(stream_tokens, max(1, partial_tokens // 4))
     return interval, max(1, partial_tokens - 2 * interval)

@@ -1,4 +1,4 @@
-"""Which engine answers a request, and what happens when it does not."""
+"""Chooses an engine for each request, and moves the request to another one if it fails."""
 
 from __future__ import annotations
 
@@ -6,71 +6,58 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 from torchtitan_rl_ft.config.groups import POLICY
-from torchtitan_rl_ft.engines.client import (
-    EngineRefused,
-    EngineTimeout,
-    EngineUnreachable,
-)
+from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
-from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg, Sample
+from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected
+from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
-from torchtitan_rl_ft.serving.sampling.continuation import can_continue, request_body, settle
+from torchtitan_rl_ft.serving.sampling.continuation import (
+    can_continue,
+    finish_if_complete,
+    request_body,
+)
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 
 MAX_FAILURES = 4
 MAX_ABORTS = 16
-"""Of those that leave no token. In pause mode `abort` every publish aborts."""
+"""Counts only aborts that produced no token. In pause mode `abort`, every publish aborts."""
 
 RETRIED_STATUSES = frozenset({408, 429})
-"""Client errors that speak of the engine's load, not of the request."""
+"""Client errors that are caused by the engine's load, not by the request."""
 
 
 GATEWAY_RETRY_S = 0.1
-"""Before a request that failed is given to the gateway again; doubles."""
+"""The delay before a failed request goes to the gateway again. It doubles with each failure."""
 
 INSTALL_GRACE_S = 2.0
-"""How long after the first request for a version others may wait for engines that install it."""
+"""How long requests for a new version may wait for more engines to install it."""
 
-Way = Server | GatewayRoute
+Destination = Server | GatewayRoute
 
 
 class EngineGone(Exception):
     """The engine was retired while it was answering."""
 
 
-class Candidate(Protocol):
-    """What the choice looks at."""
-
-    @property
-    def slot(self) -> int: ...
-
-    @property
-    def in_flight(self) -> int: ...
-
-
-C = TypeVar("C", bound=Candidate)
-
-
-def choose(serving: Sequence[C], avoid: Collection[int]) -> C | None:
-    """The engine with the fewest samples in flight, the lowest slot among equals; one that
-    already failed this request only when there is no other."""
+def choose(serving: Sequence[Server], avoid: Collection[int]) -> Server | None:
+    """The engine with the fewest samples in flight; ties go to the lowest slot. Slots in `avoid`
+    are used only if there is no other."""
     fresh = [e for e in serving if e.slot not in avoid] or list(serving)
     return min(fresh, key=lambda e: (e.in_flight, e.slot), default=None)
 
 
 @dataclass
 class Work:
-    """A request in work."""
+    """The state of one request across its attempts."""
 
     request: GenerateRequest
     progress: Progress
@@ -78,7 +65,7 @@ class Work:
     failures: int = 0
     aborts: int = 0
     fault: str = "no engine serves"
-    since_s: float = 0.0  # when the request came
+    arrived_s: float = 0.0
 
     @property
     def drafts(self) -> list[Draft]:
@@ -86,23 +73,25 @@ class Work:
 
     @property
     def missing(self) -> list[int]:
-        """Samples that are not finished."""
+        """The indices of the unfinished samples."""
         return [i for i, draft in enumerate(self.drafts) if draft.finish_reason is None]
 
     @property
     def tokens(self) -> int:
-        """Of the samples that are not finished."""
+        """The number of tokens in the unfinished samples."""
         return sum(len(self.drafts[i].output_ids) for i in self.missing)
 
     def restart(self) -> int:
-        """Forget the tokens of unfinished samples; returns how many there were."""
+        """Discard the tokens of the unfinished samples and return their number."""
         return sum(self.drafts[i].cut(0) for i in self.missing)
 
 
 class Router:
-    """A group's samples go to one engine in one request, so that they share its prefix cache.
-    `stops`: tokens that end a sample by themselves, by group. `installing`: whether an engine of a
-    group is installing a version."""
+    """Sends all samples of a request to one engine, so that they share its prefix cache.
+
+    `stops` holds the stop tokens of each engine group's model. `installing` tells whether an engine
+    of a group is installing a version.
+    """
 
     def __init__(
         self,
@@ -125,24 +114,24 @@ class Router:
         self.wasted_tokens = 0
         """Received from engines and thrown away."""
         self.continued_tokens = 0
-        """Received from engines that did not finish the sample, and kept."""
+        """Received from an engine that did not finish the sample, and kept."""
 
     async def generate(
         self, request: GenerateRequest, progress: Progress | None = None
     ) -> list[Sample]:
-        """All samples, in the order of the seeds. What an engine did not finish goes on at another
-        one from the tokens that it gave; `progress` shows them as they come. Raises
-        RequestRejected, RequestFailed."""
-        work = Work(request, progress or Progress(request), since_s=self._clock())
+        """Return all samples in the order of the seeds. If an engine does not finish a sample,
+        another one resumes it. Raises RequestRejected, RequestFailed."""
+        work = Work(request, progress or Progress(request), arrived_s=self._clock())
         try:
-            await self._carry_out(work)
+            await self._complete(work)
         except BaseException as e:
+            # A streaming caller still receives the unsent tokens of a failed request.
             if not (request.partial_interval_tokens and isinstance(e, RequestFailed)):
-                self.wasted_tokens += work.progress.untold  # else the caller is told the rest
+                self.wasted_tokens += work.progress.unsent_tokens
             raise
         return [draft.sample() for draft in work.drafts]
 
-    async def _carry_out(self, work: Work) -> None:
+    async def _complete(self, work: Work) -> None:
         request = work.request
         end = self._clock() + request.timeout_s
         while work.failures < MAX_FAILURES and work.aborts < MAX_ABORTS:
@@ -150,16 +139,16 @@ class Router:
             if engine is None:
                 break
             stops = self._stops[engine.group.name]
-            if request.held and not self._open(work, stops):
+            for draft in work.drafts:  # held samples may be complete already
+                finish_if_complete(draft, request, stops)
+            if not work.missing:
                 return
             legs = [Leg(work.drafts[i], engine.name, engine.version or 0) for i in work.missing]
             if request.trace:
                 for leg in legs:
                     leg.times = LegTimes(self._clock())
             failed = await self._attempt(engine, work, legs, end)
-            self._settle(work, legs, stops)
-            if request.trace:
-                self._time(legs, work.since_s)
+            self._close_legs(work, legs, stops)
             if not work.missing:
                 return
             if failed:
@@ -182,32 +171,35 @@ class Router:
             tried=work.failures + work.aborts > 0,
         )
 
-    async def _attempt(self, engine: Way, work: Work, legs: Sequence[Leg], end: float) -> bool:
-        """Have one engine carry on with what is missing; whether it failed. Raises
-        RequestRejected."""
+    async def _attempt(
+        self, engine: Destination, work: Work, legs: Sequence[Leg], end: float
+    ) -> bool:
+        """Send the unfinished samples to one engine. Returns True if it failed; an abort is not a
+        failure. Raises RequestRejected."""
         body = request_body(work.request, work.drafts, work.missing, self._interval_tokens)
         try:
             await self._ask(engine, body, legs, end, work.progress)
         except EngineRefused as e:
-            if _final(e) and not work.tokens:
+            if _is_invalid_request(e) and not work.tokens:
                 raise RequestRejected(e.message) from e
-            if _final(e):  # no bad request: an engine began to answer it
+            if _is_invalid_request(e):  # only the continuation is invalid
                 self.wasted_tokens += work.restart()
             work.fault = f"{engine.name}: {e}"
         except (EngineUnreachable, EngineGone, AnswerInvalid) as e:
             if isinstance(e, AnswerInvalid):
                 self.wasted_tokens += sum(leg.undo() for leg in legs)
             work.fault = str(e)
-            self._doubt(engine, e, end)
+            # A timeout says nothing about the engine if it was the caller's own deadline.
+            if not isinstance(e, EngineTimeout) or end > self._clock():
+                engine.suspect(str(e))
         else:
             work.fault = f"{engine.name} aborted the request"
             return False
         return True
 
-    async def _pick(self, work: Work, end: float) -> Way | None:
-        """Wait until an engine of the group holds what it should; None at the deadline. The
-        gateway is in front of all engines of the policy: who names a group is not sent there,
-        and nobody is while it is parked."""
+    async def _pick(self, work: Work, end: float) -> Destination | None:
+        """Wait for an engine of the group that serves the required version; None at the deadline.
+        Requests for the policy go through the gateway, if there is one and it is not parked."""
         group = work.request.group
         gateway = self._gateway if group == POLICY else None
 
@@ -221,7 +213,7 @@ class Router:
             return self._pool.servers(group) if direct else through()
 
         if gateway is not None and work.failures:
-            # It may choose the same engine again: until it is told that the engine is gone.
+            # The gateway may choose the same engine again until it learns that it is gone.
             delay_s = GATEWAY_RETRY_S * 2.0 ** (work.failures - 1)
             await asyncio.sleep(max(0.0, min(delay_s, end - self._clock())))
         await self._await_engines(serving, group, end)
@@ -251,14 +243,14 @@ class Router:
 
     async def _ask(
         self,
-        engine: Way,
+        engine: Destination,
         body: dict[str, Any],
         legs: Sequence[Leg],
         end: float,
         progress: Progress,
     ) -> None:
-        """Have the engine carry on with the legs, until it has ended each, or is retired: what it
-        says after that is not used."""
+        """Stream the engine's messages into the legs until all have ended or the engine is retired.
+        Later messages of a retired engine are ignored."""
 
         def take(message: dict[str, Any]) -> None:
             if engine.gone.is_set():
@@ -272,7 +264,7 @@ class Router:
                 self.drawn_tokens += new
                 engine.made_progress()
             if leg.times is not None:
-                leg.times.told(self._clock(), message, leg.ended)
+                leg.times.record(self._clock(), message, leg.ended)
             progress.changes.notify()
 
         limit_s = max(0.001, min(self._engine_timeout_s, end - self._clock()))
@@ -291,37 +283,20 @@ class Router:
         if not all(leg.ended for leg in legs):
             raise AnswerInvalid(f"{engine.name} did not answer all of {len(legs)} samples")
 
-    def _open(self, work: Work, stops: Collection[int]) -> bool:
-        """Whether anything is missing of what the caller holds."""
-        for i in work.missing:
-            settle(work.drafts[i], work.request, stops)
-        return bool(work.missing)
-
-    def _settle(self, work: Work, legs: Sequence[Leg], stops: Collection[int]) -> None:
-        """Count what the engine left unfinished, and keep it where it can go on."""
+    def _close_legs(self, work: Work, legs: Sequence[Leg], stops: Collection[int]) -> None:
+        """Record the attempt. Keep the tokens of unfinished samples if they can be resumed."""
+        now_s = self._clock()
         for leg in legs:
-            settle(leg.draft, work.request, stops)
+            finish_if_complete(leg.draft, work.request, stops)
             if leg.draft.finish_reason is None:
                 self.continued_tokens += leg.tokens
+            if leg.times is not None:
+                trace = leg.times.to_json(leg.engine, leg.tokens, work.arrived_s, now_s)
+                leg.draft.legs.append(trace)
         if not can_continue(work.request.sampling):
             self.continued_tokens -= work.tokens
             self.wasted_tokens += work.restart()
 
-    def _time(self, legs: Sequence[Leg], since_s: float) -> None:
-        """Note when the engine worked on each sample."""
-        now_s = self._clock()
-        for leg in legs:
-            if leg.times is not None:
-                told = leg.times.to_json(leg.engine, leg.tokens, since_s, now_s)
-                leg.draft.legs.append(told)
 
-    def _doubt(self, engine: Way, fault: Exception, end: float) -> None:
-        """A lost connection, or silence for the whole limit, is a reason to look at the engine;
-        a caller's own short limit is none."""
-        if not isinstance(fault, EngineTimeout) or end > self._clock():
-            engine.suspect(str(fault))
-
-
-def _final(refusal: EngineRefused) -> bool:
-    """Whether the request is at fault, not the engine's load."""
+def _is_invalid_request(refusal: EngineRefused) -> bool:
     return 400 <= refusal.status < 500 and refusal.status not in RETRIED_STATUSES

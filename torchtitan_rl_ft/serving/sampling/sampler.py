@@ -5,16 +5,15 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from torchtitan_rl_ft.config.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen
 from torchtitan_rl_ft.engines.pool import EnginePool
-from torchtitan_rl_ft.engines.samples import Sample
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.samples import GenerateRequest, RequestRejected
+from torchtitan_rl_ft.samples import GenerateRequest, RequestRejected, Sample
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.continuation import can_continue, stop_tokens
 from torchtitan_rl_ft.serving.sampling.progress import Progress
@@ -51,49 +50,30 @@ class Sampler:
     async def generate(
         self, request: GenerateRequest, progress: Progress | None = None
     ) -> list[Sample]:
-        """`progress` shows what there is of the samples as it comes. Raises RequestRejected,
-        RequestFailed."""
+        """`progress` exposes the samples while they grow. Raises RequestRejected, RequestFailed."""
         try:
             groups = chosen(self._groups, request.group)
         except GroupUnknown as e:
             raise RequestRejected(str(e)) from e
         vocabulary = min(self._vocabularies[g.name] for g in groups)
-        self._check_tokens(request.input_ids, vocabulary)
-        if request.held:
-            self._check_held(request, vocabulary, groups)
-        # Its owner has done with the batch, which the trainer refused: another one is wanted.
+        if not request.input_ids:
+            raise RequestRejected("input_ids is empty")
+        _check_tokens("input_ids", request.input_ids, vocabulary)
+        if request.held and not can_continue(request.sampling):
+            raise RequestRejected("these sampling options do not support resuming partial samples")
+        if request.held and not all(takes_versions(g) for g in groups):
+            raise RequestRejected("only groups that serve the policy can resume partial samples")
+        for sample in request.held or ():
+            _check_tokens("held", sample.output_ids, vocabulary)
+        # Colocated engines may have freed their memory for a batch that the trainer then refused.
         self.pool.take_memory_back()
         if not self._rollout.external_urls and not all(self._launcher.seeded(g) for g in groups):
             request = replace(request, seeds=None)
         elif request.seeds is None:
-            # An engine that honours seeds, as those of others may, gives every request without one
-            # the same seed.
+            # A deterministic engine, as external ones may be, uses one seed for unseeded requests.
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
         return await self._router.generate(request, progress)
-
-    def _check_held(
-        self, request: GenerateRequest, vocabulary: int, groups: Sequence[EngineGroup]
-    ) -> None:
-        """Whether the caller's part of each sample can go on."""
-        if not can_continue(request.sampling):
-            raise RequestRejected("samples drawn like this cannot go on from held tokens")
-        if not all(takes_versions(g) for g in groups):
-            raise RequestRejected("held tokens are of the policy")
-        for held in request.held:
-            if held.output_ids:
-                self._check_tokens(held.output_ids, vocabulary)
-
-    def _check_tokens(self, tokens: Sequence[int], vocabulary: int) -> None:
-        """A token outside the vocabulary ends SGLang's scheduler on a CPU."""
-        if not tokens:
-            raise RequestRejected("input_ids is empty")
-        low, high = min(tokens), max(tokens)
-        if low < 0 or high >= vocabulary:
-            raise RequestRejected(
-                f"input_ids has token {low if low < 0 else high}; the model's vocabulary is "
-                f"0..{vocabulary - 1}"
-            )
 
     def status(self) -> dict[str, int]:
         return {
@@ -101,6 +81,16 @@ class Sampler:
             "wasted_tokens": self._router.wasted_tokens,
             "continued_tokens": self._router.continued_tokens,
         }
+
+
+def _check_tokens(field: str, tokens: Sequence[int], vocabulary: int) -> None:
+    """A token outside the vocabulary crashes SGLang's scheduler on a CPU."""
+    low, high = min(tokens, default=0), max(tokens, default=0)
+    if low < 0 or high >= vocabulary:
+        raise RequestRejected(
+            f"{field} has token {low if low < 0 else high}; the model's vocabulary is "
+            f"0..{vocabulary - 1}"
+        )
 
 
 def _vocabulary(model_path: Path) -> int:
