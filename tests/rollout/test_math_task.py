@@ -10,8 +10,8 @@ import psutil
 import pytest
 from rollout_parts import TOKENIZER
 
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerTimeout
-from torchtitan_rl_ft.rollout.chat import ChatTemplate
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.rollout.tasks.math import MathProblems, MathReward, read_problems
 

@@ -8,10 +8,7 @@ from torchtitan_rl_ft.config import debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.plugins.loading import load
-from torchtitan_rl_ft.rewards.weighted import load_reward
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
-
-__all__ = ["load", "load_data_source", "load_filter", "load_reward", "open_source"]
 
 _STATE_METHODS = ("state_dict", "load_state_dict")
 
@@ -23,7 +20,7 @@ def open_source(
     if not sections.data.path:
         journaling = debug_mode.journaling(sections.rollout)
         return load_data_source(sections.rl.data_source, context, journaling=journaling)
-    from torchtitan_rl_ft.rollout.data_source import DatasetSource  # slow to import
+    from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
     source = DatasetSource(sections.data, context, sections.rl.eval_prompts)
     for warning in source.warnings:
@@ -32,7 +29,7 @@ def open_source(
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:
-    """Raises ConfigError, also when the source cannot be resumed but has to be."""
+    """Raises ConfigError, also if `journaling` is set and the source cannot save its position."""
     source = load("rl.data_source", spec, context)
     if not callable(getattr(source, "next", None)):
         raise ConfigError(f"rl.data_source = {spec!r} has no method next(n)")

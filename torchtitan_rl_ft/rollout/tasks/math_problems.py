@@ -12,15 +12,15 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.formats import read_records
 from torchtitan_rl_ft.data.layout import Layout, detect_layout
 from torchtitan_rl_ft.data.locate import locate
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record
+from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.values import decode, row_json
-from torchtitan_rl_ft.rollout.chat import ChatTemplate
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt
-from torchtitan_rl_ft.rollout.tasks.shuffled import ShuffledVisits
 
 logger = logging.getLogger(__name__)
 

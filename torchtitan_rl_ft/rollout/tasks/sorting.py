@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.rollout.tasks.shuffled import ShuffledVisits
 
 END_OF_PROMPT = ">"
 DIGITS = 2

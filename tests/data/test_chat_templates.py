@@ -6,8 +6,8 @@ import pytest
 from data_files import turn, write
 from tokenizers.processors import TemplateProcessing
 
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.models.tiny import BOS, EOS, PAD, tiny_tokenizer
-from torchtitan_rl_ft.rollout.chat import ChatTemplate
 
 TEMPLATE = """{{ bos_token }}|{{ pad_token }}|{{ unk_token }}|{{ strftime_now('%C') }}
 {% if tools is not none %}{{ tools | tojson(indent=1) }}{% endif %}{{ documents }}

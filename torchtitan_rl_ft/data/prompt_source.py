@@ -12,13 +12,13 @@ from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.locate import locate
 from torchtitan_rl_ft.data.records import ReadOptions
+from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
-from torchtitan_rl_ft.rollout.chat import ChatTemplate
-from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt
-from torchtitan_rl_ft.rollout.tasks.shuffled import ShuffledVisits
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
 
