@@ -1,9 +1,9 @@
-"""What it costs that unfinished samples are journaled.
+"""What it costs that partial samples are journaled.
 
     python benchmarks/partials.py [--rounds 5] [--intervals 16,64,256] [--out FILE]
 
 A serving role with two real engines, tiny model, is asked for all groups of a step at once, by the
-rollout role's own client, keeper and journal (on disk, durable) in this process; then the groups
+rollout role's own client, writer and journal (on disk, durable) in this process; then the groups
 are accepted. Nothing kept and each `recovery.partial_interval_tokens` take turns in random order,
 so that what else the machine does meets all alike. CPU time per token is the figure to compare on a
 busy machine; `of_off` is the ratio to nothing kept. Prints JSON lines.
@@ -30,8 +30,9 @@ from serving_role import TOKEN, ServingRole, serving_role  # noqa: E402
 
 from torchtitan_rl_ft.events.log import EventList  # noqa: E402
 from torchtitan_rl_ft.journal.store import Journal, NewGroup  # noqa: E402
-from torchtitan_rl_ft.rollout.generation import GenerateRequest, ServingClient  # noqa: E402
-from torchtitan_rl_ft.rollout.partials import PartialKeeper  # noqa: E402
+from torchtitan_rl_ft.rollout.generation import ServingClient  # noqa: E402
+from torchtitan_rl_ft.rollout.partials import PartialWriter  # noqa: E402
+from torchtitan_rl_ft.samples import GenerateRequest  # noqa: E402
 
 WORK = {"64 x 16": (16, 4, 16), "64 x 400": (16, 4, 400)}
 """Groups of a step, samples of a group, tokens of a sample."""
@@ -63,19 +64,25 @@ async def step(
 ) -> None:
     """Roll out and accept one step's groups."""
     groups, samples, tokens = WORK[work]
-    keeper = PartialKeeper(journal, EventList(), interval)
-    writing = asyncio.create_task(keeper.run())
+    writer = PartialWriter(journal, EventList(), interval)
+    writing = asyncio.create_task(writer.run())
     ids = journal.issue([NewGroup({}, f"{name}-{g}") for g in range(groups)], {})
 
     async def roll_out(g: int, group_id: int) -> None:
         seeds = [random.randrange(2**31) for _ in range(samples)]
         sampling = {"max_new_tokens": tokens, "ignore_eos": True}
-        unfinished = keeper.of(group_id, samples)
+        partial = writer.restore(group_id, samples)
         found = await client.generate(
             GenerateRequest(
-                f"{name}-{g}", [3, 4, 5, 6 + g % 8], samples, sampling, seeds, 300.0, (), interval
+                f"{name}-{g}",
+                [3, 4, 5, 6 + g % 8],
+                samples,
+                sampling,
+                seeds,
+                300.0,
+                partial_interval_tokens=interval,
             ),
-            unfinished.take,
+            partial.add,
         )
         arrays = {"tokens": np.array([s.output_ids for s in found], np.int32)}
         journal.accept(group_id, arrays, min_version=1, max_version=1)

@@ -11,8 +11,9 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
-from torchtitan_rl_ft.rollout.generation import GenerateRequest, GenerationFailed
-from torchtitan_rl_ft.rollout.pipeline import Pipeline
+from torchtitan_rl_ft.rollout.generation import GenerationFailed
+from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
+from torchtitan_rl_ft.samples import GenerateRequest
 
 
 class Clock:
@@ -65,14 +66,14 @@ def rows(folder: Path) -> list[dict[str, object]]:
 
 def test_waits_and_transfers_between_two_batches() -> None:
     clock = Clock()
-    pipeline = Pipeline(clock)
-    pipeline.entered("rollout")
+    pipeline = PipelineMetrics(clock)
+    pipeline.enter("rollout")
     clock.now_s = 2.0
-    pipeline.entered("waiting_for_trainers")
+    pipeline.enter("waiting_for_trainers")
     clock.now_s = 5.0
-    pipeline.announced(7, push_s=0.25)
+    pipeline.published(7, push_s=0.25)
     pipeline.served(7, seen_s=5.5)
-    pipeline.failed(2)
+    pipeline.failures += 2
     first = pipeline.take(3, 1)
     assert first == {
         "buffer/accepted_groups": 3,
@@ -83,7 +84,7 @@ def test_waits_and_transfers_between_two_batches() -> None:
         "weights/pull_s": 0.5,
     }
     clock.now_s = 6.0
-    pipeline.entered("rollout")
+    pipeline.enter("rollout")
     clock.now_s = 9.0
     pipeline.served(7, seen_s=5.5)  # nothing new
     assert pipeline.take(0, 1)["rollout/blocked_s"] == 1.0
@@ -92,21 +93,21 @@ def test_waits_and_transfers_between_two_batches() -> None:
 
 def test_an_engine_may_serve_before_the_trainer_has_said_so() -> None:
     clock = Clock()
-    pipeline = Pipeline(clock)
+    pipeline = PipelineMetrics(clock)
     clock.now_s = 10.0
-    pipeline.announced(3, push_s=2.0)  # committed at 8 s
+    pipeline.published(3, push_s=2.0)  # committed at 8 s
     pipeline.served(3, seen_s=9.5)
     found = pipeline.take(0, 0)
     assert (found["weights/push_s"], found["weights/pull_s"]) == (1.5, 0.0)
 
 
 def test_a_policy_that_was_skipped_is_forgotten() -> None:
-    pipeline = Pipeline(Clock())
+    pipeline = PipelineMetrics(Clock())
     for version in range(1, 100):
-        pipeline.announced(version, 0.1)
+        pipeline.published(version, 0.1)
     pipeline.served(99, seen_s=-1.0)
     assert pipeline.take(0, 0)["weights/pull_s"] == 0.0
-    assert not pipeline._announced
+    assert not pipeline._published
 
 
 def test_kinds_of_all_reasons() -> None:

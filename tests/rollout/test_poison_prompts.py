@@ -72,9 +72,13 @@ class Run:
         return died_in_call(self.job.run_folder, process)
 
     async def live(self):
-        error, unjudged = None, 0
         source = loading.load("source", "poison_plugins:TenPrompts", self.context)
-        judge = await open_judge(self.job, self.context, print, lambda: 0)
+        async with open_judge(self.job, self.context, print, lambda: 0) as judge:
+            result = await self.train(source, judge)
+        Path("result.json").write_text(json.dumps(result))
+
+    async def train(self, source, judge):
+        error, unjudged = None, 0
         sizes = {"groups": 4, "samples": 2, "steps": STEPS, "eval_prompts": 4}
         host = Host(Path("run"), ScriptedServing(), judge=judge, source=source, **sizes)
         loop = asyncio.create_task(host.loop.run())
@@ -87,8 +91,7 @@ class Run:
             loop.result()
         except ConfigError as e:
             error = str(e)
-        await judge.close()
-        Path("result.json").write_text(json.dumps([error, host.journal.tip.step, unjudged]))
+        return [error, host.journal.tip.step, unjudged]
 
 
 @pytest.fixture(scope="module")

@@ -387,12 +387,12 @@ async def test_dumps_of_two_runs_are_not_mixed(tmp_path):
     with pytest.raises(DumpInvalid, match="holds rollout 1, not 2"):
         source(tmp_path, 2).check(MODEL)
     path(other, 2).rename(path(tmp_path, 2))
-    with pytest.raises(DumpInvalid, match="2.safetensors is of another run than .*1.safetensors"):
+    with pytest.raises(DumpInvalid, match="2.safetensors is from another run than .*1.safetensors"):
         source(tmp_path, 2).check(MODEL)
     path(tmp_path, 2).write_bytes(content)  # unnoticed until its step
     trainers = Trainers(tmp_path / "again")
     replay = DumpReplay(trainers.ledger, source(tmp_path, 2), trainers.events)
-    with pytest.raises(DumpInvalid, match="of another run"):
+    with pytest.raises(DumpInvalid, match="from another run"):
         await trainers.train(replay)
     assert trainers.journal.counts()["issued"] == 3  # the first batch's, unchanged
 

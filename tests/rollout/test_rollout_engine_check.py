@@ -10,6 +10,7 @@ import pytest
 from rollout_parts import Host, ScriptedServing
 
 from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.engine_check import LONGEST_S, VERDICT_S, EngineCheck
 from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
 
@@ -97,17 +98,16 @@ async def test_colocated_engines_give_their_memory_up_before_the_batch_is_seen(c
             self.calls.append("check")
             return []
 
-        async def release(self, timeout_s: float) -> list[int]:
+        async def free_memory(self, timeout_s: float) -> list[int]:
             self.calls.append("release")
             raise GenerationFailed("engine-0 is not idle after 2 s: running 1")
 
-    serving, events, woken = Serving(), EventList(), asyncio.Event()
+    serving, events, background = Serving(), EventList(), Background()
     serving.calls = []
-    check = EngineCheck(serving, events, 2.0, on_done=woken.set, colocated=colocated)
-    assert not check.done()  # no batch is sealed before this is true
-    await woken.wait()
-    assert check.done()
+    check = EngineCheck(serving, events, 2.0, colocated=colocated)
+    assert not check.poll(background)  # no batch is sealed before this is true
+    await background.wait()
+    assert check.poll(background)
     assert serving.calls == (["check", "release"] if colocated else ["check"])
     warned = [e["cause"] for e in events.events]
     assert bool(warned) == colocated and all("engine-0 is not idle" in w for w in warned)
-    await check.close()

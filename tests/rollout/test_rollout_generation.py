@@ -12,17 +12,18 @@ import pytest
 from aiohttp import web
 from rollout_parts import judge_of
 
+from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rollout.generation import (
-    GenerateRequest,
     GenerationFailed,
     ServingClient,
     ServingUnavailable,
     checked_samples,
     sample_seed,
 )
-from torchtitan_rl_ft.rollout.judging import RewardFailed
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.rpc.server import make_app, start
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
+from torchtitan_rl_ft.version import Version
 
 REQUEST = GenerateRequest("group-1.0", [5, 6], 2, {"temperature": 1.0}, [1, 2], 0.3)
 
@@ -69,11 +70,11 @@ def answering(body, status=200):
 
 
 async def test_request_and_answer():
-    served = Served(answering({"samples": [sample(), sample(logprobs=[None, -0.2])]}))
+    served = Served(answering({"samples": [sample(), sample(logprobs=[0, -0.2])]}))
     async with served as client:
         first, second = await client.generate(REQUEST)
     assert first.output_ids == [4, 2] and first.finish_reason == "stop"
-    assert math.isnan(second.logprobs[0])
+    assert second == Sample([4, 2], [0.0, -0.2], [3, 3], "stop", "engine-0", 3, 3)
     assert served.bodies == [
         {
             "request_id": "group-1.0",
@@ -119,7 +120,7 @@ async def test_policy():
     state = {"version": 4, "step": 3, "token": "abc", "serving": 2}
     async with Served(answering(state)) as client:
         policy = await client.policy(3, 1.0)
-        assert (policy.version, policy.step, policy.token) == (4, 3, "abc")
+        assert (policy.version, policy.state) == (4, Version(3, "abc"))
         assert await client.policy(4, 1.0) is None
     async with Served(answering({**state, "serving": 0})) as client:
         assert await client.policy(3, 1.0) is None
@@ -132,8 +133,13 @@ async def test_policy():
     [
         ({"finish_reason": "abort"}, "ended with 'abort'"),
         ({"logprobs": [-0.1]}, "2 tokens, 1 log-probs, 2 versions"),
-        ({"versions": [3, None]}, "policy version"),
-        ({"min_version": "default"}, "policy version"),
+        ({"finish_reason": None}, "ended with None"),
+        ({"logprobs": [None, -0.2]}, r"samples\[1\].logprobs\[0\]"),
+        ({"versions": [3, None]}, r"samples\[1\].versions\[1\]"),
+        ({"versions": [0, 3]}, r">= 1.*versions\[0\]"),
+        ({"versions": None}, "got `null`.*versions"),  # from a frozen group
+        ({"min_version": "default"}, "min_version"),
+        ({"min_version": 0}, "no policy version"),
     ],
 )
 def test_unfit_samples_are_refused(changes, message):
@@ -144,7 +150,7 @@ def test_unfit_samples_are_refused(changes, message):
 def test_missing_fields_and_samples_are_refused():
     broken = sample()
     del broken["versions"]
-    with pytest.raises(GenerationFailed, match="lacks 'versions'"):
+    with pytest.raises(GenerationFailed, match="0 versions"):
         checked_samples({"samples": [broken]}, 1)
     with pytest.raises(GenerationFailed, match="asked for 2 samples, got 1"):
         checked_samples({"samples": [sample()]}, 2)
@@ -170,7 +176,7 @@ RESPONSES = [Response("1", [4], "stop"), Response("2", [5], "stop")]
 
 
 async def rewards_of(judge):
-    return (await judge.judge(PROMPT, RESPONSES)).rewards
+    return (await judge.rewards.judge(PROMPT, RESPONSES)).rewards
 
 
 async def test_plain_reward_runs_beside_the_event_loop():
@@ -201,7 +207,7 @@ async def test_async_reward_judges_a_group_at_once():
     judge = judge_of(reward, timeout_s=5.0)
     first, second = await rewards_of(judge)
     assert first == 1.0 and math.isnan(second)
-    await judge.close()
+    await judge.rewards.close()
     assert reward.closed
 
 
@@ -220,8 +226,8 @@ async def test_failing_rewards():
         await rewards_of(judge)
 
 
-def test_failing_filter():
+async def test_failing_filter():
     judge = judge_of(lambda p, r: 0, lambda p, rewards: 1 / 0, timeout_s=5.0)
     with pytest.raises(RewardFailed, match="filter: ZeroDivisionError"):
-        judge.reason_to_drop(PROMPT, [0.0])
-    assert judge_of(lambda p, r: 0, timeout_s=5.0).reason_to_drop(PROMPT, [0.0]) is None
+        await judge.filter(PROMPT, [0.0])
+    assert await judge_of(lambda p, r: 0, timeout_s=5.0).filter(PROMPT, [0.0]) is None

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from rollout_parts import MEMBER, Host, Running, ScriptedServing
 
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.store import Journal
@@ -284,7 +285,7 @@ async def test_unavailable_serving_costs_no_prompt(tmp_path):
 async def test_unavailable_serving_ends_the_role_in_time(tmp_path):
     serving = ScriptedServing()
     serving.fail = lambda r: ServingUnavailable("no engine serves")
-    host = Host(tmp_path, serving, unavailable_limit_s=0.3)
+    host = Host(tmp_path, serving, timeout_s=0.3)
     async with Running(host) as ended:
         host.publish()
         with pytest.raises(RolloutStalled, match="no engine serves"):
@@ -327,7 +328,7 @@ async def test_batches_without_signal_warn_once(tmp_path):
 
 def test_batches_without_signal_between_others_warn_once(tmp_path):
     events = EventList()
-    starvation = Starvation(events, unavailable_limit_s=1.0, groups_per_step=1, mono_s=lambda: 0.0)
+    starvation = Starvation(Sections(), events)
     for batches in (1, 3, 12):
         starvation.sealed(True)
         for _ in range(batches):
@@ -416,7 +417,7 @@ async def test_asked_to_exit_it_starts_and_seals_nothing_and_journals_what_comes
         assert host.ledger.next_now(tip.step, MEMBER.uuid, tip.token)["status"] == "ready"
         serving.held = asyncio.Event()
         host.journal.drop_batch(host.journal.plan[2].batch_id, "to have some in flight")
-        host.loop.wake()
+        host.context.background.wake()
         await settle()
         before = len(serving.requests)
         host.ledger.ask_exit("SIGTERM")
@@ -473,15 +474,24 @@ async def test_full_disk_ends_the_loop(tmp_path, monkeypatch):
 
 
 async def test_final_policy_must_be_served(tmp_path):
-    host = Host(tmp_path, ScriptedServing(), steps=1)
-    host.loop._settings = host.loop._settings.__class__(
-        **{**vars(host.loop._settings), "final_policy_timeout_s": 0.2}
-    )
+    host = Host(tmp_path, ScriptedServing(), steps=1, timeout_s=0.2)
     async with Running(host) as ended:
         host.publish()
         await host.train(publish=False)
         with pytest.raises(RolloutStalled, match="the policy of the last step"):
             await asyncio.wait_for(ended, 5)
+
+
+async def test_a_drain_ends_the_wait_for_the_final_policy(tmp_path):
+    host = Host(tmp_path, ScriptedServing(), steps=1)
+    async with Running(host) as ended:
+        host.publish()
+        await host.train(publish=False)
+        while host.loop.status()["phase"] != "waiting_for_final_policy":
+            await asyncio.sleep(0.005)
+        host.loop.drain("maintenance")
+        await asyncio.wait_for(ended, 5)
+    assert host.ledger.outcome.kind == "drained"
 
 
 async def test_rewind_makes_the_next_policy_count(tmp_path):

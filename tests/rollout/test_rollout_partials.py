@@ -1,4 +1,4 @@
-"""Unfinished samples: told by serving, kept in the journal, gone on with by the next life."""
+"""Partial samples are streamed by serving, journaled, and resumed after a restart."""
 
 from __future__ import annotations
 
@@ -14,37 +14,13 @@ from rollout_parts import Host, ScriptedServing
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.database import FILE_NAME
-from torchtitan_rl_ft.journal.partials import Piece
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
-from torchtitan_rl_ft.rollout.generation import (
-    Generated,
-    GenerationFailed,
-    Keep,
-    ServingUnavailable,
-)
-from torchtitan_rl_ft.rollout.partials import Unfinished
-from torchtitan_rl_ft.samples import GenerateRequest, Held
-from torchtitan_rl_ft.serving.sampling.progress import Account, Progress, stream_limit
+from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
+from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress, stream_limits
 
 # Serving tells ----------------------------------------------------------------------------------
-
-
-class Caller:
-    """Puts together what it is told."""
-
-    def __init__(self, samples: int) -> None:
-        self.unfinished = Unfinished(samples)
-
-    def told(self, news: list[dict]) -> None:
-        self.unfinished.take(
-            [
-                Piece(
-                    n["index"], n["start"], n["output_ids"], n["logprobs"], n["versions"],
-                    n["finish_reason"],
-                )
-                for n in news
-            ]
-        )  # fmt: skip
 
 
 steps = st.lists(
@@ -62,13 +38,14 @@ steps = st.lists(
 def test_a_caller_has_all_but_less_than_the_interval(
     steps: list[tuple[str, int, int]], interval: int, begun: int
 ) -> None:
-    held = tuple(Held([7] * begun, [-1.0] * begun, [1] * begun) for _ in range(3)) if begun else ()
+    held = (
+        tuple(Sample([7] * begun, [-1.0] * begun, [1] * begun) for _ in range(3)) if begun else ()
+    )
     request = GenerateRequest("r", [3], 3, {}, None, 1.0, "policy", held, interval)
     progress = Progress(request)
-    message_tokens, _ = stream_limit(interval, 32)
-    account, caller, counter = Account(progress, request, 32), Caller(3), 0
-    caller.unfinished.load([Piece(i, 0, *([*x] for x in
-        (h.output_ids, h.logprobs, h.versions))) for i, h in enumerate(held)])  # fmt: skip
+    message_tokens, _ = stream_limits(interval, 32)
+    view, caller, counter = CallerView(progress, request, 32), PartialGroup(3), 0
+    caller.load([sample.chunk(i, 0) for i, sample in enumerate(held)])
     for what, i, n in steps:
         draft = progress.drafts[i]
         if what == "grow":
@@ -84,27 +61,29 @@ def test_a_caller_has_all_but_less_than_the_interval(
             draft.revised.append(n)
         elif what == "finish":
             draft.finish_reason = "stop"
-        if account.due:
-            caller.told(account.news())
-        for mine, whole in zip(caller.unfinished._drafts, progress.drafts, strict=True):
+        if view.due:
+            caller.add(view.catch_up())
+        for mine, whole in zip(caller.samples, progress.drafts, strict=True):
             assert len(whole.output_ids) - len(mine.output_ids) + message_tokens < max(interval, 2)
             assert mine.output_ids == whole.output_ids[: len(mine.output_ids)]
-    caller.told(account.news())
-    assert not account.due and not account.news() and not account.lacks
-    for mine, whole in zip(caller.unfinished._drafts, progress.drafts, strict=True):
+    caller.add(view.catch_up())
+    assert not view.due and not view.catch_up() and not view.behind
+    for mine, whole in zip(caller.samples, progress.drafts, strict=True):
         for name in ("output_ids", "logprobs", "versions", "finish_reason"):
             assert getattr(mine, name) == getattr(whole, name)
-    assert progress.untold == 0
+    assert progress.unsent_tokens == 0
 
 
 # The journal keeps ------------------------------------------------------------------------------
 
 
-def pieces(*lengths: int, version: int = 1) -> list[Piece]:
+def chunks(*lengths: int, version: int = 1) -> list[SampleChunk]:
     """One growing sample."""
     found, start = [], 0
     for n in lengths:
-        found.append(Piece(0, start, list(range(start, start + n)), [-0.5] * n, [version] * n))
+        found.append(
+            SampleChunk(0, start, list(range(start, start + n)), [-0.5] * n, [version] * n)
+        )
         start += n
     return found
 
@@ -117,7 +96,7 @@ def journal(tmp_path: Path):
 
 
 def test_partials_go_with_the_end_of_their_group(journal: Journal) -> None:
-    three = pieces(3, 4, 5)
+    three = chunks(3, 4, 5)
     journal.keep_partials({1: three[:2], 2: three})
     journal.keep_partials({1: three[2:]})
     assert journal.partial(1) == journal.partial(2) == three
@@ -128,26 +107,26 @@ def test_partials_go_with_the_end_of_their_group(journal: Journal) -> None:
     assert journal.partial(1) == journal.partial(2) == []
 
 
-def test_a_torn_piece_is_discarded_with_what_follows(tmp_path: Path, journal: Journal) -> None:
-    journal.keep_partials({1: pieces(3, 4, 5)})
+def test_a_torn_chunk_is_discarded_with_what_follows(tmp_path: Path, journal: Journal) -> None:
+    journal.keep_partials({1: chunks(3, 4, 5)})
     with sqlite3.connect(tmp_path / "journal" / FILE_NAME) as db:
         db.execute("UPDATE partials SET logprobs = x'00000000' WHERE start = 3")
-    unfinished = Unfinished(1)
-    unfinished.load(journal.partial(1))
-    assert unfinished.held()[0].output_ids == [0, 1, 2]
-    unfinished = Unfinished(1)
-    unfinished.load([p for p in pieces(3, 4, 5) if p.start != 3])  # a gap
-    assert unfinished.held()[0].output_ids == [0, 1, 2]
+    partial = PartialGroup(1)
+    partial.load(journal.partial(1))
+    assert partial.held()[0].output_ids == [0, 1, 2]
+    partial = PartialGroup(1)
+    partial.load([p for p in chunks(3, 4, 5) if p.start != 3])  # a gap
+    assert partial.held()[0].output_ids == [0, 1, 2]
 
 
-def test_a_journal_of_before_gets_the_table(tmp_path: Path) -> None:
+def test_an_older_journal_gets_the_table(tmp_path: Path) -> None:
     with Journal.open(tmp_path / "journal", events=EventList()) as journal:
         journal.issue([NewGroup({}, "0:0")], {"position": 1})
     with sqlite3.connect(tmp_path / "journal" / FILE_NAME) as db:
         db.execute("DROP TABLE partials")
     with Journal.open(tmp_path / "journal", events=EventList()) as again:
-        again.keep_partials({1: pieces(2)})
-        assert again.partial(1) == pieces(2)
+        again.keep_partials({1: chunks(2)})
+        assert again.partial(1) == chunks(2)
 
 
 # Rollout goes on --------------------------------------------------------------------------------
@@ -161,28 +140,30 @@ class Growing(ScriptedServing):
         self.stuck = asyncio.Event()
         self.told: list[str] = []
 
-    async def generate(self, request, keep: Keep = lambda pieces: None) -> list[Generated]:
+    async def generate(self, request, on_chunks=None) -> list[Sample]:
         whole = await super().generate(request)
         if request.partial_interval_tokens and not request.held:
-            keep(
+            on_chunks(
                 [
-                    Piece(i, 0, list(g.output_ids[:2]), list(g.logprobs[:2]), list(g.versions[:2]))
+                    SampleChunk(
+                        i, 0, list(g.output_ids[:2]), list(g.logprobs[:2]), list(g.versions[:2])
+                    )
                     for i, g in enumerate(whole)
                 ]
             )
             self.told.append(request.request_id)
             await self.stuck.wait()
-        for held, g in zip(request.held, whole, strict=False):
+        for held, g in zip(request.held or (), whole, strict=False):
             assert g.output_ids[:2] == held.output_ids
             g.versions[:2] = held.versions
         return [
-            Generated(g.output_ids, g.logprobs, v, "stop", min(v), max(v))
+            Sample(g.output_ids, g.logprobs, v, "stop", "engine", min(v), max(v))
             for g, v in ((g, g.versions) for g in whole)
         ]
 
 
 async def killed(folder: Path, serving: Growing, **settings) -> None:
-    """A life that ends once what it was told is in the journal."""
+    """Run a loop until the partial samples are in the journal, then stop it."""
     host = Host(folder, serving, partial_interval_tokens=1, **settings)
     running = asyncio.create_task(host.loop.run())
     host.publish()
@@ -195,7 +176,7 @@ async def killed(folder: Path, serving: Growing, **settings) -> None:
     serving.stuck.set()
 
 
-async def test_the_next_life_asks_for_the_rest_alone(tmp_path: Path) -> None:
+async def test_a_restarted_loop_asks_only_for_the_rest(tmp_path: Path) -> None:
     serving = Growing()
     await killed(tmp_path, serving)
     first = serving.requests[:]
@@ -204,7 +185,7 @@ async def test_the_next_life_asks_for_the_rest_alone(tmp_path: Path) -> None:
     await host.batch()
     again = serving.requests[len(first) :]
     assert [r.seeds for r in again] == [r.seeds for r in first]
-    assert all(len(h.output_ids) == 2 for r in again for h in r.held)
+    assert all(len(h.output_ids) == 2 for r in again for h in r.held) and again
     assert [e["tokens"] for e in host.kinds("partial")] == [8, 8, 8]
     assert not any(host.journal.partial(g) for g in (1, 2, 3))
     running.cancel()
@@ -232,8 +213,8 @@ async def test_what_is_too_old_is_dropped_with_a_reason_and_drawn_anew(tmp_path:
 
 async def test_a_lost_serving_role_costs_no_token_that_was_told(tmp_path: Path) -> None:
     class Broken(Growing):
-        async def generate(self, request, keep: Keep = lambda pieces: None) -> list[Generated]:
-            found = await super().generate(request, keep)
+        async def generate(self, request, on_chunks=None) -> list[Sample]:
+            found = await super().generate(request, on_chunks)
             if not request.held:
                 raise ServingUnavailable("the answer broke off")
             return found
@@ -252,7 +233,7 @@ async def test_a_lost_serving_role_costs_no_token_that_was_told(tmp_path: Path) 
 
 
 async def test_a_failure_starts_anew_where_nothing_came(tmp_path: Path) -> None:
-    """What is held may be what serving cannot go on from."""
+    """The partial samples may be the cause of the failure."""
     serving = Growing()
     await killed(tmp_path, serving)
     serving.fail = lambda request: GenerationFailed("no") if request.held else None

@@ -72,10 +72,7 @@ def test_routes_need_the_token_and_tell_what_goes_on(run):
         ledger = httpx.get(url + "/v1/ledger/status", headers=headers).json()
         assert ledger["tip"]["step"] == 0
         answer = httpx.post(url + "/v1/stop", json=["?"], headers=headers)
-        assert (answer.status_code, answer.json()["error"]) == (
-            400,
-            "the body is not a JSON object",
-        )
+        assert (answer.status_code, answer.json()["error"]) == (400, "body is not a JSON object")
         asked = httpx.post(url + "/v1/stop", json={"reason": "enough"}, headers=headers)
         assert asked.json() == {}
         end(process)

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.rollout.schedule import (
     version_at,
     wanted,
 )
+from torchtitan_rl_ft.version import Version
 
 
 def rules(mode="sync", age=0, groups=4, steps=100, start_fraction=0.5) -> Rules:
@@ -50,17 +51,17 @@ def test_nothing_is_wanted_beyond_the_last_step():
 
 
 def test_policy_on_the_chain_keeps_its_step():
-    assert known_policy(4, 1, "b", [GENESIS, "b", "c"]) == Policy(4, 1)
+    assert known_policy(4, Version(1, "b"), [GENESIS, "b", "c"]) == Policy(4, 1)
     assert version_at(Policy(4, 1), 2) == 5
 
 
 def test_policy_of_another_history_is_behind_the_tip():
     """The tip will be published anew, as the next version."""
     for step, token in ((2, "x"), (9, "y"), (1, "z")):
-        policy = known_policy(9, step, token, [GENESIS, "b", "c"])
+        policy = known_policy(9, Version(step, token), [GENESIS, "b", "c"])
         assert version_at(policy, 2) == 10
         assert wanted(rules(), policy, planned_steps=2) == 0
-    assert version_at(known_policy(3, 4, "x", [GENESIS]), 0) == 4
+    assert version_at(known_policy(3, Version(4, "x"), [GENESIS]), 0) == 4
 
 
 def test_choose_takes_older_groups_first_and_whole_batches_only():

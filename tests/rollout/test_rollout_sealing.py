@@ -13,11 +13,11 @@ from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.rollout.advantages import STD_EPSILON, group_advantages, has_signal
 from torchtitan_rl_ft.rollout.sealing import (
     AcceptedGroup,
-    Sample,
     group_arrays,
     loss_weights,
     seal,
 )
+from torchtitan_rl_ft.samples import Sample
 
 NAN = math.nan
 
@@ -63,13 +63,14 @@ def test_advantages_are_always_finite(rewards, norm):
 # Sealing --------------------------------------------------------------------------------------
 
 
-def group(group_id: int, samples: list[Sample], prompt=(5, 6, 7)) -> AcceptedGroup:
+def group(group_id: int, rewarded: list[tuple[Sample, float]], prompt=(5, 6, 7)) -> AcceptedGroup:
+    samples, rewards = zip(*rewarded, strict=True)
     seen = [v for s in samples for v in s.versions]
-    return AcceptedGroup(group_id, group_arrays(prompt, samples), min(seen), max(seen))
+    return AcceptedGroup(group_id, group_arrays(prompt, samples, rewards), min(seen), max(seen))
 
 
-def sample(n: int, reward: float | None, version: int = 3, logprob: float = -0.5) -> Sample:
-    return Sample(list(range(10, 10 + n)), [logprob] * n, [version] * n, False, reward)
+def sample(n: int, reward: float, version: int = 3) -> tuple[Sample, float]:
+    return Sample(list(range(10, 10 + n)), [-0.5] * n, [version] * n, "stop"), reward
 
 
 def sealed(groups, *, loss_norm="token", version=3) -> SealedBatch:
@@ -114,7 +115,7 @@ def test_weights_give_the_mean_over_samples():
 def test_weights_sum_to_one_or_zero(loss_norm):
     batch = sealed([group(1, [sample(2, 1.0), sample(3, 0.0)])], loss_norm=loss_norm)
     assert batch.arrays["weights"].sum() == pytest.approx(1.0, rel=1e-6)
-    nothing = sealed([group(1, [sample(2, None), sample(3, None)])], loss_norm=loss_norm)
+    nothing = sealed([group(1, [sample(2, NAN), sample(3, NAN)])], loss_norm=loss_norm)
     assert not nothing.arrays["weights"].any() and not nothing.arrays["loss_mask"].any()
     assert nothing.meta["reward/mean"] is None and nothing.meta["reward/missing"] == 2
 
@@ -123,7 +124,7 @@ def test_weights_sum_to_one_or_zero(loss_norm):
 @pytest.mark.parametrize("loss_norm", ["token", "sample"])
 def test_non_finite_logprobs_leave_loss_and_denominator(bad, loss_norm):
     broken = sample(3, 1.0)
-    broken = Sample(broken.output_ids, [bad, -0.5, -0.5], broken.versions, False, 1.0)
+    broken[0].logprobs[0] = bad
     batch = sealed([group(1, [broken, sample(2, 0.0)])], loss_norm=loss_norm)
     a = batch.arrays
     assert a["loss_mask"][:6].tolist() == [0, 0, 0, 0, 1, 1]
@@ -133,7 +134,7 @@ def test_non_finite_logprobs_leave_loss_and_denominator(bad, loss_norm):
 
 
 def test_sample_without_reward_is_not_trained():
-    batch = sealed([group(1, [sample(2, 1.0), sample(2, None), sample(2, 0.0)])])
+    batch = sealed([group(1, [sample(2, 1.0), sample(2, NAN), sample(2, 0.0)])])
     a = batch.arrays
     assert a["loss_mask"].reshape(3, 5)[1].sum() == 0 and a["advantages"][1] == 0
     assert np.isnan(a["rewards"][1])
@@ -141,7 +142,7 @@ def test_sample_without_reward_is_not_trained():
 
 
 def test_meta_counts_versions_from_sampling_to_training():
-    spanning = Sample([1, 2], [-0.1, -0.1], [4, 5], False, 1.0)
+    spanning = Sample([1, 2], [-0.1, -0.1], [4, 5], "stop"), 1.0
     batch = sealed([group(1, [spanning, sample(2, 0.0, version=5)])], version=6)
     meta = batch.meta
     assert meta["policy_version"] == 6
@@ -152,7 +153,7 @@ def test_meta_counts_versions_from_sampling_to_training():
 
 
 def test_the_prefix_of_an_older_version_can_be_masked():
-    spans = Sample([8] * 4, [-0.5] * 4, [3, 3, 4, 4], False, 1.0)
+    spans = Sample([8] * 4, [-0.5] * 4, [3, 3, 4, 4], "stop"), 1.0
     groups = [group(0, [spans, sample(2, 0.0, version=3)])]
     off, on = (
         seal(
@@ -182,9 +183,7 @@ def test_the_prefix_of_an_older_version_can_be_masked():
 
 
 def test_empty_response_is_sealed():
-    empty = AcceptedGroup(
-        1, group_arrays((5,), [Sample([], [], [], False, 0.0), sample(1, 1.0)]), 3, 3
-    )
+    empty = group(1, [sample(0, 0.0), sample(1, 1.0)], (5,))
     batch = sealed([empty])
     assert batch.lengths().tolist() == [1, 2]
     assert batch.arrays["loss_mask"].sum() == 1

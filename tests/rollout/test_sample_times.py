@@ -1,4 +1,4 @@
-"""What ACCEPT tells of a group for the trace of the run."""
+"""The timeline that an ACCEPT event carries for the trace of the run."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from pathlib import Path
 from rollout_parts import Host, ScriptedServing
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.rollout.generation import GenerateRequest, GenerationFailed
+from torchtitan_rl_ft.rollout.generation import GenerationFailed
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
+from torchtitan_rl_ft.samples import GenerateRequest
 
 
 def test_times_count_from_the_start_and_no_reward_is_null() -> None:

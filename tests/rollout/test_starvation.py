@@ -1,4 +1,4 @@
-"""A pipeline that gets nowhere says so, with the reason, and ends where it is told to."""
+"""A pipeline that produces nothing warns with the reason, and ends at its configured limits."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from rollout_parts import Host, Running, ScriptedServing
 
+from torchtitan_rl_ft.config.sections import RLSection, Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout.generation import GenerationFailed
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
@@ -17,18 +18,12 @@ from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 class Bench:
     def __init__(self, **limits: Any) -> None:
         self.events, self.now_s = EventList(), 0.0
-        self.starvation = Starvation(
-            self.events,
-            unavailable_limit_s=100.0,
-            groups_per_step=4,
-            mono_s=lambda: self.now_s,
-            **limits,
-        )
+        config = Sections(rl=RLSection(groups_per_step=4, **limits))
+        self.starvation = Starvation(config, self.events, lambda: self.now_s)
 
     def wait(self, seconds: int, in_flight: int = 2) -> None:
         for _ in range(seconds):
-            self.starvation.working(in_flight)
-            self.starvation.check()
+            self.starvation.check(in_flight)
             self.now_s += 1.0
 
     @property
@@ -36,13 +31,13 @@ class Bench:
         return [e["cause"] for e in self.events.events]
 
 
-def test_silence_is_told_with_its_reason_at_growing_distances() -> None:
+def test_silence_warns_with_its_reason_at_growing_intervals() -> None:
     bench = Bench(warn_silent_s=10.0)
     bench.wait(9)
     assert bench.warnings == []
     bench.wait(3)
     [first] = bench.warnings
-    assert "10 s while 2 are rolled out: no answer has come" in first
+    assert "10 s while 2 are running; no request has finished" in first
     bench.starvation.failed("status 502: the engine broke off")
     bench.wait(60)
     assert len(bench.warnings) == 3  # after 10, 20, 40 s
@@ -52,7 +47,7 @@ def test_silence_is_told_with_its_reason_at_growing_distances() -> None:
     assert len(bench.warnings) == 3
 
 
-def test_silence_ends_the_role_where_it_is_told_to() -> None:
+def test_silence_ends_the_role_at_its_limit() -> None:
     bench = Bench(max_silent_s=30.0)
     bench.starvation.failed("status 502")
     with pytest.raises(RolloutStalled, match="status 502.*rl.max_silent_s"):
@@ -66,7 +61,7 @@ def test_with_nothing_to_roll_out_silence_is_no_trouble() -> None:
     assert bench.warnings == []
 
 
-def test_of_serving_that_cannot_be_asked_one_warning_is_told() -> None:
+def test_unavailable_serving_is_not_also_reported_as_silence() -> None:
     bench = Bench(warn_silent_s=10.0)
     for _ in range(20):
         bench.starvation.unavailable("no engine serves")
@@ -76,7 +71,7 @@ def test_of_serving_that_cannot_be_asked_one_warning_is_told() -> None:
 
 
 @pytest.mark.parametrize("limit", [3, 0])
-async def test_equal_rewards_are_told_at_once_and_end_the_role(tmp_path: Path, limit: int) -> None:
+async def test_equal_rewards_warn_at_once_and_end_the_role(tmp_path: Path, limit: int) -> None:
     limits = {"max_flat_batches": limit}
     host = Host(
         tmp_path, ScriptedServing(), reward=lambda p, r: 0.5, steps=6, groups=4, limits=limits
@@ -96,7 +91,7 @@ async def test_equal_rewards_are_told_at_once_and_end_the_role(tmp_path: Path, l
             await asyncio.wait_for(ended, 5)
 
 
-async def test_every_call_fails_is_told_and_ends_the_role(tmp_path: Path) -> None:
+async def test_failing_requests_warn_and_end_the_role(tmp_path: Path) -> None:
     serving = ScriptedServing()
     serving.fail = lambda request: GenerationFailed("status 500: out of memory")
     limits = {"max_dropped_batches": 2}
@@ -110,13 +105,13 @@ async def test_every_call_fails_is_told_and_ends_the_role(tmp_path: Path) -> Non
     assert "out of memory" in warning["cause"]
 
 
-async def test_calls_that_never_end_are_told(tmp_path: Path) -> None:
+async def test_calls_that_never_end_cause_a_warning(tmp_path: Path) -> None:
     serving = ScriptedServing()
     serving.held = asyncio.Event()
     limits = {"warn_silent_s": 0.2, "max_silent_s": 0.5}
     host = Host(tmp_path, serving, groups=3, limits=limits)
     async with Running(host) as ended:
         host.publish()
-        with pytest.raises(RolloutStalled, match="no answer has come"):
+        with pytest.raises(RolloutStalled, match="no request has finished"):
             await asyncio.wait_for(ended, 10)
-    assert "while 3 are rolled out" in host.kinds("warn")[0]["cause"]
+    assert "while 3 are running" in host.kinds("warn")[0]["cause"]

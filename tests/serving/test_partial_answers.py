@@ -1,4 +1,4 @@
-"""The rollout role's client is told of unfinished samples: routes and client over fake engines."""
+"""Partial samples between the rollout role's client and serving's route, over fake engines."""
 
 from __future__ import annotations
 
@@ -12,18 +12,15 @@ from typing import Any
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import TestClient, TestServer
+from msgspec.structs import replace
 from policies import tiny_model
 from serving_pool import Pool, open_pool
 
-from torchtitan_rl_ft.rollout.generation import (
-    GenerateRequest,
-    GenerationFailed,
-    HeldSample,
-    ServingClient,
-    ServingUnavailable,
-)
-from torchtitan_rl_ft.rollout.partials import Unfinished
+from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingClient, ServingUnavailable
+from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rpc.server import make_app, start
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.routes import Routes
 
 TOKENS, INTERVAL = 120, 16
@@ -68,8 +65,8 @@ async def test_what_comes_is_told_and_goes_on_in_another_request(
     ):
         await pool.publish(0)
         told: list[int] = []
-        first = Unfinished(2, lambda pieces: told.append(len(pieces)))
-        whole = await client.generate(request("whole"), first.take)
+        first = PartialGroup(2, lambda chunks: told.append(len(chunks)))
+        whole = await client.generate(request("whole"), first.add)
         assert len(told) >= TOKENS // INTERVAL
         held = first.held()
         for sample, known in zip(whole, held, strict=True):
@@ -78,8 +75,8 @@ async def test_what_comes_is_told_and_goes_on_in_another_request(
             assert known.logprobs == sample.logprobs[:n]
 
         # The caller goes, and another goes on from what it had.
-        part = Unfinished(2)
-        asked = asyncio.create_task(client.generate(request("gone"), part.take))
+        part = PartialGroup(2)
+        asked = asyncio.create_task(client.generate(request("gone"), part.add))
         async with asyncio.timeout(20):
             while not part.tokens:
                 await asyncio.sleep(0.01)
@@ -94,8 +91,9 @@ async def test_what_comes_is_told_and_goes_on_in_another_request(
 
         # What is whole already costs no engine anything.
         drawn = pool.service.status()["drawn_tokens"]
-        done = [HeldSample(s.output_ids, s.logprobs, s.versions) for s in whole]
-        assert await client.generate(request("done", held=done)) == again
+        done = [Sample(s.output_ids, s.logprobs, s.versions) for s in whole]
+        finished = await client.generate(request("done", held=done))
+        assert finished == [replace(sample, engine="") for sample in again]
         assert pool.service.status()["drawn_tokens"] == drawn
 
 
@@ -121,11 +119,11 @@ async def test_a_failed_request_gives_what_it_has(
         client_of(pool) as client,
     ):
         await pool.publish(0)
-        part = Unfinished(2)
+        part = PartialGroup(2)
         error = GenerationFailed
         if every_engine_dies:
             error = (GenerationFailed, ServingUnavailable)
-        asked = asyncio.create_task(client.generate(request(timeout_s=1.5), part.take))
+        asked = asyncio.create_task(client.generate(request(timeout_s=1.5), part.add))
         if every_engine_dies:
             async with asyncio.timeout(20):
                 while not part.tokens:
@@ -139,23 +137,39 @@ async def test_a_failed_request_gives_what_it_has(
         assert part.tokens == status["drawn_tokens"] > 0 == status["wasted_tokens"]
 
 
-async def test_held_tokens_that_no_sample_can_go_on_from_are_refused(
-    tmp_path: Path, model: Path
-) -> None:
-    good = HeldSample([5], [-1.0], [1])
-    async with open_pool(tmp_path, model, engines=1) as pool, client_of(pool) as client:
+async def test_invalid_requests_get_a_400_that_names_the_field(tmp_path: Path, model: Path) -> None:
+    good = {"output_ids": [5], "logprobs": [-1.0], "versions": [1], "finish_reason": None}
+    valid = {"request_id": "r", "input_ids": [3], "n": 2, "timeout_s": 20}
+    cases = [
+        ({"held": [good]}, "held has 1 entries for 2 samples"),
+        (
+            {"held": [good, good | {"output_ids": [5, 6]}]},
+            "1 log-probs, 1 versions - at `$.held[1]",
+        ),
+        ({"held": [good, good | {"versions": [0]}]}, ">= 1 - at `$.held[1].versions[0]`"),
+        ({"held": [good, good | {"output_ids": [99]}]}, "held has token 99"),
+        ({"held": [good, good | {"output_ids": ["x"]}]}, "$.held[1].output_ids[0]"),
+        ({"held": [good, good], "sampling": {"frequency_penalty": 1.0}}, "do not support resuming"),
+        ({"partial_interval_tokens": -1}, "$.partial_interval_tokens"),
+        ({"request_id": None}, "$.request_id"),
+        ({"input_ids": [True]}, "$.input_ids[0]"),
+        ({"n": 0}, "$.n"),
+        ({"n": 5000}, "$.n"),
+        ({"seeds": [1]}, "1 seeds for 2 samples"),
+        ({"timeout_s": 0}, "timeout_s must be a positive number"),
+        ({"sampling": {"max_new_tokens": -1}}, "$.sampling.max_new_tokens"),
+        ({"sampling": {"n": 2}}, "sampling.n is set by n and seeds"),
+        ({"group": 1}, "$.group"),
+    ]
+    headers = {"Authorization": "Bearer token"}
+    async with open_pool(tmp_path, model, engines=1) as pool:
         await pool.publish(0)
-        for held, message in (
-            ([good], "held has 1 entries for 2 samples"),
-            ([good, HeldSample([5, 6], [-1.0], [1])], "differ in length"),
-            ([good, HeldSample([5], [-1.0], [0])], "version below 1"),
-            ([good, HeldSample([99], [-1.0], [1])], "token 99"),
-            ([good, HeldSample(["x"], [-1.0], [1])], "held is not understood"),
-        ):
-            with pytest.raises(GenerationFailed, match=f"400.*{message}"):
-                await client.generate(request("bad", held=held))
-        penalty = {"max_new_tokens": 8, "frequency_penalty": 1.0}
-        with pytest.raises(GenerationFailed, match="400.*cannot go on"):
-            await client.generate(request("bad", held=[good, good], sampling=penalty))
-        with pytest.raises(GenerationFailed, match="400.*partial_interval_tokens"):
-            await client.generate(request("bad", partial_interval_tokens=-1))
+        app = make_app("token", Routes(pool.service, lambda: None).table())
+        async with TestClient(TestServer(app), headers=headers) as http:
+            for changes, message in cases:
+                response = await http.post("/v1/generate", json=valid | changes)
+                assert response.status == 400 and message in (await response.json())["error"]
+            nulls = {"seeds": None, "held": None, "trace": None}
+            response = await http.post("/v1/generate", json=valid | nulls)
+            [sample, _] = (await response.json())["samples"]
+    assert set(sample) == {*good, "engine", "min_version", "max_version"}

@@ -1,4 +1,4 @@
-"""A serving that answers at once, and what else tests of the rollout loop are made of."""
+"""A scripted serving role, and a rollout loop over it with a real journal."""
 
 from __future__ import annotations
 
@@ -8,33 +8,36 @@ from pathlib import Path
 
 from journal_cases import split
 
-from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.config.sections import (
+    ObservabilitySection,
+    RecoverySection,
+    RLSection,
+    RolloutSection,
+    Sections,
+)
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch, next_token
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import EOS, tiny_tokenizer
+from torchtitan_rl_ft.rewards.filters import InProcessFilter
+from torchtitan_rl_ft.rewards.functions import InProcessReward
+from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
+from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
+from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
-from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
-from torchtitan_rl_ft.rollout.generation import (
-    Generated,
-    GenerateRequest,
-    Keep,
-    ServedPolicy,
-    ServingUnavailable,
-)
-from torchtitan_rl_ft.rollout.group_rollout import GroupRollout, Sampling
+from torchtitan_rl_ft.rollout.generation import ServedPolicy, ServingUnavailable
+from torchtitan_rl_ft.rollout.group_pool import GroupPool
+from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.judging import Judge
-from torchtitan_rl_ft.rollout.loop import LoopSettings, RolloutLoop
-from torchtitan_rl_ft.rollout.partials import PartialKeeper
-from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
+from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import PluginContext
-from torchtitan_rl_ft.rollout.schedule import Rules
-from torchtitan_rl_ft.rollout.starvation import Starvation
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.version import Version
 
 TOKENIZER = tiny_tokenizer()
@@ -46,11 +49,14 @@ def context(seed: int = 0) -> PluginContext:
 
 
 def judge_of(reward, group_filter=None, *, timeout_s: float) -> Judge:
-    return Judge(reward, group_filter, timeout_s=timeout_s)
+    rewards = WeightedRewards([Term("reward", "reward", InProcessReward(reward, timeout_s))])
+    if group_filter is None:
+        return Judge(rewards)
+    return Judge(rewards, InProcessFilter(group_filter).reason_to_drop)
 
 
 class ScriptedServing:
-    """Generator: sample i of a prompt "ab>" is right where seed + i is even, else "00"."""
+    """Stands in for ServingClient. Sample i of a prompt "ab>" is right if i is even, else "00"."""
 
     def __init__(self) -> None:
         self.served: ServedPolicy | None = None
@@ -64,7 +70,7 @@ class ScriptedServing:
         self._changed = asyncio.Event()
 
     def serve(self, version: int, state: Version) -> None:
-        self.served = ServedPolicy(version, state.step, state.token)
+        self.served = ServedPolicy(version, state)
         self._changed.set()
 
     async def policy(self, after: int, timeout_s: float) -> ServedPolicy | None:
@@ -81,9 +87,7 @@ class ScriptedServing:
             raise self.check_fails
         return []
 
-    async def generate(
-        self, request: GenerateRequest, keep: Keep = lambda pieces: None
-    ) -> list[Generated]:
+    async def generate(self, request: GenerateRequest, on_chunks=None) -> list[Sample]:
         self.requests.append(request)
         await asyncio.sleep(0)
         if self.served is None:
@@ -98,7 +102,9 @@ class ScriptedServing:
         for i in range(request.n):
             text = "".join(sorted(digits)) if i % 2 == 0 else "00"
             ids = [*TOKENIZER.encode(text).ids, TOKENIZER.token_to_id(EOS)]
-            samples.append(Generated(ids, [-0.5] * 3, [version] * 3, "stop", version, version))
+            samples.append(
+                Sample(ids, [-0.5] * 3, [version] * 3, "stop", "engine", version, version)
+            )
         return samples
 
 
@@ -124,7 +130,7 @@ class Host:
         max_failures: int = 3,
         eval_prompts: int = 0,
         eval_interval: int = 0,
-        unavailable_limit_s: float = 30.0,
+        timeout_s: float = 30.0,
         trainers: bool = True,
         dumps: DumpSettings | None = None,
         health_check_timeout_s: float = 2.0,
@@ -145,70 +151,41 @@ class Host:
             why_incomplete=lambda checkpoint: None,
             evaluations=evaluations,
         )
-        starvation = Starvation(
-            self.events,
-            unavailable_limit_s=unavailable_limit_s,
-            groups_per_step=groups,
-            mono_s=lambda: asyncio.get_running_loop().time(),
-            **(limits or {}),  # type: ignore[arg-type]
-        )
-        self.rollout = GroupRollout(
-            serving,
-            TOKENIZER,
-            judge or judge_of(reward, group_filter, timeout_s=10.0),
-            Sampling(
-                samples,
-                {"temperature": 1.0},
-                0,
-                10.0,
-                max_failures,
-                partial_interval_tokens,
-                trace,
-            ),
-            on_unavailable=starvation.unavailable,
-            on_available=starvation.available,
-            on_failed=starvation.failed,
-            on_discarded=lambda name, cause, tokens: self.events.emit(
-                Kind.PARTIAL, phase="discard", cause=cause, subject=name, tokens=tokens
-            ),
-        )
-        watch = PolicyWatch(serving, on_change=lambda: self.loop.wake())
         self.eval_path = folder / "eval.json"
-        writer = None
-        if dumps is not None:
-            writer = DumpWriter(
-                self.journal, TOKENIZER, dumps, self.events, on_written=lambda: self.loop.wake()
-            )
-        source = source or SortDigits(context())
-        evaluator = Evaluator(
-            source, self.rollout, evaluations, self.events, prompts=eval_prompts, concurrency=64
-        )
-        self.loop = RolloutLoop(
-            self.ledger,
-            source,
-            self.rollout,
-            watch,
-            starvation,
-            LoopSettings(
-                rules=Rules(mode, start_fraction, max_policy_age, groups, steps),
-                advantage_norm="std",
-                loss_norm="token",
-                newest_version_only=False,
-                max_group_crashes=3,
+        config = Sections(
+            rl=RLSection(
+                mode=mode,
+                start_fraction=start_fraction,
+                max_policy_age=max_policy_age,
+                groups_per_step=groups,
+                samples_per_prompt=samples,
+                max_prompt_failures=max_failures,
+                eval_prompts=eval_prompts,
+                **(limits or {}),
+            ),
+            rollout=RolloutSection(
+                debug_mode="none" if trainers else "rollout_only",
                 max_concurrent_groups=64,
                 max_prompt_tokens=max_prompt_tokens,
-                drain_timeout_s=2.0,
-                final_policy_timeout_s=5.0,
-                trainers=trainers,
+                request_timeout_s=2.0,  # limits a drain
+                health_check_timeout=health_check_timeout_s,
+                engine_start_timeout_s=timeout_s,
             ),
-            self.events,
-            dumps=writer,
-            evaluator=evaluator if eval_prompts else None,
-            drain_note=ExitNote(folder / "drain.json", attempt),
-            partials=PartialKeeper(self.journal, self.events, partial_interval_tokens),
-            engine_check=EngineCheck(
-                serving, self.events, health_check_timeout_s, on_done=lambda: self.loop.wake()
+            recovery=RecoverySection(
+                partial_interval_tokens=partial_interval_tokens, batch_wait_timeout_s=timeout_s
             ),
+            observability=ObservabilitySection(trace_samples=trace),
+        )
+        self.context = shared = RolloutContext(config, self.ledger, serving, TOKENIZER, self.events)
+        source = source or SortDigits(context())
+        rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0), [])
+        batches = BatchBuilder(shared, steps, evaluations, dumps and DumpWriter(shared, dumps))
+        self.loop = RolloutLoop(
+            shared,
+            GroupPool(shared, source, rollout, batches),
+            batches,
+            Evaluator(shared, source, rollout, evaluations, exports=None),
+            ExitNote(folder / "drain.json", attempt),
         )
 
     def publish(self) -> None:

@@ -1,4 +1,4 @@
-"""The rollout role: prompts, rewards, the journal and its ledger, in one process."""
+"""The rollout role: builds the rollout loop, the journal and the ledger in one process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
 from tokenizers import Tokenizer
@@ -29,6 +29,7 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.models.hf_config import end_token_ids
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.sinks import sinks_of
@@ -37,32 +38,28 @@ from torchtitan_rl_ft.roles.rollout_failures import (
     stop_trainers_when_fatal,
 )
 from torchtitan_rl_ft.rollout import plugins, service
+from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
+from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
-from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.generation import ServingClient
+from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.judging import Judge, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
-from torchtitan_rl_ft.rollout.partials import PartialKeeper
-from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
-from torchtitan_rl_ft.rollout.protocols import HeldOutSource, PluginContext
+from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
 from torchtitan_rl_ft.rollout.settings import (
     dump_settings,
     dump_source,
     load_tokenizer,
-    loop_settings,
     model_identity,
-    sampling_settings,
-    serving_limit_s,
-    starvation_watch,
 )
-from torchtitan_rl_ft.rollout.starvation import RolloutStalled
+from torchtitan_rl_ft.rollout.starvation import RolloutStalled, serving_timeout_s
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
@@ -72,15 +69,14 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 NAME = "rollout"
-logger = logging.getLogger(__name__)
 _LINGER_POLL_S = 0.1
 
 
 def main(resolved: Resolved) -> int:
-    """Serve until the run is over; the exit code says how it went.
+    """Run until the job is over and return the exit code.
 
-    Raises ConfigError (model directory without tokenizer, plug-in that cannot be loaded, a dump
-    that cannot be trained on).
+    Raises ConfigError for a model without a tokenizer, a plug-in that cannot be loaded, or a dump
+    that cannot be trained on.
     """
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
@@ -112,7 +108,7 @@ async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog
     try:
         return await task
     except asyncio.CancelledError:
-        # Under a scheduler's exit policy it is to be started again, and goes on.
+        # With an exit signal handler, ask the scheduler to requeue the job.
         again = resolved.sections.recovery.exit_signal_handler and ATTEMPT_ENV not in os.environ
         return ExitCode.REQUEUE if again else ExitCode.INTERRUPTED
 
@@ -123,16 +119,19 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     tokenizer = load_tokenizer(model_folder(resolved))
     token = folder.token()
     async with contextlib.AsyncExitStack() as stack:
-        parts = None
+        plugged = None
         if mode is not DebugMode.TRAIN_ONLY:
-            parts = _Parts(resolved, tokenizer, events)
-            await parts.open_judge(stack, step=lambda: journal.tip.step)
+            plugged = await _load_plugins(
+                resolved, tokenizer, events, stack, step=lambda: journal.tip.step
+            )
         journal = stack.enter_context(_journal(resolved, events))
-        interval = parts.eval_interval if parts is not None else 0
+        held_out = plugged is not None and isinstance(plugged.source, HeldOutSource)
+        evaluates = mode is DebugMode.NONE and held_out and sections.rl.eval_prompts
+        interval = sections.rl.eval_interval if evaluates else 0
         evaluations = EvaluationLog(folder, journal, interval, int(resolved.get("training.steps")))
         ledger = _ledger(resolved, journal, evaluations, events)
         if sections.recovery.exit_signal_handler and ATTEMPT_ENV in os.environ:
-            # The signal is to the whole job: its ledger is needed until the end.
+            # SIGTERM goes to the whole job, and the trainers need the ledger until they exit.
             asyncio.get_running_loop().add_signal_handler(
                 signal.SIGTERM, ledger.ask_exit, "SIGTERM to the rollout role"
             )
@@ -144,12 +143,13 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             session, lambda: folder.role_url("serving"), token, on_awaited=ledger.publish_awaited
         )
         driver: RolloutLoop | DumpReplay
-        if parts is None:
+        if plugged is None:
             source = dump_source(resolved)
             source.check(model_identity(resolved, tokenizer))
             driver = DumpReplay(ledger, source, events)
         else:
-            driver = parts.loop(ledger, client, evaluations)
+            context = RolloutContext(sections, ledger, client, tokenizer, events)
+            driver = _loop(resolved, context, plugged, evaluations)
         app = make_app(token, [*ledger_service.routes(ledger), *service.routes(driver)])
         url, runner = await start(app)
         stack.push_async_callback(runner.cleanup)
@@ -159,7 +159,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         await stack.enter_async_context(beating(folder.phases, NAME))
         if mode is DebugMode.ROLLOUT_ONLY:
             await announce_initial_policy(
-                client, model_folder(resolved), folder.weights, serving_limit_s(resolved)
+                client, model_folder(resolved), folder.weights, serving_timeout_s(sections)
             )
         profiles = _engine_profiles(resolved, client, ledger, events)
         if profiles is not None:
@@ -172,9 +172,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         code = _exit_code(ledger)
         if code == ExitCode.REQUEUE and not ledger.tip_saved():
             step = ledger.journal.tip.step
-            events.emit(
-                Kind.WARN, cause=f"step {step} was not saved: an earlier one is gone on from"
-            )
+            cause = f"step {step} has no checkpoint; the job will resume from an earlier step"
+            events.emit(Kind.WARN, cause=cause)
     if mode is not DebugMode.NONE and code == ExitCode.DONE:
         folder.remove_scratch()
     return code
@@ -193,23 +192,12 @@ async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFo
         watching.cancel()
 
 
-async def _close_judge(judge: Judge, limit_s: float, events: EventLog) -> None:
-    """What the user's code fails to let go does not undo a run."""
-    try:
-        async with asyncio.timeout(limit_s):
-            await judge.close()
-    except Exception as e:  # user code: told, and skips nothing of what is left to close
-        logger.exception("close() of the reward failed")
-        cause = f"close() of rl.reward failed: {type(e).__name__}: {e}"
-        events.emit(Kind.WARN, cause=cause, subject=NAME)
-
-
 def _journal(resolved: Resolved, events: EventLog) -> Journal:
-    """The run's, or in a debug mode a scratch one that this job alone knows."""
+    """The run's journal. A debug mode uses a scratch journal that ends with the job."""
     rollout, folder = resolved.sections.rollout, resolved.run_folder
     if debug_mode(rollout) is DebugMode.NONE:
         return Journal.open(folder.journal, events=events, durable=rollout.journal)
-    if ATTEMPT_ENV not in os.environ:  # by hand: nobody has tidied up
+    if ATTEMPT_ENV not in os.environ:  # no supervisor has removed the previous one
         folder.remove_scratch()
     return Journal.open(folder.scratch_journal, events=events)
 
@@ -241,101 +229,51 @@ def _ettr_metrics(resolved: Resolved) -> EttrMetrics:
     return EttrMetrics(live, every_s)
 
 
-class _Parts:
-    """What generates, judges and dumps. Raises ConfigError when a plug-in cannot be loaded."""
+class _Plugins(NamedTuple):
+    source: DataSource
+    judge: Judge
 
-    def __init__(self, resolved: Resolved, tokenizer: Tokenizer, events: EventLog) -> None:
-        rl = resolved.sections.rl
-        self._resolved, self._tokenizer, self._events = resolved, tokenizer, events
-        self._context = PluginContext(rl.seed, tokenizer, model_folder(resolved))
-        self._source = plugins.open_source(resolved.sections, self._context, self._warn)
-        self._trains = debug_mode(resolved.sections.rollout) is DebugMode.NONE
-        evaluates = self._trains and rl.eval_prompts and isinstance(self._source, HeldOutSource)
-        self.eval_interval = rl.eval_interval if evaluates else 0
 
-    async def open_judge(self, stack: contextlib.AsyncExitStack, step: Callable[[], int]) -> None:
-        """Load the rewards and the filter; `stack` closes them. Call this before `loop`."""
-        rollout = self._resolved.sections.rollout
-        self._judge = await open_judge(self._resolved, self._context, self._warn, step)
-        stack.push_async_callback(_close_judge, self._judge, rollout.cleanup_timeout, self._events)
+async def _load_plugins(
+    resolved: Resolved,
+    tokenizer: Tokenizer,
+    events: EventLog,
+    stack: contextlib.AsyncExitStack,
+    step: Callable[[], int],
+) -> _Plugins:
+    """Load the user's data source, rewards and filter; `stack` closes them. Raises ConfigError."""
 
-    def loop(
-        self, ledger: Ledger, client: ServingClient, evaluations: EvaluationLog
-    ) -> RolloutLoop:
-        """Raises ConfigError when the journal is of another data source."""
-        resolved, events = self._resolved, self._events
-        starvation = starvation_watch(resolved, events)
-        rollout = GroupRollout(
-            client,
-            self._tokenizer,
-            self._judge,
-            sampling_settings(resolved),
-            on_unavailable=starvation.unavailable,
-            on_available=starvation.available,
-            on_failed=starvation.failed,
-            on_discarded=lambda name, cause, tokens: events.emit(
-                Kind.PARTIAL, phase="discard", cause=cause, subject=name, tokens=tokens
-            ),
-        )
-        interval_tokens = resolved.sections.recovery.partial_interval_tokens
-        check = EngineCheck(
-            client,
-            events,
-            resolved.sections.rollout.health_check_timeout,
-            on_done=lambda: loop.wake(),
-            colocated=resolved.sections.rollout.placement == "colocated",
-        )
-        watch = PolicyWatch(client, on_change=lambda: loop.wake())
-        dumps = None
-        if (settings := dump_settings(resolved, self._tokenizer)) is not None:
-            dumps = DumpWriter(
-                ledger.journal, self._tokenizer, settings, events, on_written=lambda: loop.wake()
-            )
-        exports = RunExports(resolved, events) if self._trains else None
-        try:
-            loop = RolloutLoop(
-                ledger,
-                self._source,
-                rollout,
-                watch,
-                starvation,
-                loop_settings(resolved),
-                events,
-                engine_check=check,
-                dumps=dumps,
-                evaluator=self._evaluator(rollout, evaluations, exports),
-                on_final_policy=exports.final if exports is not None else None,
-                partials=PartialKeeper(ledger.journal, events, interval_tokens),
-                drain_note=note_of(resolved.run_folder, Owner.from_environment(), "drain.json"),
-            )
-        except ValueError as e:
-            key = "data.path" if resolved.sections.data.path else "rl.data_source"
-            raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e
-        return loop
+    def warn(cause: str) -> None:
+        events.emit(Kind.WARN, cause=cause)
 
-    def _evaluator(
-        self, rollout: GroupRollout, log: EvaluationLog, exports: RunExports | None
-    ) -> Evaluator | None:
-        sections = self._resolved.sections
-        if not sections.rl.eval_prompts:
-            return None
-        return Evaluator(
-            self._source,
-            rollout,
-            log,
-            self._events,
-            prompts=sections.rl.eval_prompts,
-            concurrency=sections.rollout.max_concurrent_groups,
-            on_reward=exports.evaluated if exports is not None else None,
-        )
+    context = PluginContext(resolved.sections.rl.seed, tokenizer, model_folder(resolved))
+    source = plugins.open_source(resolved.sections, context, warn)
+    judge = await stack.enter_async_context(open_judge(resolved, context, warn, step))
+    return _Plugins(source, judge)
 
-    def _warn(self, cause: str) -> None:
-        self._events.emit(Kind.WARN, cause=cause)
+
+def _loop(
+    resolved: Resolved, context: RolloutContext, plugged: _Plugins, evaluations: EvaluationLog
+) -> RolloutLoop:
+    """Raises ConfigError if the journal belongs to another data source."""
+    settings = dump_settings(resolved, context.tokenizer)
+    dumps = DumpWriter(context, settings) if settings is not None else None
+    batches = BatchBuilder(context, int(resolved.get("training.steps")), evaluations, dumps)
+    rollout = GroupRollout(context, plugged.judge, end_token_ids(model_folder(resolved)))
+    try:
+        groups = GroupPool(context, plugged.source, rollout, batches)
+    except ValueError as e:
+        key = "data.path" if resolved.sections.data.path else "rl.data_source"
+        raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e
+    exports = RunExports(resolved, context.events) if context.trains else None
+    evaluator = Evaluator(context, plugged.source, rollout, evaluations, exports)
+    drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")
+    return RolloutLoop(context, groups, batches, evaluator, drain_note)
 
 
 async def _linger(ledger: Ledger, timeout_s: float) -> None:
-    """Stay until every trainer has been told to stop and has ended: the last checkpoint is
-    reported here. A trainer that falls silent counts as ended."""
+    """Wait until all trainers have exited, because they report their last checkpoint to the
+    ledger. A trainer without heartbeats counts as exited."""
     end = time.monotonic() + timeout_s
     while time.monotonic() < end and any(m["alive"] for m in ledger.status()["members"]):
         await asyncio.sleep(_LINGER_POLL_S)

@@ -1,4 +1,4 @@
-"""Which errors of the rollout role end the job at once, and how its ledger learns of that."""
+"""Decides which errors of the rollout role end the job instead of restarting the role."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Turns prompts into rewarded samples and sealed batches. Start reading at loop.py."""

@@ -23,8 +23,8 @@ def group_advantages(rewards: np.ndarray, norm: Literal["std", "none"]) -> np.nd
     known = np.isfinite(rewards)
     values = rewards[known]
     advantages = np.zeros(rewards.shape, np.float64)
-    # Equality is asked of the rewards: the mean of equal numbers may differ from them by a bit,
-    # which a division by the equally tiny std would blow up.
+    # Compare the rewards themselves: the mean of equal numbers can differ from them by a rounding
+    # error, which the division by an equally tiny std would amplify.
     if len(values) >= 2 and values.min() != values.max():
         centred = values - values.mean()
         if norm == "std":

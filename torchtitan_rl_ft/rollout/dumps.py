@@ -1,6 +1,6 @@
 """Rollout dumps: a sealed batch in a file, with the prompts and answers as text.
 
-A dump holds the very arrays that were sealed, so what is loaded has the digest of what was live.
+A dump holds exactly the sealed arrays, so a loaded batch has the digest of the original.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.journal.dump_files import (
@@ -31,7 +32,7 @@ _GROUPS, _RESPONSES = "groups_json", "responses_json"
 
 @dataclass(frozen=True)
 class ModelIdentity:
-    """What samples and model must have in common."""
+    """What a dump's model and the job's model must have in common."""
 
     model_type: str
     vocab_size: int
@@ -39,7 +40,7 @@ class ModelIdentity:
 
     @classmethod
     def of(cls, model_path: Path, tokenizer: Tokenizer) -> ModelIdentity:
-        """Of an HF directory. Raises OSError, ValueError, KeyError."""
+        """Read it from a Hugging Face folder. Raises OSError, ValueError, KeyError."""
         config = json.loads((model_path / "config.json").read_bytes())
         entries = sorted(tokenizer.get_vocab(with_added_tokens=True).items())
         return cls(
@@ -51,30 +52,13 @@ class ModelIdentity:
 
 @dataclass(frozen=True)
 class Origin:
-    """What a dump says of itself."""
+    """Where a dump comes from, as its header records it."""
 
-    rollout_id: int
-    """The step that the batch was sealed for."""
-
-    digest: str
-    """Of the sealed batch."""
-
-    journal: str
-    """Journal.uuid: dumps of one history have the same."""
-
+    rollout_id: int  # the step that the batch was sealed for
+    digest: str  # of the sealed batch
+    journal: str  # Journal.uuid, equal for all dumps of one run
     model: ModelIdentity
     run_seed: int
-
-    @classmethod
-    def from_json(cls, data: dict[str, Any]) -> Origin:
-        """Raises KeyError, TypeError."""
-        return cls(
-            data["rollout_id"],
-            data["digest"],
-            data["journal"],
-            ModelIdentity(**data["model"]),
-            data["run_seed"],
-        )
 
 
 @dataclass(frozen=True)
@@ -97,7 +81,7 @@ class DumpedSample:
 
 @dataclass(frozen=True)
 class RolloutDump:
-    """`prompts` are JSON by group."""
+    """`prompts` maps each group id to its prompt as JSON."""
 
     batch: SealedBatch
     prompts: Mapping[int, dict[str, Any]]
@@ -113,7 +97,7 @@ class RolloutDump:
         return self.origin.rollout_id
 
     def samples(self) -> Iterator[DumpedSample]:
-        """In the order of the batch; a sample's index is its place in it."""
+        """The samples in the order of the batch; `index` is the position in it."""
         a, visits = self.batch.arrays, dict.fromkeys(self.prompts, 0)
         for i in range(self.batch.n_samples):
             group_id = int(a["group_ids"][i])
@@ -140,7 +124,7 @@ class RolloutDump:
 def make_dump(
     origin: Origin, payload: bytes, prompts: Mapping[int, dict[str, Any]], tokenizer: Tokenizer
 ) -> RolloutDump:
-    """Of the bytes of a sealed batch. Raises records.BatchCorrupt."""
+    """Build a dump from the bytes of a sealed batch. Raises records.BatchCorrupt."""
     batch = SealedBatch.from_bytes(payload, origin.digest)
     a = batch.arrays
     starts = a["sample_offsets"][:-1] + a["prompt_lens"]
@@ -166,7 +150,7 @@ def save_dump(path: Path, dump: RolloutDump) -> None:
 
 
 def load_dump(path: Path) -> RolloutDump:
-    """Raises DumpInvalid, also when the batch is not the one that was dumped."""
+    """Raises DumpInvalid, also if the batch does not match its digest."""
     head, arrays = read_dump(path, KIND)
     try:
         groups = from_json_array(arrays.pop(_GROUPS))
@@ -175,9 +159,9 @@ def load_dump(path: Path) -> RolloutDump:
             raise DumpInvalid(f"{path} is a dump of another format: it holds {sorted(arrays)}")
         batch = SealedBatch(head["batch_id"], arrays, head["meta"])
         prompts = {int(g["group_id"]): g["prompt"] for g in groups}
-        dump = RolloutDump(batch, prompts, responses, Origin.from_json(head))
+        dump = RolloutDump(batch, prompts, responses, msgspec.convert(head, Origin))
     except (KeyError, TypeError, ValueError) as e:
-        raise DumpInvalid(f"{path} is no whole dump: {type(e).__name__}: {e}") from e
+        raise DumpInvalid(f"{path} is not a complete dump: {type(e).__name__}: {e}") from e
     if digest(batch.to_bytes()) != dump.digest:
         raise DumpInvalid(f"{path} is damaged: its samples do not match their digest")
     return dump
@@ -186,13 +170,13 @@ def load_dump(path: Path) -> RolloutDump:
 def check_dump(
     path: Path, rollout_id: int, model: ModelIdentity, seq_len: int | None = None
 ) -> Origin:
-    """Look at a dump's head alone. Raises DumpInvalid when it is of another rollout, of samples
-    that `model` cannot have made, or of longer ones than a row of `seq_len` tokens takes."""
+    """Read only the header. Raises DumpInvalid if the dump belongs to another step or another
+    model, or has a sample that does not fit into `seq_len` tokens."""
     head = read_head(path, KIND)
     try:
-        origin, longest = Origin.from_json(head), int(head["longest_tokens"])
-    except (KeyError, TypeError) as e:
-        raise DumpInvalid(f"{path} is no whole dump: {type(e).__name__}: {e}") from e
+        origin, longest = msgspec.convert(head, Origin), int(head["longest_tokens"])
+    except (KeyError, TypeError, ValueError) as e:
+        raise DumpInvalid(f"{path} is not a complete dump: {type(e).__name__}: {e}") from e
     if origin.rollout_id != rollout_id:
         raise DumpInvalid(f"{path} holds rollout {origin.rollout_id}, not {rollout_id}")
     if origin.model != model:

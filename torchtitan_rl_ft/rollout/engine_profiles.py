@@ -1,77 +1,69 @@
-"""Has the engines profiled while the steps of `observability.profile_steps` are made."""
+"""Profiles the engines during the steps of `observability.profile_steps`."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Protocol
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
+from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingClient, ServingUnavailable
 
-LOOK_S = 5.0
-
-
-class Profiler(Protocol):
-    async def profile(self, action: str, folder: Path) -> list[int]:
-        """Slots of the engines that did as asked. Raises ServingUnavailable, GenerationFailed."""
-        ...
+POLL_S = 5.0
 
 
 class EngineProfiles:
-    """From the commit before the first step to that of the last. Once: steps that are made again
-    are not profiled again, where there are traces."""
+    """Profiles from the commit before the first step until the commit of the last. Steps that are
+    repeated after a rewind are not profiled again if traces exist."""
 
     def __init__(
         self,
-        profiler: Profiler,
+        serving: ServingClient,
         steps: range,
         folder: Path,
         next_step: Callable[[], int],
         events: EventSink,
     ) -> None:
-        """`folder`: of these steps, where each engine has its own; `next_step`: after the last
-        commit."""
-        self._profiler, self._steps, self._folder = profiler, steps, folder
+        """Each engine writes to a subfolder of `folder`. `next_step` returns the current step."""
+        self._serving, self._steps, self._folder = serving, steps, folder
         self._next_step, self._events = next_step, events
-        self._over = any(folder.glob("*/*.trace.json.gz"))
-        self._asked_at = 0
-        self._said = ""
-        self._following: asyncio.Task[None] | None = None
+        self._finished = any(folder.glob("*/*.trace.json.gz"))
+        self._started_at_step = 0
+        self._warned = False
+        self._task: asyncio.Task[None] | None = None
 
     async def follow(self, changed: Callable[[float], Awaitable[None]]) -> None:
-        """Until the range is over. `changed`: returns at the next commit, or after seconds."""
-        while not self._over:
+        """Poll until the last step is over. `changed(s)` waits for a commit, at most s seconds."""
+        while not self._finished:
             await self.look()
-            await changed(LOOK_S)
+            await changed(POLL_S)
 
     async def look(self) -> None:
-        if self._over:
+        if self._finished:
             return
         step = self._next_step()
         if step in self._steps:
-            # Once a step: for engines that came up during the one before.
-            if step != self._asked_at and await self._ask("start"):
-                self._asked_at = step
+            # Repeat at every step, for engines that started during the previous one.
+            if step != self._started_at_step and await self._ask("start"):
+                self._started_at_step = step
             return
         past = step >= self._steps.stop
         if past and not self._folder.exists():  # no engine was asked
-            self._over = True
-        elif past or self._asked_at:
-            self._over = await self._ask("stop")
+            self._finished = True
+        elif past or self._started_at_step:
+            self._finished = await self._ask("stop")
 
     def begin(self, changed: Callable[[float], Awaitable[None]]) -> None:
-        self._following = asyncio.create_task(self.follow(changed))
+        self._task = asyncio.create_task(self.follow(changed))
 
     def cancel(self) -> None:
-        if self._following is not None:
-            self._following.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     async def finish(self, limit_s: float) -> None:
-        """The last step is committed. The run waits so long for traces, and ends without them."""
+        """Stop profiling at the end of the run, waiting at most `limit_s` for the traces."""
         self.cancel()
-        if self._over or not self._asked_at:
+        if self._finished or not self._started_at_step:
             return
         try:
             async with asyncio.timeout(limit_s):
@@ -82,10 +74,10 @@ class EngineProfiles:
 
     async def _ask(self, action: str) -> bool:
         try:
-            await self._profiler.profile(action, self._folder)
+            await self._serving.profile(action, self._folder)
         except (ServingUnavailable, GenerationFailed) as e:
-            if not self._said:  # asked again at the next look
-                self._said = f"engines are not profiled: {e}"
-                self._events.emit(Kind.WARN, cause=self._said)
+            if not self._warned:  # the next poll retries
+                self._warned = True
+                self._events.emit(Kind.WARN, cause=f"engines are not profiled: {e}")
             return False
         return True

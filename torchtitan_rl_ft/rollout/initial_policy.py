@@ -1,4 +1,4 @@
-"""Rollout-only: without a trainer, the initial weights are announced by the rollout role."""
+"""In rollout-only mode there is no trainer, so the rollout role publishes the weights."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PUBLISH_TIMEOUT_S = 60.0
 async def announce_initial_policy(
     client: ServingClient, model_path: Path, weights: Path, limit_s: float
 ) -> int:
-    """Publish the weights in `model_path` as step 0; the version that they got.
+    """Publish the weights in `model_path` as step 0, and return their version number.
 
     Waits for serving for at most `limit_s`. Raises RolloutStalled when it does not come up or
     refuses the weights.

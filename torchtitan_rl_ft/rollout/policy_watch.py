@@ -1,4 +1,4 @@
-"""Follows the policy that serving serves."""
+"""Tracks which policy the engines serve."""
 
 from __future__ import annotations
 
@@ -7,47 +7,46 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.rollout.generation import (
     UNAVAILABLE_RETRY_S,
-    Generator,
+    GenerationFailed,
     ServedPolicy,
+    ServingClient,
     ServingUnavailable,
     pause,
 )
+from torchtitan_rl_ft.version import Version
 
 POLL_S = 20.0
 
 
 class PolicyWatch:
-    """Long-polls serving; `current` is the newest policy that an engine was seen to serve."""
-
-    def __init__(
-        self,
-        generator: Generator,
-        on_change: Callable[[], None],
-        mono_s: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._generator, self._on_change, self._mono_s = generator, on_change, mono_s
+    def __init__(self, client: ServingClient, on_change: Callable[[], None]) -> None:
+        self._client, self._on_change = client, on_change
         self.current: ServedPolicy | None = None
-        self.seen_mono_s = 0.0
-        """When it was first seen."""
+        """The newest policy that an engine has served."""
+        self.seen_s = 0.0
+        """When `current` was first seen, on the monotonic clock."""
         self.unavailable: str | None = None
-        """Why serving did not answer the last time."""
+        """Why the last poll failed."""
+
+    def serving(self, state: Version) -> ServedPolicy | None:
+        """The current policy, if it has the weights `state`."""
+        return self.current if self.current is not None and self.current.state == state else None
 
     async def run(self) -> None:
-        """Never returns; cancel it."""
+        """Long-poll serving until cancelled."""
         failures = 0
         while True:
             after = self.current.version if self.current is not None else -1
             try:
-                found = await self._generator.policy(after, POLL_S)
-            except ServingUnavailable as e:
+                found = await self._client.policy(after, POLL_S)
+            except (ServingUnavailable, GenerationFailed) as e:
                 self.unavailable = str(e)
                 await pause(failures, longest_s=UNAVAILABLE_RETRY_S)
                 failures += 1
                 continue
             self.unavailable, failures = None, 0
             if found is None:
-                # A serving that answers before its time must not be asked in a tight loop.
-                await pause(0)
-                continue
-            self.current, self.seen_mono_s = found, self._mono_s()
-            self._on_change()
+                await pause(0)  # serving may answer early; avoid a busy loop
+            else:
+                self.current, self.seen_s = found, time.monotonic()
+                self._on_change()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -13,18 +12,17 @@ from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, check_dump, load_dump
 from torchtitan_rl_ft.rollout.subsampling import subsample
 
 AHEAD = 2
-"""Batches that are loaded before they are asked for."""
-
-TICK_S = 1.0
+"""The number of batches sealed ahead of the last commit."""
 
 
 @dataclass(frozen=True)
 class DumpSource:
-    """Where batches come from, and what is taken of them."""
+    """The dumps to train on, and the share of each to use."""
 
     template: str
     run_folder: Path
@@ -38,8 +36,8 @@ class DumpSource:
         return dump_path(self.template, self.run_folder, step)
 
     def check(self, model: ModelIdentity) -> None:
-        """Every dump is there, of its step, of one run, of this model's vocabulary and of samples
-        that fit a row; contents are checked when they are loaded. Raises DumpInvalid."""
+        """Check that every step has a dump, all from one run and for this model, with samples that
+        fit `seq_len`. Contents are checked on loading. Raises DumpInvalid."""
         journals = set()
         for step in range(1, self.total_steps + 1):
             if not self.path(step).exists():
@@ -50,7 +48,7 @@ class DumpSource:
                 )
             journals.add(check_dump(self.path(step), step, model, self.seq_len).journal)
             if len(journals) > 1:
-                raise DumpInvalid(f"{self.path(step)} is of another run than {self.path(1)}")
+                raise DumpInvalid(f"{self.path(step)} is from another run than {self.path(1)}")
 
 
 class DumpReplay:
@@ -59,14 +57,14 @@ class DumpReplay:
     def __init__(self, ledger: Ledger, source: DumpSource, events: EventSink) -> None:
         self._ledger, self._journal = ledger, ledger.journal
         self._source, self._events = source, events
-        self._wake = asyncio.Event()
+        self._background = Background()
         self._draining: str | None = None
-        self._journal.on_change(self._wake.set)
+        self._journal.on_change(self._background.wake)
 
     def drain(self, reason: str) -> None:
         """End the run as drained, now."""
         self._draining = self._draining or reason
-        self._wake.set()
+        self._background.wake()
 
     def status(self) -> dict[str, Any]:
         return {
@@ -79,11 +77,10 @@ class DumpReplay:
         }
 
     async def run(self) -> None:
-        """Until the ledger has an outcome. Raises DumpInvalid, JournalError."""
+        """Run until the ledger has an outcome. Raises DumpInvalid, JournalError."""
         self._events.emit(Kind.PHASE, phase="replay", step=self._journal.tip.step)
         total = self._source.total_steps
         while self._ledger.outcome is None:
-            self._wake.clear()
             planned = len(self._journal.plan)
             if self._draining is not None:
                 self._ledger.set_outcome("drained", self._draining)
@@ -92,9 +89,7 @@ class DumpReplay:
             elif planned < min(total, self._journal.tip.step + AHEAD):
                 await self._seal(planned + 1)
             else:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(TICK_S):
-                        await self._wake.wait()
+                await self._background.wait()
 
     async def _seal(self, step: int) -> None:
         source = self._source
@@ -107,5 +102,5 @@ class DumpReplay:
             self._journal.import_batch(batch, {i: p for i, p in dump.prompts.items() if i in kept})
         except JournalStateError as e:
             raise DumpInvalid(
-                f"{source.path(step)} is of another run than the dumps before it: {e}"
+                f"{source.path(step)} is from another run than the dumps before it: {e}"
             ) from e

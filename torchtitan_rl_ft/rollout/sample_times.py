@@ -1,4 +1,4 @@
-"""What a prompt group went through, as ACCEPT tells it for the trace of the run."""
+"""The timeline of a prompt group, which its ACCEPT event carries for the trace of the run."""
 
 from __future__ import annotations
 
@@ -7,27 +7,24 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-Leg = Sequence[Any]
-"""[engine, sent_ms, first_ms | null, end_ms, tokens, queue_ms | null], from the request on."""
+from torchtitan_rl_ft.samples import LegTrace
 
 
 @dataclass(frozen=True)
 class GroupTimes:
-    """On the host's monotonic clock."""
+    """Times on the host's monotonic clock."""
 
     started_s: float
-    asked_s: float  # the request that was answered
+    asked_s: float  # when the successful request was sent
     generated_s: float
     judged_s: float
-    failed: int
-    """Tries before that one."""
-
-    legs: Sequence[Sequence[Leg]]  # of each sample
+    failed: int  # attempts before that request
+    legs: Sequence[Sequence[LegTrace]]  # per sample
 
     def to_json(self, rewards: Sequence[float]) -> dict[str, Any]:
         asked_s = self.asked_s
         ends_ms = [leg[3] for legs in self.legs for leg in legs]
-        if ends_ms:  # the request may have joined an earlier one that was alike
+        if ends_ms:  # the request may have joined an identical earlier one
             asked_s = min(asked_s, self.generated_s - max(ends_ms) / 1e3)
         at_s = (max(self.started_s, asked_s), self.generated_s, self.judged_s)
         return {

@@ -1,8 +1,8 @@
-"""When to roll out, with which policy, for which step; and what is too old. Pure decisions.
+"""Decides how far rollout may run ahead, and which groups go into a batch. Pure functions.
 
-A batch for step s is trained by the policy after s - 1 commits. The *age* of a sample is the
-number of policy versions between the one that sampled its oldest token and the one that will be
-current when it is trained. It is judged once, when the batch is sealed.
+The batch of step s is trained by the policy after s - 1 commits. The *age* of a sample is the
+number of policy versions between the one that sampled its oldest token and the one that trains on
+it. It is checked once, when the batch is sealed.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from torchtitan_rl_ft.version import Version
+
 Mode = Literal["sync", "semi_async", "async"]
 
 
 @dataclass(frozen=True)
 class Rules:
-    """The part of [rl] and [training] that decides."""
+    """The keys of [rl] and [training] that the schedule depends on."""
 
     mode: Mode
     start_fraction: float
@@ -53,31 +55,24 @@ class Policy:
     step: int
 
 
-def known_policy(version: int, step: int, token: str, tokens: Sequence[str]) -> Policy:
-    """The policy that serving announces as (version, step, token), placed in the history
-    `tokens` (tokens[k] is the token after k commits).
+def known_policy(version: int, state: Version, history_ids: Sequence[str]) -> Policy:
+    """Place a served policy in the run's history. `history_ids[k]` is the id after k commits.
 
-    A policy of another history is what a rewind has left behind. The tip is published anew as
-    the next version, so it counts as the policy of the step before the tip.
+    A policy from another history is left over from a rewind. The tip will be published as the next
+    version, so such a policy counts as that of the step before the tip.
     """
-    on_chain = step < len(tokens) and tokens[step] == token
-    return Policy(version, step if on_chain else len(tokens) - 2)
-
-
-def constant_policy(version: int, planned_steps: int) -> Policy:
-    """The policy of a run that trains nothing: that of every step to come."""
-    return Policy(version, planned_steps)
+    known = state.step < len(history_ids) and history_ids[state.step] == state.history_id
+    return Policy(version, state.step if known else len(history_ids) - 2)
 
 
 def version_at(policy: Policy, step: int) -> int:
-    """Version that will be current after `step` commits, step >= policy.step: every commit
-    publishes one."""
+    """The version after `step` >= policy.step commits. Every commit publishes one version."""
     return policy.version + step - policy.step
 
 
 def wanted(rules: Rules, policy: Policy, planned_steps: int) -> int:
-    """Groups that may wait or be in flight together, for the batches after `planned_steps`
-    sealed ones, so that none rolled out now by `policy` is too old when trained."""
+    """How many groups may be accepted or running for the batches after the `planned_steps` sealed
+    ones, such that none that `policy` samples now is too old when it is trained."""
     total = 0
     for step in range(planned_steps + 1, rules.total_steps + 1):
         age = version_at(policy, step - 1) - policy.version
@@ -96,9 +91,9 @@ class Choice:
 
 
 def choose(rules: Rules, accepted: Sequence[Waiting], version: int) -> Choice:
-    """What becomes of the accepted groups when the next batch is trained at `version`.
+    """Choose the groups of the next batch, which `version` will train.
 
-    Older groups go first; at least `fresh_needed` are of `version` itself.
+    Older groups go first, but at least `fresh_needed` must come from `version` itself.
     """
     too_old = tuple(g.group_id for g in accepted if version - g.min_version > rules.max_age)
     usable = sorted(

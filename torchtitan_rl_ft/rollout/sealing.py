@@ -1,4 +1,4 @@
-"""Accepted prompt groups into a sealed batch: advantages, masks, loss weights, ages. Pure."""
+"""Builds a sealed batch from accepted prompt groups: advantages, masks, loss weights, ages."""
 
 from __future__ import annotations
 
@@ -9,33 +9,26 @@ from typing import Any, Literal
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import group_advantages, has_signal
+from torchtitan_rl_ft.samples import Sample
 
 # Arrays of an accepted group in the journal; S samples, T tokens over the group's samples.
 GROUP_ARRAYS: dict[str, Any] = {
     "tokens": np.int32,  # [T] prompt then response of each sample
     "sample_offsets": np.int64,  # [S + 1]
     "prompt_lens": np.int32,  # [S]
-    "logprobs": np.float32,  # [T] 0 on prompts; may be NaN where the engine said so
+    "logprobs": np.float32,  # [T] 0 on prompts
     "versions": np.int32,  # [T] -1 on prompts
     "rewards": np.float32,  # [S] NaN where there is none
     "truncated": np.uint8,  # [S] 1: cut at the length limit
 }
 
 
-@dataclass(frozen=True)
-class Sample:
-    """One response as the engine gave it."""
-
-    output_ids: Sequence[int]
-    logprobs: Sequence[float]
-    versions: Sequence[int]  # per token
-    truncated: bool
-    reward: float | None
-
-
-def group_arrays(prompt_ids: Sequence[int], samples: Sequence[Sample]) -> dict[str, np.ndarray]:
+def group_arrays(
+    prompt_ids: Sequence[int], samples: Sequence[Sample], rewards: Sequence[float]
+) -> dict[str, np.ndarray]:
     """GROUP_ARRAYS of one prompt group."""
     n = len(prompt_ids)
     tokens, logprobs, versions, lengths = [], [], [], []
@@ -50,8 +43,8 @@ def group_arrays(prompt_ids: Sequence[int], samples: Sequence[Sample]) -> dict[s
         "prompt_lens": [n] * len(samples),
         "logprobs": logprobs,
         "versions": versions,
-        "rewards": [np.nan if s.reward is None else s.reward for s in samples],
-        "truncated": [s.truncated for s in samples],
+        "rewards": rewards,
+        "truncated": [s.finish_reason == "length" for s in samples],
     }
     return {k: np.asarray(v, dtype=GROUP_ARRAYS[k]) for k, v in arrays.items()}
 
@@ -63,6 +56,14 @@ class AcceptedGroup:
     min_version: int  # oldest policy version that sampled one of its tokens
     max_version: int
     reward_log: RewardLog = field(default_factory=dict)
+    started_s: float | None = None  # monotonic; None if an earlier process rolled it out
+
+    @classmethod
+    def restore(cls, group: PromptGroup) -> AcceptedGroup:
+        """The group as the journal stores it."""
+        assert group.min_version is not None and group.max_version is not None
+        log = group.meta.get("reward_log", {})
+        return cls(group.group_id, group.samples, group.min_version, group.max_version, log)
 
 
 def seal(
@@ -73,11 +74,11 @@ def seal(
     loss_norm: Literal["token", "sample"],
     newest_version_only: bool = False,
 ) -> SealedBatch:
-    """The batch of `groups`, to be trained by the policy that `version` names.
+    """The batch of `groups`, to be trained by policy `version`. The journal assigns its id.
 
-    The journal gives it its number. Samples without a reward and tokens without a finite
-    log-prob are masked out: of the loss and of its denominator. With `newest_version_only` so is
-    the part of a sample that an older version sampled than its newest tokens.
+    Samples without a reward and tokens without a finite log-prob are masked out of the loss and of
+    its denominator. `newest_version_only` also masks the tokens of a sample that are older than its
+    newest ones.
     """
     arrays = {
         name: np.concatenate([g.arrays[name] for g in groups])
@@ -138,7 +139,7 @@ def _meta(
     version: int,
     bad_logprobs: int,
 ) -> dict[str, Any]:
-    """Batch statistics. Ages are in policy versions, of tokens where a group spans several."""
+    """Batch statistics. Ages are counted per token, in policy versions."""
     rewards = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
     ages = version - arrays["versions"][response].astype(np.float64)
     lengths = np.diff(arrays["sample_offsets"]) - arrays["prompt_lens"]

@@ -1,4 +1,4 @@
-"""A share of a sealed batch: whole prompt groups, weights normalised anew. Pure."""
+"""Takes a random share of a sealed batch's prompt groups."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ def subsample(
     step: int,
     loss_norm: Literal["token", "sample"],
 ) -> SealedBatch:
-    """`share` of the prompt groups, at least one, drawn by (seed, step), in their order.
+    """Keep `share` of the prompt groups (at least one), chosen by (seed, step), in their order.
 
-    Advantages are those of the whole groups; the loss weights sum up as in a whole batch.
-    `share` = 1 gives the very batch.
+    Advantages stay as they are; the loss weights are normalized again. `share` = 1 returns `batch`.
     """
     if share == 1:
         return batch

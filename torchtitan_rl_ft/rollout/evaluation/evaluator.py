@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
-from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource
@@ -16,23 +17,29 @@ from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource
 class Evaluator:
     def __init__(
         self,
+        context: RolloutContext,
         source: DataSource,
         rollout: GroupRollout,
         log: EvaluationLog,
-        events: EventSink,
-        *,
-        prompts: int,
-        concurrency: int,
-        on_reward: Callable[[ServedPolicy, float], Awaitable[None]] | None = None,
+        exports: RunExports | None,
     ) -> None:
-        """`on_reward` gets each evaluated policy while it is still being served."""
-        self.log = log
-        self._source, self._rollout, self._events = source, rollout, events
-        self._prompts, self._concurrency, self._on_reward = prompts, concurrency, on_reward
+        self._context, self._source, self._rollout = context, source, rollout
+        self._log, self._exports = log, exports
         self._policy: ServedPolicy | None = None
         self._task: asyncio.Task[None] | None = None
+        self._was_due = False
 
-    def follow(self, policy: ServedPolicy | None, on_done: Callable[[], None]) -> bool:
+    def evaluate_if_due(self) -> None:
+        """No batch is sealed past a step that awaits its evaluation, so the engines keep that
+        step's policy until it is done. Rollouts for the next batch continue meanwhile."""
+        tip = self._context.journal.tip
+        due = self._log.awaits(tip.step)
+        self.evaluate(self._context.policy.serving(tip) if due else None)
+        if self._was_due and not due:
+            self._context.ledger.flush_metrics()
+        self._was_due = due
+
+    def evaluate(self, policy: ServedPolicy | None) -> bool:
         """Evaluate `policy` in the background, and abandon the evaluation of any other one.
         Returns True once it is recorded. Raises what the evaluation raised."""
         if policy != self._policy:
@@ -40,38 +47,39 @@ class Evaluator:
                 self._task.cancel()
             self._policy, self._task = policy, None
             if policy is not None:
-                self._task = asyncio.create_task(self._evaluate(policy))
-                self._task.add_done_callback(lambda _: on_done())
+                self._task = self._context.background.start(self._run(policy))
         if self._task is None or not self._task.done():
             return False
         self._task.result()
         return True
 
-    async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+    async def export_final(self, policy: ServedPolicy) -> None:
+        if self._exports is not None:
+            await self._exports.final(policy)
 
-    async def _evaluate(self, policy: ServedPolicy) -> None:
+    async def _run(self, policy: ServedPolicy) -> None:
+        config, events = self._context.config, self._context.events
         if not isinstance(self._source, HeldOutSource):
-            self._events.emit(Kind.WARN, cause="no evaluation: the data source has no held_out(n)")
+            events.emit(Kind.WARN, cause="no evaluation: the data source has no held_out(n)")
             return
-        prompts = self._source.held_out(self._prompts)
-        found = await evaluate(self._rollout, prompts, policy, self._concurrency)
-        if found.reward is not None and self._on_reward is not None:
-            await self._on_reward(policy, found.reward)
-        self.log.add(found.to_json(), policy.token)
-        if found.reward is None:
+        prompts = self._source.held_out(config.rl.eval_prompts)
+        concurrency = config.rollout.max_concurrent_groups
+        record = await evaluate_greedily(self._rollout, prompts, policy, concurrency)
+        reward = record["reward/mean"]
+        if reward is not None and self._exports is not None:
+            await self._exports.evaluated(policy, reward)  # while the engines still serve it
+        self._log.add(record, policy.state.history_id)
+        if reward is None:
             why = "no answer could be judged" if prompts else "no prompts are held out"
-            why = next((a["failed"] for a in found.answers if "failed" in a), why)
-            self._events.emit(Kind.WARN, cause=f"evaluation without a reward: {why}")
+            why = next((a["failed"] for a in record["answers"] if "failed" in a), why)
+            events.emit(Kind.WARN, cause=f"evaluation without a reward: {why}")
             return
-        self._events.emit(
+        events.emit(
             Kind.EVAL,
-            step=policy.step,
+            step=policy.state.step,
             version=policy.version,
-            reward=found.reward,
-            prompts=found.prompts,
-            failed=found.failed,
-            unjudged=found.unjudged,
+            reward=reward,
+            prompts=record["prompts"],
+            failed=record["failed"],
+            unjudged=record["unjudged"],
         )

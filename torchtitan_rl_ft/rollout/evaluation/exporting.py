@@ -7,7 +7,7 @@ import hashlib
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,7 +46,8 @@ class PolicyExporter:
     ) -> None:
         """Write `policy` to `target`, with `extra` in its record. Serving keeps only the newest
         versions, so training must not advance meanwhile. Raises ExportError."""
-        record = {**(extra or {}), "run": str(self.run.path), **asdict(policy)}
+        record = {**(extra or {}), "run": str(self.run.path), "version": policy.version}
+        record |= policy.state.to_json()
         deadline, failures = time.monotonic() + self.timeout_s, 0
         while True:
             try:
@@ -54,7 +55,7 @@ class PolicyExporter:
             except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
                 final = isinstance(e, RoleRefused) and e.status != 503
                 if final or time.monotonic() >= deadline:
-                    raise ExportError(f"cannot export step {policy.step}: {e}") from e
+                    raise ExportError(f"cannot export step {policy.state.step}: {e}") from e
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1
 
@@ -62,11 +63,11 @@ class PolicyExporter:
         serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.token())
         with closing(serving):
             answer = serving.get(
-                "/v1/weights", deadline_s=REQUEST_TIMEOUT_S, step=policy.step, token=policy.token
+                "/v1/weights", deadline_s=REQUEST_TIMEOUT_S, **policy.state.to_json()
             )
         source = Path(answer["path"])
         manifest = read_manifest(source)
-        if (manifest.step, manifest.token) != (policy.step, policy.token):
+        if (manifest.step, manifest.token) != (policy.state.step, policy.state.history_id):
             raise WeightsInvalid(f"{source} holds another policy")
         specs = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
         weights = Weights(specs, _verified_tensors(source, manifest))

@@ -27,9 +27,9 @@ class EvaluationLog:
         due = step % self._interval == 0 and step == len(self._journal.plan)
         return (due or step == self._last_step) and self._record(step) is None
 
-    def add(self, record: dict[str, Any], token: str) -> None:
-        """Store the evaluation of the policy with this history token. Raises OSError."""
-        record = {"history": self._history(token), **record}
+    def add(self, record: dict[str, Any], history_id: str) -> None:
+        """Store the evaluation of the policy with this history id. Raises OSError."""
+        record = {"history": self._history(history_id), **record}
         text = json.dumps(record, indent=1, allow_nan=False, ensure_ascii=False) + "\n"
         for path in (self._folder.latest_evaluation, self._folder.evaluation(record["step"])):
             write_atomic(path, text.encode(errors="replace"))
@@ -61,5 +61,5 @@ class EvaluationLog:
         current = record.get("history") == self._history(self._journal.tokens[step])
         return record if current else None
 
-    def _history(self, token: str) -> str:
-        return f"{self._journal.uuid}:{token}"
+    def _history(self, history_id: str) -> str:
+        return f"{self._journal.uuid}:{history_id}"

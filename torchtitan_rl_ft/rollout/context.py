@@ -1,0 +1,40 @@
+"""What the parts of the rollout loop share."""
+
+from __future__ import annotations
+
+from tokenizers import Tokenizer
+
+from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.rollout.background import Background
+from torchtitan_rl_ft.rollout.generation import ServingClient
+from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
+from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
+from torchtitan_rl_ft.rollout.starvation import Starvation
+
+
+class RolloutContext:
+    def __init__(
+        self,
+        config: Sections,
+        ledger: Ledger,
+        serving: ServingClient,
+        tokenizer: Tokenizer,
+        events: EventSink,
+    ) -> None:
+        self.config, self.ledger, self.journal = config, ledger, ledger.journal
+        self.serving, self.tokenizer, self.events = serving, tokenizer, events
+        self.trains = debug_mode(config.rollout) is not DebugMode.ROLLOUT_ONLY
+        """If False, the policy never changes, and the run ends once every batch is dumped."""
+        self.background = Background()
+        self.policy = PolicyWatch(serving, self.background.wake)
+        self.starvation = Starvation(config, events)
+        self.metrics = PipelineMetrics()
+        ledger.on_published(self.metrics.published)
+        self.journal.on_change(self.background.wake)
+
+    def drop_group(self, group_id: int, reason: str) -> None:
+        self.journal.drop(group_id, reason)
+        self.starvation.dropped(reason)

@@ -1,0 +1,142 @@
+"""The prompt groups in progress: drawn from the data source, rolled out, accepted or dropped."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter, deque
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG
+from torchtitan_rl_ft.journal.errors import JournalError
+from torchtitan_rl_ft.journal.store import NewGroup, PromptGroup
+from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
+from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.group_rollout import GroupDropped, GroupRollout
+from torchtitan_rl_ft.rollout.partials import PartialWriter
+from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
+from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
+from torchtitan_rl_ft.rollout.starvation import RolloutStalled
+
+logger = logging.getLogger(__name__)
+
+FATAL_ERRORS = (ConfigError, JournalError, RolloutStalled, OSError)
+"""Errors that no single group causes. An OSError means that events cannot be written."""
+
+
+class GroupPool:
+    """Runs one task per prompt group and hands the accepted groups to `batches`."""
+
+    def __init__(
+        self,
+        context: RolloutContext,
+        source: DataSource,
+        rollout: GroupRollout,
+        batches: BatchBuilder,
+    ) -> None:
+        """Restores the source's position and the pending prompts from the journal. Raises
+        ValueError if the position belongs to another source."""
+        self._context, self._journal, self._config = context, context.journal, context.config
+        self._source, self._rollout, self._batches = source, rollout, batches
+        interval = context.config.recovery.partial_interval_tokens
+        self.partials = PartialWriter(self._journal, context.events, interval)
+        self.queue: deque[PromptGroup] = deque(self._journal.pending())
+        self._tasks: dict[asyncio.Task[None], PromptGroup] = {}
+        self._crashes: Counter[int] = Counter()
+        self._source_ended = False
+        if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
+            source.load_state_dict(cursor)
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._tasks)
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether the data has run out and its last group is accepted or dropped."""
+        return self._source_ended and not self._tasks and not self.queue
+
+    def fill(self, wanted: int) -> None:
+        """Draw prompts and start tasks until `wanted` groups are in progress."""
+        self._draw_prompts(wanted - len(self._tasks) - len(self.queue))
+        max_tokens = self._config.rollout.max_prompt_tokens
+        limit = min(wanted, self._config.rollout.max_concurrent_groups)
+        while self.queue and len(self._tasks) < limit:
+            group = self.queue.popleft()
+            prompt = Prompt.from_json(group.prompt)
+            if (length := len(self._rollout.encode(prompt))) > max_tokens:
+                reason = f"{TOO_LONG}: {length} tokens, at most {max_tokens}"
+                self._context.drop_group(group.group_id, reason)
+            else:
+                task = self._context.background.start(self._roll_out(group.group_id, prompt))
+                self._tasks[task] = group
+
+    def collect_finished(self) -> None:
+        """Remove the finished tasks. Raises FATAL_ERRORS; other errors affect only their group."""
+        for task in [task for task in self._tasks if task.done()]:
+            group, error = self._tasks.pop(task), task.exception()
+            if isinstance(error, FATAL_ERRORS):
+                raise error
+            if error is not None:
+                self._retry_or_drop(group, error)
+
+    def _draw_prompts(self, count: int) -> None:
+        """Journal new prompts as pending, in one transaction with the source's position."""
+        if count <= 0 or self._source_ended:
+            return
+        try:
+            prompts = list(self._source.next(count))
+        except Exception as e:  # the user's code
+            logger.exception("the data source failed")
+            raise RolloutStalled(f"the data source failed: {describe_error(e)}") from e
+        self._source_ended = len(prompts) < count
+        groups = [NewGroup(p.to_json(), f"{p.epoch}:{p.index}") for p in prompts]
+        state_dict = getattr(self._source, "state_dict", None)
+        if groups:
+            ids = self._journal.issue(groups, state_dict() if state_dict else None)
+            self._context.events.emit(Kind.ISSUE, groups=len(ids), first=ids[0], last=ids[-1])
+            for group_id, group in zip(ids, groups, strict=True):
+                self.queue.append(PromptGroup(group_id, group.key, group.prompt))
+
+    async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
+        started_s = time.monotonic()
+        partial = self.partials.restore(group_id, self._config.rl.samples_per_prompt)
+        try:
+            scored = await self._rollout.run(
+                f"group-{group_id}", prompt, partial, self._batches.why_too_old
+            )
+        except GroupDropped as e:
+            return self._context.drop_group(group_id, str(e))
+        group = AcceptedGroup(
+            group_id,
+            group_arrays(scored.prompt_ids, scored.samples, scored.rewards),
+            min(sample.min_version for sample in scored.samples),
+            max(sample.max_version for sample in scored.samples),
+            scored.reward_log,
+            started_s,
+        )
+        trace = {} if scored.trace is None else {"trace": scored.trace}
+        self._journal.accept(
+            group_id,
+            group.arrays,
+            meta={"reward_log": group.reward_log},
+            min_version=group.min_version,
+            max_version=group.max_version,
+            event_data={"took_s": round(time.monotonic() - started_s, 3), **trace},
+        )
+        self._batches.accepted[group_id] = group
+        self._context.starvation.accepted()
+
+    def _retry_or_drop(self, group: PromptGroup, error: BaseException) -> None:
+        """Handle a crashed task. Its prompt is still pending in the journal."""
+        group_id = group.group_id
+        self._crashes[group_id] += 1
+        self._context.metrics.failures += 1
+        cause = f"{CRASHED} {self._crashes[group_id]} times, the last one: {describe_error(error)}"
+        if self._crashes[group_id] >= self._config.rl.max_prompt_failures:
+            return self._context.drop_group(group_id, cause)
+        self._context.events.emit(Kind.WARN, cause=f"group {group_id} {cause}", group=group_id)
+        self.queue.append(group)

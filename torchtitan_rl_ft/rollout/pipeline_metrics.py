@@ -1,0 +1,67 @@
+"""Measures the loop's phases, its failures and the weight transfers between two batches."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+BLOCKED = frozenset({"waiting_for_policy", "waiting_for_trainers"})
+"""Phases in which nothing can be rolled out."""
+
+
+class PipelineMetrics:
+    def __init__(self, mono_s: Callable[[], float] = time.monotonic) -> None:
+        self._mono_s = mono_s
+        self.phase = ""
+        self.failures = 0
+        """Failed or crashed attempts to roll out a group since the last batch."""
+        self._entered_s = self._counted_s = mono_s()
+        self._blocked_s = 0.0
+        self._published: dict[int, tuple[float, float]] = {}  # version -> (push_s, when)
+        self._weights: dict[str, float | None] = {"weights/push_s": None, "weights/pull_s": None}
+
+    @property
+    def phase_s(self) -> float:
+        """The time spent in the current phase."""
+        return self._mono_s() - self._entered_s
+
+    def enter(self, phase: str) -> None:
+        self._count_blocked_time()
+        self.phase, self._entered_s = phase, self._mono_s()
+
+    def published(self, version: int, push_s: float) -> None:
+        """Record that `version` was published `push_s` after its commit."""
+        self._published[version] = (push_s, self._mono_s())
+
+    def served(self, version: int, seen_s: float) -> None:
+        """Record that an engine was first seen serving `version` at `seen_s`."""
+        if version not in self._published:
+            return
+        push_s, published_s = self._published[version]
+        committed_s = published_s - push_s
+        # Serving may answer the poll for a new version before it answers the trainer's publish.
+        pushed_s = max(committed_s, min(published_s, seen_s))
+        self._weights = {
+            "weights/push_s": pushed_s - committed_s,
+            "weights/pull_s": max(0.0, seen_s - pushed_s),
+        }
+        self._published = {v: times for v, times in self._published.items() if v > version}
+
+    def take(self, accepted_groups: int, sealed_batches: int) -> dict[str, Any]:
+        """One batch's values for `metrics.jsonl`. Resets the counters."""
+        self._count_blocked_time()
+        values = {
+            "buffer/accepted_groups": accepted_groups,
+            "buffer/sealed_batches": sealed_batches,
+            "groups/failures": self.failures,
+            "rollout/blocked_s": round(self._blocked_s, 6),
+            **self._weights,
+        }
+        self.failures, self._blocked_s = 0, 0.0
+        return values
+
+    def _count_blocked_time(self) -> None:
+        since_s, self._counted_s = self._counted_s, self._mono_s()
+        if self.phase in BLOCKED:
+            self._blocked_s += self._counted_s - since_s
