@@ -1,27 +1,27 @@
-"""The history of a simulated job, kept by our own exactly-once rules."""
+"""The commit history of a simulated job, decided by `journal/protocol.py`."""
 
 from __future__ import annotations
 
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef, LedgerView, MemberView
-from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, next_token
+from torchtitan_rl_ft.journal.records import GENESIS, INITIAL, CommitRecord, Decision, next_token
 from torchtitan_rl_ft.version import Version
 
 KEPT_CHECKPOINTS = 3
 
 
 class History:
-    """What the ledger knows. Names of members are those of groups: a new process has a new one."""
+    """The state of the ledger. Each incarnation of a replica group is a new member."""
 
     def __init__(self, groups: int) -> None:
-        self._tokens = [GENESIS]
+        self._history_ids = [GENESIS]
         self._saves: list[tuple[float, CheckpointRef]] = []
-        self._lives = [0] * groups
+        self._incarnations = [0] * groups
         self._alive = [True] * groups
 
     @property
     def step(self) -> int:
-        return len(self._tokens) - 1
+        return len(self._history_ids) - 1
 
     @property
     def alive(self) -> int:
@@ -29,24 +29,24 @@ class History:
 
     @property
     def state(self) -> Version:
-        return Version(self.step, self._tokens[-1])
+        return Version(self.step, self._history_ids[-1])
 
     def commit(self) -> None:
-        """Raises RuntimeError when our rules do not take the next step."""
+        """Raises RuntimeError if the protocol refuses the next step."""
         batch = _batch(self.step + 1)
-        prev = self._tokens[-1]
-        token = next_token(prev, batch.digest, sum(self._lives))
+        prev = self._history_ids[-1]
+        token = next_token(prev, batch.digest, sum(self._incarnations))
         record = CommitRecord(
             self.step + 1, batch.batch_id, batch.digest, prev, token, self.alive, 0
         )
         status, why = protocol.decide_commit(self._view(()), record)
         if status != "committed":
             raise RuntimeError(f"step {record.step} was {status}: {why}")
-        self._tokens.append(token)
+        self._history_ids.append(token)
 
     def save(self, durable_s: float) -> None:
-        """A checkpoint of this state counts from `durable_s` on, if its writers live so long."""
-        ref = CheckpointRef(self.step, self._tokens[-1], f"step-{self.step}")
+        """Start a checkpoint that is durable at `durable_s`, unless all groups die before."""
+        ref = CheckpointRef(self.step, self._history_ids[-1], f"step-{self.step}")
         self._saves = [(durable_s, ref), *self._saves][:KEPT_CHECKPOINTS]
 
     def lose(self, group: int, now_s: float) -> None:
@@ -62,9 +62,11 @@ class History:
         return self._alive[group]
 
     def join(self, group: int) -> int:
-        """A new process of `group` has started: attach, then begin until it may train; the step of
-        the job afterwards. It heals from a living group, or all go back to a checkpoint."""
-        self._lives[group] += 1
+        """Start a new incarnation of `group`, and return the job's step afterwards.
+
+        The group heals from a live one or, if there is none, the job restores a checkpoint.
+        """
+        self._incarnations[group] += 1
         uuid = self._uuid(group)
         others = [
             MemberView(self._uuid(g), True, self.state)
@@ -72,33 +74,30 @@ class History:
             if alive and g != group
         ]
         answer = protocol.decide_attach(self._view(others), uuid)
-        state = Version(0, GENESIS)
-        if answer.start == "restore" and answer.checkpoint is not None:
-            state = Version(answer.checkpoint.step, answer.checkpoint.token)
+        state = answer.checkpoint.version if answer.checkpoint else INITIAL
         for _ in range(3):
-            verdict = protocol.decide_begin(self._view(others), uuid, state, None)
-            for effect in verdict.effects:
+            begun = protocol.decide_begin(self._view(others), uuid, state, None)
+            for effect in begun.effects:
                 if isinstance(effect, protocol.Rewind):
-                    del self._tokens[effect.to_step + 1 :]
-            if verdict.decision is Decision.GO:
+                    del self._history_ids[effect.to_step + 1 :]
+            if begun.decision is Decision.GO:
                 self._alive[group] = True
                 return self.step
-            if verdict.decision in (Decision.WAIT, Decision.HEAL) and others:
+            if begun.decision in (Decision.WAIT, Decision.HEAL) and others:
                 state = self.state
-            elif verdict.decision is Decision.RESTORE:
-                ref = verdict.checkpoint
-                state = Version(ref.step, ref.token) if ref else Version(0, GENESIS)
+            elif begun.decision is Decision.RESTORE:
+                state = begun.checkpoint.version if begun.checkpoint else INITIAL
             else:
                 break
-        raise RuntimeError(f"{uuid} cannot train: {verdict.decision}, {verdict.reason}")
+        raise RuntimeError(f"{uuid} cannot train: {begun.decision}, {begun.reason}")
 
     def _uuid(self, group: int) -> str:
-        return f"trainer-{group}.{self._lives[group]}"
+        return f"trainer-{group}.{self._incarnations[group]}"
 
     def _view(self, members: list[MemberView] | tuple[()]) -> LedgerView:
         head = self.step + 1
         return LedgerView(
-            tokens=self._tokens,
+            history_ids=self._history_ids,
             plan=_Plan(head),
             members=members,
             checkpoints=[ref for _, ref in self._saves],
@@ -107,7 +106,7 @@ class History:
 
 
 class _Plan(dict[int, BatchRef]):
-    """Every step up to the head has its batch: a rewound one keeps it."""
+    """A plan with a batch for every step up to the head."""
 
     def __init__(self, head: int) -> None:
         super().__init__()

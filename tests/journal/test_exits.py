@@ -7,7 +7,8 @@ from journal_cases import make_ledger, member, record, seal
 
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.exits import ExitNote, ExitRules, Exits, RequestFile, decide_exit
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE
+from torchtitan_rl_ft.journal.messages import NextBatch, Offer, Stop
+from torchtitan_rl_ft.journal.protocol import SAVE
 from torchtitan_rl_ft.journal.records import GENESIS, Decision
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.version import Version
@@ -97,14 +98,14 @@ class Run:
         return self.ledger.next_now(state.step, who.uuid, state.token)
 
     def waits(self, who):
-        return (self.next(who) or {"status": "waiting"})["status"] == "waiting"
+        return isinstance(self.next(who), Offer | None)
 
     def commit(self, *who, nonce=1):
         """Everybody reports the head's commit; the duties granted to the first."""
         if self.journal.head() is None:
             seal(self.journal)
         done = record(self.journal, nonce)
-        return [self.ledger.committed(m, done, {"loss": 0.5}) for m in who][0][2]
+        return [self.ledger.committed(m, done, {"loss": 0.5}) for m in who][0].duties
 
     def attached(self, *who):
         for m in who:
@@ -134,10 +135,10 @@ def test_at_the_interval_every_group_stops_and_one_saves(make):
     run = make(ExitRules(interval=2)).attached(A, B)
     run.commit(A, B)
     assert run.ledger.outcome is None
-    assert run.commit(A, B) == []  # a policy that nobody is left to use is not published
+    assert run.commit(A, B) == ()  # a policy that nobody is left to use is not published
     for who in (A, B):
         answer = run.next(who)
-        assert (answer["status"], answer["outcome"]) == ("stop", "requeue")
+        assert isinstance(answer, Stop) and answer.outcome == "requeue"
     assert run.ledger.duty(A, SAVE, run.tip())[0]
     assert not run.ledger.duty(B, SAVE, run.tip())[0]
     assert not run.ledger.tip_saved()
@@ -166,11 +167,11 @@ def test_time_is_the_ledgers_and_the_same_for_all(make):
     assert run.waits(A)
     assert run.waits(B)
     seal(run.journal)
-    assert run.next(A)["status"] == "ready"
+    assert isinstance(run.next(A), NextBatch)
     run.elapsed_s = 60.0
-    assert run.next(B)["status"] == "ready"  # not in the middle of a step
+    assert isinstance(run.next(B), NextBatch)  # not in the middle of a step
     run.commit(A, B)
-    assert {run.next(who)["outcome"] for who in (A, B)} == {"requeue"}
+    assert {run.next(who).outcome for who in (A, B)} == {"requeue"}
 
 
 def test_time_that_is_over_between_two_steps_is_not_waited_for_a_batch(make):
@@ -178,14 +179,14 @@ def test_time_that_is_over_between_two_steps_is_not_waited_for_a_batch(make):
     run.elapsed_s = 60.0
     assert run.waits(A)  # a job that is started again and again makes one step at least
     run.commit(A)
-    assert run.next(A)["outcome"] == "requeue"
+    assert run.next(A).outcome == "requeue"
     run.elapsed_s = 0.0
     run.reopen("job-2")
     run.attached(B)
     run.commit(B)
     assert run.waits(B)
     run.elapsed_s = 60.0
-    assert run.next(B)["outcome"] == "requeue" and run.tip().step == 2
+    assert run.next(B).outcome == "requeue" and run.tip().step == 2
 
 
 def test_a_request_is_honoured_at_the_interval_once(make, tmp_path):
@@ -194,7 +195,7 @@ def test_a_request_is_honoured_at_the_interval_once(make, tmp_path):
     (tmp_path / "request").touch()
     assert run.waits(A)
     run.commit(A)
-    assert run.next(A)["outcome"] == "requeue"
+    assert run.next(A).outcome == "requeue"
     assert not (tmp_path / "request").exists()
     run.reopen("job-2")
     run.attached(B)
@@ -208,13 +209,13 @@ def test_asked_between_two_steps_the_job_stops_at_once(make):
     run.commit(A)
     assert run.waits(A)
     assert run.ledger.ask_exit("SIGTERM") == "exit"
-    assert run.next(A)["outcome"] == "requeue"
+    assert run.next(A).outcome == "requeue"
 
 
 def test_asked_in_the_middle_of_a_step_the_job_stops_after_it(make):
     run = make().attached(A, B)
     seal(run.journal)
-    assert run.next(A)["status"] == run.next(B)["status"] == "ready"
+    assert isinstance(run.next(A), NextBatch) and isinstance(run.next(B), NextBatch)
     run.ledger.ask_exit("SIGTERM")
     assert run.ledger.exit_asked and run.ledger.outcome is None
     verdict = run.ledger.begin(A, run.tip(), None, participants=2, quorum_id=1)
@@ -229,7 +230,7 @@ def test_asked_in_a_step_that_is_refused_or_dies_the_job_stops_before_it(make):
     run.next(A), run.next(B)
     run.ledger.ask_exit("SIGTERM")
     run.dead.add("b")
-    assert run.next(A)["outcome"] == "requeue"  # back at the boundary, nobody else in the step
+    assert run.next(A).outcome == "requeue"  # back at the boundary, nobody else in the step
     assert run.ledger.refused(A, 1, "nan", numeric=True, attempt="x") == "retry"
 
 
@@ -249,7 +250,7 @@ def test_one_group_leaves_alone_while_enough_stay(make):
     assert run.ledger.ask_exit("SIGTERM", 1) == "leave"
     assert run.ledger.ask_exit("SIGTERM", 1) == "leave"  # again: nothing more
     answer = run.next(B)
-    assert (answer["status"], answer["outcome"]) == ("stop", "left")
+    assert isinstance(answer, Stop) and answer.outcome == "left"
     assert run.waits(A) and run.ledger.outcome is None
     assert [e["replica_id"] for e in run.stops()] == [1]
     again = member("b2", 1)  # the group comes back
@@ -264,7 +265,7 @@ def test_a_group_in_a_step_leaves_after_it(make):
     run.ledger.ask_exit("SIGTERM", 1)
     assert run.ledger.begin(B, run.tip(), None, participants=2, quorum_id=1).decision is Decision.GO
     run.commit(A, B)
-    assert run.next(B)["outcome"] == "left"
+    assert run.next(B).outcome == "left"
 
 
 @pytest.mark.parametrize(("groups", "minimum"), [(1, 1), (2, 2), (3, 3)])
@@ -273,7 +274,7 @@ def test_too_few_would_stay_so_the_job_stops(make, groups, minimum):
     run = make(ExitRules(min_replica_size=minimum)).attached(*who)
     run.commit(*who)
     assert run.ledger.ask_exit("SIGTERM", 0) == "exit"
-    assert {run.next(m)["outcome"] for m in who} == {"requeue"}
+    assert {run.next(m).outcome for m in who} == {"requeue"}
 
 
 def test_when_all_groups_are_told_to_leave_the_last_one_stops_the_job(make):
@@ -282,7 +283,7 @@ def test_when_all_groups_are_told_to_leave_the_last_one_stops_the_job(make):
     run.commit(A, B)
     assert run.ledger.ask_exit("SIGTERM", 0) == "leave"
     assert run.ledger.ask_exit("SIGTERM", 1) == "exit"
-    assert {run.next(m)["outcome"] for m in (A, B)} == {"requeue"}
+    assert {run.next(m).outcome for m in (A, B)} == {"requeue"}
     assert run.ledger.duty(B, SAVE, run.tip())[0]
 
 
@@ -318,4 +319,4 @@ def test_a_ledger_that_is_killed_after_the_decision_stands_by_it(make, tmp_path)
 def test_nothing_is_published_once_the_job_stops(make):
     run = make(ExitRules(interval=1)).attached(A)
     run.commit(A)
-    assert PUBLISH not in (run.next(A).get("duties") or [])
+    assert isinstance(run.next(A), Stop)  # not an offer to publish

@@ -42,7 +42,8 @@ def test_a_checkpoint_is_whole_or_says_why_not(tmp_path: Path) -> None:
     assert complete(ref) is None
     assert complete(CheckpointRef(5, "t5", "checkpoint/step-5-t5")) is None  # in the run folder
     assert (
-        complete(CheckpointRef(5, "other", ref.path)) == f"{MARKER} is of step 5 of another history"
+        complete(CheckpointRef(5, "other", ref.path))
+        == f"{MARKER} belongs to step 5 of another history"
     )
     (path / "shard.distcp").write_bytes(b"x" * 60)
     assert complete(ref) == "shard.distcp has 60 bytes, not 100"

@@ -82,7 +82,13 @@ def kill_and_check(folder: Path, kills: int, seed: int) -> None:
 
 def run_and_kill(folder: Path, after_lines: int, delay_s: float) -> list[tuple[str, int]]:
     """Kill the writer a moment after its n-th line; returns what it said was durable."""
-    command = [sys.executable, "-c", WRITER, str(folder), str(Path(__file__).parent)]
+    command = [
+        sys.executable,
+        "-c",
+        WRITER,
+        str(folder),
+        str(Path(__file__).parents[1] / "support"),
+    ]
     writer = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0
     )

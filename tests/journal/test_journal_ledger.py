@@ -14,7 +14,8 @@ from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.members import Members, process_gone
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, Verdict
+from torchtitan_rl_ft.journal.messages import NextBatch, Offer, Stop
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, BeginAnswer
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal
@@ -62,10 +63,10 @@ class Run:
 
     def commit(self, who: Member = A, nonce: int = 1, **metrics: float) -> CommitRecord:
         done = record(self.journal, nonce)
-        assert self.ledger.committed(who, done, {"loss": 0.5, **metrics})[0] == "committed"
+        assert self.ledger.committed(who, done, {"loss": 0.5, **metrics}).status == "committed"
         return done
 
-    def begin(self, who: Member, state: Version, tail: CommitRecord | None = None) -> Verdict:
+    def begin(self, who: Member, state: Version, tail: CommitRecord | None = None) -> BeginAnswer:
         return self.ledger.begin(who, state, tail, participants=1, quorum_id=1)
 
 
@@ -120,7 +121,7 @@ def test_metrics_lines_are_written_once_also_across_a_restart(run: Run) -> None:
     assert [x["step"] for x in run.lines()] == [1, 2, 3]
 
 
-def test_each_line_tells_what_is_known_of_the_whole_run(run: Run) -> None:
+def test_each_line_has_the_run_wide_values(run: Run) -> None:
     told = iter([{"ettr/strict": None}, {"ettr/strict": 0.5, "loss": 9.0}])
     run.options["of_run"] = lambda: next(told)
     run.reopen()
@@ -134,7 +135,7 @@ def test_a_lost_reports_line_waits_for_another_group(run: Run) -> None:
     lost = record(run.journal)
     assert run.begin(A, after(lost), lost).decision is Decision.GO
     assert run.journal.tip == after(lost) and run.lines() == []
-    assert run.ledger.committed(B, lost, {"loss": 3.0})[0] == "confirmed"
+    assert run.ledger.committed(B, lost, {"loss": 3.0}).status == "confirmed"
     assert [x["loss"] for x in run.lines()] == [3.0]
     # Nobody tells: the next commit, or the end, waits no longer.
     lost = record(run.journal)
@@ -168,12 +169,12 @@ def test_the_publish_duty_moves_when_its_holder_dies(run: Run) -> None:
     seal(run.journal)
     done = record(run.journal)
     tip = after(done)
-    assert run.ledger.committed(A, done, {})[2] == [PUBLISH]
-    assert run.ledger.committed(A, done, {})[2] == [PUBLISH]  # the reply was lost
-    assert run.ledger.committed(B, done, {})[2] == []
+    assert run.ledger.committed(A, done, {}).duties == (PUBLISH,)
+    assert run.ledger.committed(A, done, {}).duties == (PUBLISH,)  # the reply was lost
+    assert run.ledger.committed(B, done, {}).duties == ()
     assert run.ledger.next_now(1, "b") is None
     run.dead.add("a")
-    assert run.ledger.next_now(1, "b") == {"status": "waiting", "duties": [PUBLISH]}
+    assert run.ledger.next_now(1, "b") == Offer((PUBLISH,))
     assert run.ledger.next_now(1, "b") is None  # offered a moment ago
     granted, why = run.ledger.duty(B, PUBLISH, tip)
     assert granted and "taken over from a: it is dead" in why
@@ -190,7 +191,7 @@ def test_a_holder_that_waits_is_offered_its_own_duty_again(run: Run) -> None:
     for _ in range(50):
         run.now += 2
         run.ledger.live(A, START, "waiting_for_batch")
-    assert run.ledger.next_now(0, "a") == {"status": "waiting", "duties": [PUBLISH]}
+    assert run.ledger.next_now(0, "a") == Offer((PUBLISH,))
 
 
 def test_a_lease_ends_without_beats_and_lives_with_them(run: Run) -> None:
@@ -235,7 +236,7 @@ def test_a_new_owner_of_serving_has_the_tip_published_again(run: Run) -> None:
     assert run.ledger.next_now(1, "b") is None  # served already, as far as the journal knows
 
     run.ledger.publish_awaited("job-2")
-    assert run.ledger.next_now(1, "b") == {"status": "waiting", "duties": [PUBLISH]}
+    assert run.ledger.next_now(1, "b") == Offer((PUBLISH,))
     assert run.ledger.duty(B, PUBLISH, tip)[0]
     assert run.ledger.duty(C, PUBLISH, tip) == (False, "held by b")
     run.ledger.publish_awaited("job-2")  # told again meanwhile
@@ -279,7 +280,7 @@ def test_a_durable_checkpoint_frees_what_the_oldest_complete_one_covers(tmp_path
 # Life ---------------------------------------------------------------------------------------
 
 
-def test_a_member_lives_by_its_beats_and_its_process() -> None:
+def test_a_member_is_alive_while_it_sends_heartbeats_and_its_process_exists() -> None:
     now, dead = [0.0], set()
     members = Members([A], mono_s=lambda: now[0], gone=lambda m: m.uuid in dead)
     assert members.alive("a") and not members.alive("b")
@@ -287,13 +288,13 @@ def test_a_member_lives_by_its_beats_and_its_process() -> None:
     assert not members.alive("a")
     members.holds(A, Version(3, "t3"))
     assert members.alive("a")
-    members.beats(A, Version(2, "t2"), "late")  # a beat that overtook nothing
+    members.heartbeat(A, Version(2, "t2"), "late")  # a beat that overtook nothing
     assert members.views()[0].state == Version(3, "t3")
-    members.beats(A, Version(4, "t4"), "publish")
+    members.heartbeat(A, Version(4, "t4"), "publish")
     assert members.views()[0].state == Version(4, "t4")
     dead.add("a")
     assert not members.alive("a") and members.living() == frozenset()
-    assert members.forget_dead() == ["a"] and "a" not in members
+    assert members.forget_stale(B) == ["a"] and "a" not in members
 
 
 def test_a_process_of_this_host_is_looked_up() -> None:
@@ -304,7 +305,7 @@ def test_a_process_of_this_host_is_looked_up() -> None:
     assert not process_gone(replace(here, start_time=0.0, host="elsewhere"))
 
 
-def test_nobody_is_dead_just_because_the_ledger_was(run: Run) -> None:
+def test_members_get_time_to_report_after_a_ledger_restart(run: Run) -> None:
     """After a restart of the rollout role members get time to speak before history goes back."""
     run.ledger.attach(A), run.ledger.attach(B)
     seal(run.journal), seal(run.journal)
@@ -313,7 +314,7 @@ def test_nobody_is_dead_just_because_the_ledger_was(run: Run) -> None:
     run.now += 100
     run.reopen()
     verdict = run.begin(B, after(first), first)
-    assert verdict.decision is Decision.WAIT and "a lives" in verdict.reason
+    assert verdict.decision is Decision.WAIT and "a is alive" in verdict.reason
     assert run.begin(B, after(first), first).decision is Decision.WAIT
     assert len(run.kinds(Kind.BEGIN)) == 1  # told once
     run.now += 10.5
@@ -326,14 +327,15 @@ def test_a_fork_is_refused_and_heals(run: Run) -> None:
     run.ledger.attach(A), run.ledger.attach(B)
     seal(run.journal), seal(run.journal)
     mine, theirs = record(run.journal, 1), record(run.journal, 2)
-    assert run.ledger.committed(A, mine, {})[0] == "committed"
-    status, why, duties = run.ledger.committed(B, theirs, {})
-    assert status == "refused" and "the ledger is at step 1" in why and duties == []
+    assert run.ledger.committed(A, mine, {}).status == "committed"
+    reply = run.ledger.committed(B, theirs, {})
+    assert (reply.status, reply.duties) == ("refused", ())
+    assert "the ledger is at step 1" in reply.reason
     assert run.begin(B, after(theirs), theirs).decision is Decision.HEAL
     answer = run.ledger.next_now(1, "b", theirs.token)
-    assert answer is not None and answer["status"] == "ready" and answer["heal"]
-    assert run.ledger.next_now(1, "a", mine.token)["heal"] is False
-    assert run.ledger.next_now(0, "c", GENESIS)["heal"] is False
+    assert isinstance(answer, NextBatch) and answer.heal
+    assert run.ledger.next_now(1, "a", mine.token).heal is False
+    assert run.ledger.next_now(0, "c", GENESIS).heal is False
     assert [c.record.token for c in run.journal.commits_after(0)] == [mine.token]
 
 
@@ -361,7 +363,7 @@ def test_numeric_refusals_stop_the_run(run: Run) -> None:
     assert len(run.kinds(Kind.FAULT)) == 1
 
 
-def test_numeric_refusals_drop_the_batch_where_so_set(tmp_path: Path) -> None:
+def test_numeric_refusals_drop_the_batch_if_configured(tmp_path: Path) -> None:
     run = Run(tmp_path, {"at_numeric_limit": "drop", "max_numeric_refusals": 2})
     run.ledger.attach(A)
     seal(run.journal), seal(run.journal)
@@ -382,7 +384,7 @@ async def test_the_outcome_ends_long_polls(run: Run) -> None:
     run.ledger.set_outcome("done", "trained all steps")
     run.ledger.set_outcome("failed", "too late to say so")
     answer = await asyncio.wait_for(waiting, 2.0)
-    assert answer == {"status": "stop", "reason": "trained all steps", "outcome": "done"}
+    assert answer == Stop("done", "trained all steps")
 
 
 async def test_a_change_in_another_thread_wakes_waiters(run: Run) -> None:
@@ -398,7 +400,7 @@ def test_no_step_beyond_the_last_one_is_begun(tmp_path: Path) -> None:
     for _ in range(3):
         seal(run.journal)
     done = run.commit()
-    assert run.ledger.next_now(1, A.uuid) == {"status": "waiting", "duties": [PUBLISH]}
+    assert run.ledger.next_now(1, A.uuid) == Offer((PUBLISH,))
     assert run.begin(A, after(done), done).decision is Decision.WAIT
     assert run.journal.sealed_ahead == 2
     assert run.journal.audit().problems == []

@@ -198,7 +198,7 @@ def test_each_rollback_is_a_branch_of_its_own_and_old_files_stay_as_they_were(tm
         assert found.ok and found.superseded == 4 and len(found.history) == 4
 
 
-def test_a_run_folder_that_was_moved_is_gone_on_with(tmp_path):
+def test_a_moved_run_folder_resumes(tmp_path):
     with Journal.open(tmp_path / "old/journal", events=EventList()) as journal:
         run = Run(tmp_path / "old", journal)
         run.commit(4)

@@ -3,16 +3,17 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
+import numpy as np
 import pytest
 from journal_cases import make_ledger, record, seal
 
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats, Offer, Ready, Stop
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.records import GENESIS, Decision, Member
+from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.service import routes
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal
@@ -74,7 +75,7 @@ async def test_one_step_over_http(served: Served) -> None:
         assert (answer.decision, answer.batch) == (Decision.GO, info.ref)
 
     done = record(served.journal)
-    metrics = {"loss": 0.25, "grad_norm": float("nan"), "time/step_s": 0.1}
+    metrics = {"loss": np.float64(0.25), "grad_norm": float("nan"), "time/step_s": 0.1}
     first = await asyncio.to_thread(a.committed, done, metrics)
     assert (first.status, first.duties) == ("committed", ("publish",))
     second = await asyncio.to_thread(b.committed, done, metrics)
@@ -100,10 +101,78 @@ async def test_errors_name_what_is_wrong(served: Served) -> None:
     with pytest.raises(RoleRefused, match="there is no batch 9") as gone:
         await asyncio.to_thread(lambda: rpc.get_bytes("/v1/batches/9", deadline_s=2))
     assert gone.value.status == 409
-    with pytest.raises(RoleRefused, match="KeyError: 'member'"):
+    with pytest.raises(RoleRefused, match="missing required field `member`"):
         await asyncio.to_thread(lambda: rpc.post("/v1/ledger/attach", {}, deadline_s=2))
-    with pytest.raises(RoleRefused, match="'version'"):
+    with pytest.raises(RoleRefused, match="missing required field `version`"):
         await asyncio.to_thread(client.duty_done, "publish", Version(0, GENESIS), {})
+
+
+async def test_the_wire_format_is_the_released_one(served: Served) -> None:
+    """Plain JSON in both directions, as a client without `messages.py` would send and read it."""
+    rpc = RoleClient("rollout", lambda: served.url, TOKEN)
+    member = asdict(served.client("a").member)
+
+    async def post(route: str, **body: object) -> dict:
+        body = {"member": member, **body}
+        return await asyncio.to_thread(rpc.post, f"/v1/ledger/{route}", body, deadline_s=5)
+
+    async def poll(**query: object) -> dict:
+        return await asyncio.to_thread(rpc.get, "/v1/ledger/next", deadline_s=5, **query)
+
+    start = {"step": 0, "token": GENESIS}
+    assert await post("attach") == {
+        "start": "fresh",
+        "checkpoint": None,
+        "tip": start,
+        "skipped": [],
+    }
+    assert await post("live", **start, phase="starting") == {}
+    assert await poll(**start, uuid="a") == {"status": "waiting", "duties": ["publish"]}
+    assert await post("duty", **start, kind="publish") == {"granted": True, "reason": "granted"}
+    assert await post("duty_done", **start, kind="publish", result={"version": 1}) == {
+        "removable": []
+    }
+    batch = {"batch_id": 1, "digest": seal(served.journal).digest}
+    assert await poll(**start, uuid="a") == {"status": "ready", **batch, "step": 1, "heal": False}
+    begun = await post("begin", **start, tail=None, participants=1, quorum_id=1)
+    assert begun == {
+        "decision": "go",
+        "reason": "at the tip",
+        **batch,
+        "checkpoint": None,
+        "outcome": None,
+    }
+    refused = await post("refused", step=1, batch_id=1, cause="nan", numeric=True, attempt="x")
+    assert refused == {"action": "retry"}
+    done = record(served.journal)
+    assert CommitRecord.from_json(done.to_json()) == done
+    reply = await post("committed", record=done.to_json(), metrics={"loss": None})
+    assert reply == {"status": "committed", "reason": "continues the tip", "duties": ["publish"]}
+    assert await post("unusable", path="step-1", reason="damaged") == {}
+    assert await post("leave", replica_id=0, reason="scale") == {"granted": False}
+    assert await post("exit", reason="SIGTERM") == {"action": "exit"}
+    assert await poll(step=1) == {"status": "stop", "reason": "SIGTERM", "outcome": "requeue"}
+
+
+@pytest.mark.parametrize(
+    ("route", "body", "message"),
+    [
+        ("live", {"step": "one", "token": "t", "phase": ""}, "$.step"),
+        ("live", {"step": -1, "token": "t", "phase": ""}, "$.step"),
+        ("committed", {"record": {"step": 1}, "metrics": {}}, "$.record"),
+        ("duty_done", {"step": 0, "token": GENESIS, "kind": "save", "result": {}}, "`path`"),
+        ("duty_done", {"step": 0, "token": GENESIS, "kind": "x", "result": {}}, "no such duty"),
+    ],
+)
+async def test_an_invalid_request_names_its_field_and_leaves_the_run_alone(
+    served: Served, route: str, body: dict, message: str
+) -> None:
+    rpc = RoleClient("rollout", lambda: served.url, TOKEN)
+    body = {"member": asdict(served.client("a").member), **body}
+    with pytest.raises(RoleRefused) as refused:
+        await asyncio.to_thread(rpc.post, f"/v1/ledger/{route}", body, deadline_s=2)
+    assert refused.value.status == 400 and message in str(refused.value)
+    assert served.ledger.outcome is None and served.ledger.status()["members"] == []
 
 
 async def test_long_poll_ends_at_its_timeout(served: Served) -> None:

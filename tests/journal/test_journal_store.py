@@ -95,7 +95,7 @@ def test_illegal_moves_change_nothing(tmp_path: Path, durable: bool) -> None:
             journal.drop(a, "")
         with pytest.raises(JournalStateError, match="group 2 is pending, not accepted"):
             journal.seal(make_batch([a, b]), [a, b])
-        with pytest.raises(JournalStateError, match="not those of the named groups"):
+        with pytest.raises(JournalStateError, match="do not match the given prompt groups"):
             journal.seal(make_batch([a, b]), [a])
         assert journal.next_batch_id() == 1 and journal.plan == {}
         journal.seal(make_batch([a]), [a])
@@ -142,7 +142,7 @@ def test_rewind_supersedes_and_replays_the_same_batches(journal: Journal) -> Non
     found = journal.audit()
     assert found.ok and found.superseded == 2
     assert [(row.step, row.batch_id) for row in found.history] == [(1, 1), (2, 2)]
-    assert journal.era == 1 and len(journal.commits_after(0)) == 4
+    assert journal.rewinds == 1 and len(journal.commits_after(0)) == 4
 
 
 def test_a_dropped_batch_leaves_the_plan_and_later_ones_move_up(journal: Journal) -> None:
@@ -294,7 +294,7 @@ def test_a_cut_last_record_is_discarded_and_the_rest_is_kept(tmp_path: Path) -> 
         os._exit(9)
         """
     )
-    here = str(Path(__file__).parent)
+    here = str(Path(__file__).parents[1] / "support")
     subprocess.run([sys.executable, "-c", writer, str(tmp_path / "journal"), here])
     log = tmp_path / "journal" / "journal.sqlite-wal"
     whole = log.read_bytes()
@@ -314,7 +314,7 @@ def test_a_damaged_payload_is_found(tmp_path: Path) -> None:
     with reopen(tmp_path) as journal:
         with pytest.raises(JournalCorrupt, match="batch 1 does not match its digest"):
             journal.batch_bytes(1)
-        assert "batch 1: digest" in journal.audit().problems[0]
+        assert "batch 1: its digest is" in journal.audit().problems[0]
 
 
 def test_a_full_disk_is_named_and_leaves_nothing_half_written(tmp_path: Path) -> None:
@@ -375,7 +375,7 @@ def test_a_write_that_the_system_refuses_is_named(tmp_path: Path) -> None:
         journal.drop(ids[0], "small enough")
         """
     )
-    here = str(Path(__file__).parent)
+    here = str(Path(__file__).parents[1] / "support")
     command = [sys.executable, "-c", code, str(tmp_path / "journal"), here]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -409,24 +409,33 @@ def test_audit_reads_the_file_while_it_is_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("sql", "problem"),
     [
-        ("DELETE FROM groups WHERE id = 3", "group 3 is nowhere"),
-        ("UPDATE groups SET batch_id = 2 WHERE id = 5", "batch 2: its samples are not those"),
-        ("DELETE FROM commits WHERE step = 1", "commit of step 2: step 1 was to come"),
-        ("UPDATE commits SET prev_token = 'x' WHERE step = 2", "its previous token is not"),
-        ("UPDATE commits SET digest = 'x' WHERE step = 2", "is not as it was sealed"),
-        ("DELETE FROM commits WHERE superseded_by = 1", "that are left are those of steps []"),
-        ("UPDATE rewinds SET to_step = 2, from_step = 3", "that are left are those of steps [2]"),
-        ("UPDATE commits SET superseded_by = 9 WHERE superseded_by = 1", "no rewind accounts"),
-        ("UPDATE commits SET id = 9 WHERE step = 1", "committed before the step ahead of it"),
-        ("UPDATE commits SET shares = '[]' WHERE step = 2", "0 groups have a share, 2 took part"),
-        ("UPDATE commits SET participants = 3 WHERE step = 2", "2 groups have a share, 3 took"),
-        ("UPDATE commits SET batch_id = 3 WHERE step = 2", "batch 3 is not as it was sealed"),
+        ("DELETE FROM groups WHERE id = 3", "prompt group 3 is missing"),
+        ("UPDATE groups SET batch_id = 2 WHERE id = 5", "batch 2: its samples do not match"),
+        ("DELETE FROM commits WHERE step = 1", "commit of step 2: expected step 1"),
+        ("UPDATE commits SET prev_token = 'x' WHERE step = 2", "does not continue the previous"),
+        ("UPDATE commits SET digest = 'x' WHERE step = 2", "does not match the sealed batch"),
+        ("DELETE FROM commits WHERE superseded_by = 1", "commits exist for steps []"),
+        ("UPDATE rewinds SET to_step = 2, from_step = 3", "commits exist for steps [2]"),
+        ("UPDATE commits SET superseded_by = 9 WHERE superseded_by = 1", "belong to no rewind"),
+        ("UPDATE commits SET id = 9 WHERE step = 1", "recorded before the previous step"),
+        (
+            "UPDATE commits SET shares = '[]' WHERE step = 2",
+            "0 replica groups have a share, but 2 took part",
+        ),
+        (
+            "UPDATE commits SET participants = 3 WHERE step = 2",
+            "2 replica groups have a share, but 3 took",
+        ),
+        (
+            "UPDATE commits SET batch_id = 3 WHERE step = 2",
+            "batch 3 does not match the sealed batch",
+        ),
         (
             """UPDATE commits SET shares = '[["trainer-0", 2, 9], ["trainer-1", 1, 5]]'""",
-            "3 samples of 14 tokens were trained, its batch has 4 of",
+            "3 samples with 14 tokens were trained, but its batch has 4 with",
         ),
-        ("DELETE FROM plan WHERE step = 3", "the plan is not the sealed batches"),
-        ("UPDATE batches SET payload = NULL WHERE id = 3", "has lost its bytes"),
+        ("DELETE FROM plan WHERE step = 3", "the plan does not list the sealed batches"),
+        ("UPDATE batches SET payload = NULL WHERE id = 3", "has lost its data"),
         ("UPDATE meta SET value = 9 WHERE key = 'freed_through'", "freed up to step 9"),
     ],
 )

@@ -58,14 +58,14 @@ def test_the_accounts_of_a_run(run: Path, capsys: pytest.CaptureFixture[str]) ->
     code, out, err = report(capsys, "--ledger", run)
     assert (code, err) == (ExitCode.DONE, "")
     for line in (
-        "history    3 steps, 1 of them told by the state itself (lost reports); tip ",
-        "superseded 2 commits, kept; the history went back 3 -> 1",
+        "history    3 steps, 1 of them recovered from lost reports; history id ",
+        "superseded 2 commits; the run was rewound from step 3 to 1",
         "prompts    11 groups: 1 pending, 1 accepted, 2 sealed, 6 trained, 1 dropped",
         "dropped    1  too long",
         "trained    trainer-0: 6 of 12 samples (50.0%), ",
         "           trainer-1: 6 of 12 samples (50.0%), ",
         "steps      1..3: trainer-0 6 + trainer-1 6 samples",
-        "accounts   hold",
+        "audit      passed",
     ):
         assert line in out
     assert {k: v for k, v in files(run / "journal").items() if k in before} == before
@@ -124,8 +124,10 @@ def test_a_violation_is_named_and_fails(run: Path, capsys: pytest.CaptureFixture
         db.execute("""UPDATE commits SET shares = '[["trainer-0", 3, 9], ["trainer-1", 2, 5]]'""")
     code, out, _ = report(capsys, "--ledger", run)
     assert code == ExitCode.FAILED
-    assert "violation  commit of step 1: 5 samples of 14 tokens were trained, its batch" in out
-    assert "accounts   3 violations" in out
+    assert (
+        "violation  commit of step 1: 5 samples with 14 tokens were trained, but its batch" in out
+    )
+    assert "audit      3 violations" in out
     code, out, _ = report(capsys, "--ledger", run, "--json")
     assert code == ExitCode.FAILED and len(json.loads(out)["problems"]) == 3
 

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.version import Version
 
 TOKENS = (GENESIS, "t1", "t2", "t3")
 PLAN = {k: BatchRef(k, f"d{k}") for k in range(1, 6)}
-VIEW = LedgerView(tokens=TOKENS, plan=PLAN, known_history=True)  # at step 3, batch 4 is next
+VIEW = LedgerView(history_ids=TOKENS, plan=PLAN, known_history=True)  # at step 3, batch 4 is next
 FRESH = Version(0, GENESIS)
 
 
@@ -146,7 +146,7 @@ def test_behind_waits_for_a_living_later_holder(other: MemberView) -> None:
     view = replace(VIEW, members=[lives("a", 1, "t1"), other], checkpoints=[checkpoint(3, "t3")])
     for state in (Version(1, "t1"), FRESH):
         verdict = decide_begin(view, "a", state, None)
-        assert verdict.decision is Decision.WAIT and "b lives" in verdict.reason
+        assert verdict.decision is Decision.WAIT and "b is alive" in verdict.reason
         assert verdict.effects == ()
 
 
@@ -196,7 +196,7 @@ def test_a_fresh_state_with_nothing_left_replays_from_the_start() -> None:
 def test_a_fresh_state_with_its_batches_freed_and_no_checkpoint_is_stopped() -> None:
     view = replace(VIEW, freed_through=2, checkpoints=[], members=[])
     verdict = decide_begin(view, "a", FRESH, None)
-    assert verdict.decision is Decision.STOP and "up to step 2 were freed" in verdict.reason
+    assert verdict.decision is Decision.STOP and "up to step 2 are freed" in verdict.reason
 
 
 def test_nothing_begins_after_the_end() -> None:
@@ -235,7 +235,7 @@ def test_commit_reports() -> None:
     status, why = decide_commit(VIEW, commit(3, "t2", "fork"))
     assert status == "refused" and "the ledger is at step 3" in why
     status, why = decide_commit(VIEW, commit(4, "fork", "t4"))
-    assert status == "refused" and "it continues fork, the tip is t3" in why
+    assert status == "refused" and "it continues step 3 (fork), but the tip is step 3 (t3)" in why
     status, why = decide_commit(VIEW, commit(4, "t3", "t4", batch=5))
     assert status == "refused" and "batch 5 is not the batch of step 4" in why
     assert decide_commit(VIEW, commit(6, "t5", "t6"))[0] == "refused"
@@ -284,9 +284,9 @@ def held(holder: str = "b", alive: bool = True, left_s: float = 30, done: bool =
         (PUBLISH, Version(3, "t3"), held("a"), True, "held by the caller"),
         (PUBLISH, Version(3, "t3"), held(), False, "held by b"),
         (PUBLISH, Version(3, "t3"), held(alive=False), True, "it is dead"),
-        (PUBLISH, Version(3, "t3"), held(left_s=0), True, "its lease is over"),
+        (PUBLISH, Version(3, "t3"), held(left_s=0), True, "its lease expired"),
         (PUBLISH, Version(3, "t3"), held(alive=False, done=True), False, "done"),
-        (PUBLISH, Version(2, "t2"), None, False, "overtaken"),
+        (PUBLISH, Version(2, "t2"), None, False, "outdated"),
         (SAVE, Version(2, "t2"), None, True, "granted"),
         (SAVE, Version(3, "fork"), None, False, "not in the ledger's history"),
         ("paint", Version(3, "t3"), None, False, "no such duty"),

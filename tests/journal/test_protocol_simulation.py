@@ -27,6 +27,7 @@ from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
+from torchtitan_rl_ft.journal.messages import Offer, Stop
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, CheckpointRef
 from torchtitan_rl_ft.journal.records import (
     GENESIS,
@@ -306,17 +307,17 @@ class World:
             answer = self.ask(lambda: self.ledger.next_now(state.step, m.uuid, token))
             if answer is None:
                 return False
-            assert answer["status"] != "stop", answer
-            if answer["status"] == "waiting":
-                self.publish(group, answer["duties"])
+            assert not isinstance(answer, Stop), answer
+            if isinstance(answer, Offer):
+                self.publish(group, answer.duties)
                 return False
         except Unreachable:
             return False
-        if answer["heal"]:
+        if answer.heal:
             group.manager_step = 0
         return True
 
-    def publish(self, group: Group, duties: list[str]) -> None:
+    def publish(self, group: Group, duties: tuple[str, ...]) -> None:
         state = group.state
         if (
             PUBLISH not in duties
@@ -459,15 +460,15 @@ class World:
         if self.chance(0.08):
             return None  # its report did not arrive in time
         try:
-            status, _, duties = self.ask(
+            reply = self.ask(
                 lambda: self.ledger.committed(group.member, record, {"loss": float(record.step)})
             )
         except Unreachable:
             return None
-        if status == "refused":
+        if reply.status == "refused":
             group.manager_step = 0
             return None
-        if PUBLISH in duties:
+        if PUBLISH in reply.duties:
             self.do_publish(group)
         if record.step % 4 == 0 and group.member.replica_id in self.groups:
             self.save(group)
@@ -594,7 +595,7 @@ def test_the_simulation_does_provoke_what_it_claims(folder: Path) -> None:
             world.open()
         found = world.journal.audit()
         killed += world.killed
-        seen["rewound"] += world.journal.era
+        seen["rewound"] += world.journal.rewinds
         seen["adopted"] += sum(c.adopted for c in world.journal.commits_after(0))
         seen["dropped"] += sum("refused" in reason for reason in found.dropped)
         seen["freed"] += world.journal.freed_through > 0

@@ -17,10 +17,9 @@ from torchtitan_rl_ft.export.writer import (
 )
 from torchtitan_rl_ft.journal.audit import snapshot
 from torchtitan_rl_ft.journal.checkpoints import (
-    MARKER,
     CheckpointDamaged,
+    CheckpointFolder,
     CheckpointUnusable,
-    Found,
     Marker,
     damage,
     finder,
@@ -77,9 +76,9 @@ def _check_out(out: Path, run: RunFolder) -> None:
         raise ExportError(f"{out} holds the export of another run: remove it or name a new folder")
 
 
-def _candidates(job: Resolved, step: int | None) -> list[Found]:
-    """Committed checkpoints, newest first. Those of a history that a rewind replaced are used
-    only if `step` asks for one and the current history has none."""
+def _candidates(job: Resolved, step: int | None) -> list[CheckpointFolder]:
+    """Checkpoints with a marker, newest first. Those of a superseded history are used only if the
+    current history has none that matches."""
     folder = job.run_folder.path / job.get("checkpoint.folder")
     kept = [found for found in finder(folder)() if found.token is not None]
     if not kept:
@@ -90,21 +89,14 @@ def _candidates(job: Resolved, step: int | None) -> list[Found]:
     if not matching:
         steps = ", ".join(map(str, sorted({found.step for found in kept})))
         raise ExportError(f"step {step} has no complete checkpoint; kept steps: {steps}")
-    replaced = _replaced_states(job.run_folder)
-    current = [found for found in matching if (found.step, found.token) not in replaced]
+    superseded = _superseded_versions(job.run_folder)
+    current = [found for found in matching if (found.step, found.token) not in superseded]
     if not current:
         logger.warning("the run was rewound past this checkpoint")
-    return sorted(current or matching, key=_age, reverse=True)
+    return sorted(current or matching, key=CheckpointFolder.recency, reverse=True)
 
 
-def _age(found: Found) -> tuple[int, float]:
-    try:
-        return found.step, Path(found.path, MARKER).stat().st_mtime
-    except FileNotFoundError:  # a running job has just removed it
-        return found.step, 0.0
-
-
-def _replaced_states(run: RunFolder) -> set[tuple[object, ...]]:
+def _superseded_versions(run: RunFolder) -> set[tuple[object, ...]]:
     try:
         with snapshot(run.journal) as rows:
             query = "SELECT step, token FROM commits"

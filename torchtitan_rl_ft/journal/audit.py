@@ -1,9 +1,9 @@
-"""Proof of the journal's accounts, from the file alone.
+"""Verifies exactly-once training from the journal's tables, independently of the code that wrote
+them.
 
-It reads what the tables hold and trusts none of the code that wrote them: each prompt group is in
-exactly one state, each sample is in one batch, the living history is steps 1..N once each with an
-unbroken chain of tokens, the replica groups' shares of each step are the whole batch, and
-superseded commits are still there.
+Each prompt group must be in exactly one state and each sample in one batch. The chain must have
+steps 1..N once each, with linked history ids. The replica groups' shares of a step must add up to
+its batch, and no superseded commit may be missing.
 """
 
 from __future__ import annotations
@@ -25,10 +25,18 @@ from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch,
 
 Rows = Callable[..., list[tuple[Any, ...]]]
 
+_VALID_GROUPS = {  # (state, has samples, state of its batch, has a drop reason)
+    ("pending", False, None, False),
+    ("accepted", True, None, False),
+    ("sealed", False, "sealed", False),
+    ("dropped", False, None, True),
+    ("dropped", False, "dropped", True),
+}
+
 
 @dataclass(frozen=True)
 class HistoryRow:
-    """One commit of the living history."""
+    """One commit on the chain."""
 
     step: int
     batch_id: int
@@ -44,7 +52,7 @@ class HistoryRow:
 
 @dataclass
 class Audit:
-    """`problems` is empty when the accounts hold. `counts` are prompt groups by state."""
+    """The journal is consistent if `problems` is empty. `counts` has the prompt groups by state."""
 
     problems: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
@@ -68,9 +76,9 @@ def audit(folder: Path) -> Audit:
 
 @contextlib.contextmanager
 def snapshot(folder: Path) -> Generator[Rows]:
-    """A query function on one moment of the journal in `folder`, for reading alone.
+    """A read-only query function on a consistent snapshot of the journal in `folder`.
 
-    Raises JournalError when there is no journal, or it is damaged or of another format.
+    Raises JournalError if the journal is missing, damaged or of another format.
     """
     path = folder / FILE_NAME
     if not path.is_file():
@@ -91,16 +99,16 @@ def snapshot(folder: Path) -> Generator[Rows]:
 
 
 def _uri(path: Path) -> str:
-    """SQLite needs a file of its own beside the journal, unless nobody can write there."""
+    """SQLite creates a file next to the journal even for reading, unless told it is immutable."""
     wal = path.with_name(f"{path.name}-wal")
-    fixed = os.statvfs(path).f_flag & os.ST_RDONLY and not (wal.exists() and wal.stat().st_size)
+    immutable = os.statvfs(path).f_flag & os.ST_RDONLY and not (wal.exists() and wal.stat().st_size)
     return f"file:{urllib.parse.quote(str(path.resolve()))}?" + (
-        "immutable=1" if fixed else "mode=ro"
+        "immutable=1" if immutable else "mode=ro"
     )
 
 
 def audit_rows(rows: Rows) -> Audit:
-    """Audit through any query function; `Journal.audit` passes its own connection's."""
+    """Audit the journal that the query function `rows` reads."""
     found = Audit()
     _history(rows, found)
     _superseded(rows, found)
@@ -118,49 +126,50 @@ def _history(rows: Rows, found: Audit) -> None:
         " LEFT JOIN batches b ON b.id = c.batch_id WHERE c.superseded_by IS NULL"
         " ORDER BY c.step, c.id"
     ):
-        told = tuple(Share(*share) for share in json.loads(shares))
-        commit = HistoryRow(*row, adopted=bool(adopted), shares=told)
+        shares = tuple(Share(*share) for share in json.loads(shares))
+        commit = HistoryRow(*row, adopted=bool(adopted), shares=shares)
         where = f"commit of step {commit.step}"
         if commit.step != len(found.history) + 1:
-            found.problems.append(f"{where}: step {len(found.history) + 1} was to come")
+            found.problems.append(f"{where}: expected step {len(found.history) + 1}")
         if prev_token != token:
-            found.problems.append(f"{where}: its previous token is not the one before")
+            found.problems.append(f"{where}: it does not continue the previous commit")
         if commit_id <= last_id:
-            found.problems.append(f"{where}: it was committed before the step ahead of it")
+            found.problems.append(f"{where}: it was recorded before the previous step")
         if commit.digest != sealed_digest or state != "sealed":
-            found.problems.append(f"{where}: batch {commit.batch_id} is not as it was sealed")
+            found.problems.append(
+                f"{where}: batch {commit.batch_id} does not match the sealed batch"
+            )
         if why := _wrong_shares(commit):
             found.problems.append(f"{where}: {why}")
         token, last_id = commit.token, commit_id
         found.history.append(commit)
     trained = [c.batch_id for c in found.history]
     if len(set(trained)) != len(trained):
-        found.problems.append("a batch is committed twice in the living history")
+        found.problems.append("a batch is committed twice in the current history")
 
 
 def _wrong_shares(commit: HistoryRow) -> str | None:
-    """Why the groups' shares are not the whole batch, or None."""
+    """Why the groups' shares do not add up to the batch, or None."""
     names = {share.group for share in commit.shares}
     if len(names) != len(commit.shares) or len(names) != commit.participants:
-        return f"{len(names)} groups have a share, {commit.participants} took part"
+        return f"{len(names)} replica groups have a share, but {commit.participants} took part"
     trained = (sum(s.samples for s in commit.shares), sum(s.tokens for s in commit.shares))
     if trained != (commit.samples, commit.tokens):
         return (
-            f"{trained[0]} samples of {trained[1]} tokens were trained, its batch has "
-            f"{commit.samples} of {commit.tokens}"
+            f"{trained[0]} samples with {trained[1]} tokens were trained, but its batch has "
+            f"{commit.samples} with {commit.tokens}"
         )
     return None
 
 
 def _superseded(rows: Rows, found: Audit) -> None:
-    """Each rewind still has the commits that it superseded: an unbroken chain from the state it
-    went back to."""
+    """The commits that a rewind superseded must form an unbroken chain from its target."""
     (orphans,) = rows(
         "SELECT count(*) FROM commits WHERE superseded_by IS NOT NULL"
         " AND superseded_by NOT IN (SELECT id FROM rewinds)"
     )[0]
     if orphans:
-        found.problems.append(f"{orphans} superseded commits: no rewind accounts for them")
+        found.problems.append(f"{orphans} superseded commits belong to no rewind")
     for rewind_id, from_step, to_step in rows("SELECT id, from_step, to_step FROM rewinds"):
         chain = rows(
             "SELECT step, prev_token, token FROM commits WHERE superseded_by = ? ORDER BY id",
@@ -170,8 +179,7 @@ def _superseded(rows: Rows, found: Audit) -> None:
         where = f"rewind from step {from_step} to {to_step}"
         if [step for step, _, _ in chain] != list(range(to_step + 1, from_step + 1)):
             found.problems.append(
-                f"{where}: the superseded commits that are left are those of steps "
-                f"{[step for step, _, _ in chain]}"
+                f"{where}: superseded commits exist for steps {[step for step, _, _ in chain]}"
             )
         elif any(a[2] != b[1] for a, b in itertools.pairwise(chain)):
             found.problems.append(f"{where}: the chain of superseded commits is broken")
@@ -182,10 +190,10 @@ def _plan(rows: Rows, found: Audit) -> None:
     planned = rows("SELECT step, batch_id FROM plan ORDER BY step")
     sealed = [b for (b,) in rows("SELECT id FROM batches WHERE state = 'sealed' ORDER BY id")]
     if planned != [(i + 1, b) for i, b in enumerate(sealed)]:
-        found.problems.append("the plan is not the sealed batches in their order")
+        found.problems.append("the plan does not list the sealed batches in order")
     trained = [(c.step, c.batch_id) for c in found.history]
     if planned[: len(trained)] != trained:
-        found.problems.append("the living history is not the plan's beginning")
+        found.problems.append("the committed batches do not follow the plan")
 
 
 def _batches(rows: Rows, found: Audit) -> None:
@@ -193,7 +201,7 @@ def _batches(rows: Rows, found: Audit) -> None:
     freed_through = int(freed[0][0]) if freed else 0
     tip = len(found.history)
     if freed_through > tip:
-        found.problems.append(f"batches are freed up to step {freed_through}, the tip is {tip}")
+        found.problems.append(f"batches are freed up to step {freed_through}, after step {tip}")
     ids = rows(
         "SELECT b.id, b.digest, p.step, b.state, b.payload IS NULL FROM batches b"
         " LEFT JOIN plan p ON p.batch_id = b.id ORDER BY b.id"
@@ -201,7 +209,7 @@ def _batches(rows: Rows, found: Audit) -> None:
     for batch_id, digest, step, state, gone in ids:
         if gone:
             if state == "sealed" and step > freed_through:
-                found.problems.append(f"batch {batch_id} (step {step}) has lost its bytes")
+                found.problems.append(f"batch {batch_id} (step {step}) has lost its data")
             continue
         (payload,) = rows("SELECT payload FROM batches WHERE id = ?", batch_id)[0]
         try:
@@ -212,7 +220,7 @@ def _batches(rows: Rows, found: Audit) -> None:
         inside = set(batch.arrays["group_ids"].tolist())
         listed = {g for (g,) in rows("SELECT id FROM groups WHERE batch_id = ?", batch_id)}
         if batch.batch_id != batch_id or inside != listed:
-            found.problems.append(f"batch {batch_id}: its samples are not those of its groups")
+            found.problems.append(f"batch {batch_id}: its samples do not match its prompt groups")
 
 
 def _groups(rows: Rows, found: Audit) -> None:
@@ -224,18 +232,13 @@ def _groups(rows: Rows, found: Audit) -> None:
         " LEFT JOIN batches b ON b.id = g.batch_id ORDER BY g.id"
     ):
         if group_id != expected:
-            found.problems.append(f"group {expected} is nowhere")
+            found.problems.append(f"prompt group {expected} is missing")
         expected = group_id + 1
-        # What each state is made of: (samples, batch and its state, reason).
-        shape = (bool(has_samples), batch_state, reason is not None)
-        legal = {
-            "pending": [(False, None, False)],
-            "accepted": [(True, None, False)],
-            "sealed": [(False, "sealed", False)],
-            "dropped": [(False, None, True), (False, "dropped", True)],
-        }
-        if shape not in legal.get(state, []):
-            found.problems.append(f"group {group_id} is {state}, yet {shape}")
+        if (state, bool(has_samples), batch_state, reason is not None) not in _VALID_GROUPS:
+            found.problems.append(
+                f"prompt group {group_id} is {state}, but has samples: {bool(has_samples)}, "
+                f"batch: {batch_state}, drop reason: {reason!r}"
+            )
         name = "trained" if state == "sealed" and batch_id in trained else state
         states[name] = states.get(name, 0) + 1
         if state == "dropped":

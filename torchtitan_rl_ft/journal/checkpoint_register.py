@@ -1,4 +1,4 @@
-"""Which checkpoints a run has, which of them can be loaded, and what they allow to be freed."""
+"""Matches the journal's checkpoints with the folders on disk: which to load, keep and remove."""
 
 from __future__ import annotations
 
@@ -6,134 +6,107 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft.journal import protocol
-from torchtitan_rl_ft.journal.checkpoints import MARKER, Found
-from torchtitan_rl_ft.journal.protocol import AttachAnswer, CheckpointRef
-from torchtitan_rl_ft.journal.records import GENESIS
-from torchtitan_rl_ft.journal.retention import superfluous
+from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder, folder_name
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.journal.records import INITIAL
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.version import Version
 
-OnChain = Callable[[Version], bool]
-"""Is a state of the history that the ledger has now?"""
-
 
 class CheckpointRegister:
-    """Joins what the journal was told with the folders that there are."""
-
     def __init__(
         self,
         journal: Journal,
         *,
         flaw: Callable[[CheckpointRef], str | None],
-        find: Callable[[], Sequence[Found]],
+        find: Callable[[], Sequence[CheckpointFolder]],
         keep: int,
     ) -> None:
-        """`flaw` says why a checkpoint cannot be loaded, `find` which folders there are, the
-        newest `keep` of which stay (0: all)."""
+        """`flaw` says why a checkpoint cannot be loaded, and `find` lists the folders. The newest
+        `keep` complete checkpoints are kept; 0 keeps all."""
         self._journal, self._flaw, self._find, self._keep = journal, flaw, find, keep
-        self._unusable: dict[str, str] = {}  # path of a checkpoint -> why
+        self._unusable: dict[str, str] = {}  # path -> reason
 
     def begin_after_newest(self) -> None:
-        """A journal that is kept in memory knows of nothing before this start: the newest complete
-        checkpoint says where it goes on. Of two of one step, the one that was written last."""
-        if not (self._journal.forgetful and self._journal.unwritten):
+        """Start an empty in-memory journal at the newest complete checkpoint. Of two checkpoints
+        of one step, the one that was written last wins."""
+        if not (self._journal.in_memory and self._journal.unwritten):
             return
-        newest: Found | None = None
-        for found in sorted(self._find(), key=lambda f: (f.step, _written_s(f))):
-            if found.token is not None and self.why_incomplete(_ref(found)) is None:
-                newest = found
-        if newest is None:
-            self._journal.begin_after(Version(0, GENESIS), None)
+        complete = [f for f in self._find() if f.token is not None and self._complete(f.ref)]
+        if complete:
+            newest = sorted(complete, key=CheckpointFolder.recency)[-1]
+            self._journal.begin_after(newest.ref.version, newest.batch)
+            self._journal.add_checkpoint(newest.ref)
         else:
-            self._journal.begin_after(_state(newest), newest.batch)
-            self._journal.add_checkpoint(_ref(newest))
+            self._journal.begin_after(INITIAL, None)
 
     def why_incomplete(self, checkpoint: CheckpointRef) -> str | None:
         return self._unusable.get(checkpoint.path) or self._flaw(checkpoint)
 
     def unusable(self, path: str, reason: str) -> bool:
-        """It proved damaged while it was loaded, and is not offered again. False: known."""
+        """Stop offering a checkpoint that failed to load. False if it was reported before."""
         if path in self._unusable:
             return False
         self._unusable[path] = reason
         self.begin_after_newest()
         return True
 
-    def saved(self, state: Version) -> bool:
-        """Is there a complete checkpoint of `state`?"""
-        return any(
-            Version(c.step, c.token) == state and self.why_incomplete(c) is None
-            for c in self._journal.checkpoints
-        )
+    def saved(self, version: Version) -> bool:
+        """Whether the journal lists a complete checkpoint of `version`."""
+        return any(c.version == version and self._complete(c) for c in self._journal.checkpoints)
 
-    def note_unreported(self, on_chain: OnChain) -> None:
-        """Take note of complete checkpoints whose notice was lost: their marker is the commit,
-        the notice is not."""
-        known = {
-            Version(c.step, c.token)
-            for c in self._journal.checkpoints
-            if self.why_incomplete(c) is None
-        }
-        for found in self._find():
-            if found.token is None or Version(found.step, found.token) in known:
-                continue
-            if on_chain(Version(found.step, found.token)):
-                self._journal.add_checkpoint(CheckpointRef(found.step, found.token, found.path))
-        self.free_covered(on_chain)
+    def add_unreported(self) -> None:
+        """Add the checkpoints of this history whose trainer died after it wrote the marker, but
+        before it told the ledger."""
+        known = {c.version for c in self._journal.checkpoints if self._complete(c)}
+        for folder in self._find():
+            if self._on_chain(folder) and folder.ref.version not in known:
+                self._journal.add_checkpoint(folder.ref)
+        self.free_covered()
 
-    def left_behind(self, answer: AttachAnswer) -> list[str]:
-        """Why folders that the journal does not know of are not what a new process loads."""
-        loaded = answer.checkpoint.step if answer.checkpoint else 0
-        known = {Version(c.step, c.token) for c in self._journal.checkpoints}
+    def skipped_after(self, step: int) -> list[str]:
+        """For each folder after `step` that the journal does not list, why it is not loaded."""
+        known = {c.version for c in self._journal.checkpoints}
         return [
-            f"{found.path}: {self._unusable.get(found.path) or self._left_why(found)}"
-            for found in self._find()
-            if found.step > loaded
-            and (found.token is None or Version(found.step, found.token) not in known)
+            f"{folder.path}: {self.why_incomplete(folder.ref) or _why_unlisted(folder)}"
+            for folder in self._find()
+            if folder.step > step and folder.ref.version not in known
         ]
 
-    def _left_why(self, found: Found) -> str:
-        if (why := self._flaw(_ref(found))) is not None:
-            return why
-        superseded = protocol.SUPERSEDED.format(step=found.step)
-        return "its marker is of another format" if found.token is None else superseded
+    def removable(self, being_saved: Collection[Version]) -> list[str]:
+        """Paths of the folders that can be removed; none until `keep` checkpoints are complete.
 
-    def superfluous(self, on_chain: OnChain, being_saved: Collection[Version]) -> list[str]:
-        """Paths of checkpoints that need not be kept."""
-        return superfluous(
-            self._find(),
-            keep=self._keep,
-            on_chain=on_chain,
-            why_incomplete=self.why_incomplete,
-            being_saved=being_saved,
-        )
+        The newest `keep` complete checkpoints of this history stay, and so does any folder that is
+        newer than them or still being written. Older, incomplete and superseded ones go.
+        """
+        if not self._keep:
+            return []
+        folders = self._find()
+        complete = [f for f in folders if self._on_chain(f) and self._complete(f.ref)]
+        kept = sorted(complete, key=lambda f: f.step)[-self._keep :]
+        if len(kept) < self._keep:
+            return []
+        stay = {f.name for f in kept} | {folder_name(v.step, v.history_id) for v in being_saved}
+        return [f.path for f in folders if f.step <= kept[-1].step and f.name not in stay]
 
-    def free_covered(self, on_chain: OnChain, but: Sequence[str] = ()) -> None:
-        """Free the batches that the *oldest* complete checkpoint of this history covers, those
-        `but` about to be removed aside: a newer one may turn out torn."""
-        gone = {Path(path).name for path in but}
+    def free_covered(self, removable: Sequence[str] = ()) -> None:
+        """Free the batches up to the oldest complete checkpoint of this history that is not
+        `removable`. A newer checkpoint may turn out to be damaged, so its batches stay."""
+        removed = {Path(path).name for path in removable}
         for checkpoint in reversed(self._journal.checkpoints):
-            if Path(checkpoint.path).name in gone:
-                continue
-            if (
-                on_chain(Version(checkpoint.step, checkpoint.token))
-                and self.why_incomplete(checkpoint) is None
-            ):
+            stays = Path(checkpoint.path).name not in removed
+            if stays and self._journal.on_chain(checkpoint.version) and self._complete(checkpoint):
                 self._journal.free_through(checkpoint.step)
                 return
 
+    def _complete(self, checkpoint: CheckpointRef) -> bool:
+        return self.why_incomplete(checkpoint) is None
 
-def _state(found: Found) -> Version:
-    return Version(found.step, found.token or "")
-
-
-def _ref(found: Found) -> CheckpointRef:
-    return CheckpointRef(found.step, found.token or "", found.path)
+    def _on_chain(self, folder: CheckpointFolder) -> bool:
+        return folder.token is not None and self._journal.on_chain(folder.ref.version)
 
 
-def _written_s(found: Found) -> float:
-    """Unix time of its marker; 0 without one."""
-    try:
-        return (Path(found.path) / MARKER).stat().st_mtime
-    except OSError:
-        return 0.0
+def _why_unlisted(folder: CheckpointFolder) -> str:
+    if folder.token is None:
+        return "its marker has an unknown format"
+    return protocol.SUPERSEDED.format(step=folder.step)

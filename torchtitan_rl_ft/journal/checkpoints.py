@@ -1,9 +1,7 @@
-"""Is a checkpoint whole? Its marker, written last, says what must be there.
+"""Checkpoint folders and their marker, `commit.json`.
 
-`commit.json` makes the files of a checkpoint one commit: which state of the history they hold,
-which sealed batch came last (with it the journal's position), torchft's counters, the policy
-version that was announced then, the trainers' layout, the parts, size and digest of every file.
-Nothing else is trusted: no tracker file, no folder name.
+The marker is written last, and a checkpoint is complete only if it has every file that the marker
+lists. Folder names and tracker files are not trusted.
 """
 
 from __future__ import annotations
@@ -12,33 +10,27 @@ import contextlib
 import fcntl
 import hashlib
 import json
-import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.run_folder import fsync_dir, write_atomic
 
-logger = logging.getLogger(__name__)
-
 MARKER = "commit.json"
 FORMAT = 1
-_BLOCK_BYTES = 4 * 2**20
 
 
 class CheckpointUnusable(Exception):
-    """A checkpoint that is whole, but that this run cannot go on from: a person has to decide."""
+    """The checkpoint is intact, but this run cannot resume from it. The user must decide."""
 
 
 class CheckpointDamaged(Exception):
-    """A file is not what the marker says; an older checkpoint may be whole."""
-
-
-class _Damaged(ValueError):
-    """A marker that cannot be read."""
+    """A file does not match the marker. An older checkpoint may be intact."""
 
 
 @dataclass(frozen=True)
@@ -49,9 +41,12 @@ class FileMark:
 
 @dataclass(frozen=True)
 class Marker:
-    """What `commit.json` holds. `batch`: id and digest of the batch of the last step, None at
-    step 0; `policy_version`: the newest one that was announced when the save began, if any;
-    `layout`: degrees, groups and micro-batch by name."""
+    """The content of `commit.json`.
+
+    `token` is the history id. `batch` has the id and digest of the last trained batch (None at step
+    0). `policy_version` is the newest policy that was published when the save began. `layout` has
+    the parallel degrees, the number of replica groups and the micro-batch size.
+    """
 
     step: int
     token: str
@@ -65,7 +60,7 @@ class Marker:
 
 
 def folder_name(step: int, token: str) -> str:
-    """One folder per state: a late writer of another history cannot spoil this one's."""
+    """Includes the history id, so that a late writer of another history cannot interfere."""
     return f"step-{step}-{token[:8]}"
 
 
@@ -73,17 +68,14 @@ def mark_files(path: Path, names: Iterable[str]) -> dict[str, FileMark]:
     """Size and SHA-256 of files in the checkpoint folder."""
     marks = {}
     for name in names:
-        digest, size = hashlib.sha256(), 0
         with open(path / name, "rb") as f:
-            while block := f.read(_BLOCK_BYTES):
-                digest.update(block)
-                size += len(block)
-        marks[name] = FileMark(size, digest.hexdigest())
+            digest = hashlib.file_digest(f, "sha256").hexdigest()
+            marks[name] = FileMark(f.tell(), digest)
     return marks
 
 
 def file_names(path: Path) -> list[str]:
-    """All files of a checkpoint but its marker."""
+    """All files of a checkpoint except its marker."""
     found = (
         f for f in path.rglob("*") if f.is_file() and not f.name.startswith((MARKER, ".commit"))
     )
@@ -98,22 +90,18 @@ def write_marker(path: Path, marker: Marker) -> None:
 
 
 def read_marker(path: Path) -> Marker:
-    """Raises CheckpointUnusable when its format is not ours, ValueError when it cannot be read,
-    FileNotFoundError."""
-    told = json.loads((path / MARKER).read_bytes())
-    if not isinstance(told, dict):
-        raise _Damaged(f"{MARKER} is damaged")
-    if told.pop("format", None) != FORMAT:
-        raise CheckpointUnusable(
-            f"checkpoint {path} is not of format {FORMAT}, the one this version reads and writes: "
-            "go on with the version that wrote it, or start in another job.dump_folder with "
-            "checkpoint.initial_load_path set to it"
-        )
+    """Raises FileNotFoundError, ValueError (damaged), CheckpointUnusable (unknown format)."""
     try:
-        files = {name: FileMark(**mark) for name, mark in told.pop("files").items()}
-        return Marker(files=files, **told)
-    except (KeyError, TypeError, AttributeError) as e:
-        raise _Damaged(f"{MARKER} is damaged: {e}") from e
+        data = msgspec.json.decode((path / MARKER).read_bytes(), type=dict)
+        if data.get("format") != FORMAT:
+            raise CheckpointUnusable(
+                f"checkpoint {path} is not of format {FORMAT}, which this version reads: resume "
+                "with the version that wrote it, or start in another job.dump_folder with "
+                "checkpoint.initial_load_path set to it"
+            )
+        return msgspec.convert({"files": None, **data}, Marker)  # `files` is required on disk
+    except msgspec.DecodeError as e:
+        raise ValueError(f"{MARKER} is damaged: {e}") from e
 
 
 @contextlib.contextmanager
@@ -128,8 +116,10 @@ def reading(checkpoint: Path) -> Generator[None]:
 
 
 def flaw(path: Path, step: int, token: str) -> str | None:
-    """Why the folder is not the complete checkpoint of (step, token); None when it is, as far as
-    names and sizes tell. Contents are compared by who loads it (`damage`)."""
+    """Why the folder is not a complete checkpoint of this version, or None.
+
+    This checks only names and sizes. `damage` checks the contents before they are loaded.
+    """
     if not path.is_dir():
         return "the folder is gone"
     try:
@@ -139,9 +129,9 @@ def flaw(path: Path, step: int, token: str) -> str | None:
     except ValueError:
         return f"{MARKER} is damaged"
     except CheckpointUnusable:
-        return None  # nobody goes past it to an older one without being told: loading says why
+        return None  # fail with an explanation on loading, rather than silently use an older one
     if (marker.step, marker.token) != (step, token):
-        return f"{MARKER} is of step {marker.step} of another history"
+        return f"{MARKER} belongs to step {marker.step} of another history"
     for name, mark in marker.files.items():
         file = path / name
         if not file.is_file():
@@ -152,7 +142,7 @@ def flaw(path: Path, step: int, token: str) -> str | None:
 
 
 def damage(path: Path, files: Mapping[str, FileMark]) -> str | None:
-    """The first of `files` whose content is not what was written, in words; None: all are."""
+    """Describe the first of `files` whose content has changed; None if all are intact."""
     for name, mark in files.items():
         try:
             found = mark_files(path, [name])[name]
@@ -164,9 +154,9 @@ def damage(path: Path, files: Mapping[str, FileMark]) -> str | None:
 
 
 @dataclass(frozen=True)
-class Found:
-    """A folder below the checkpoint folder. `token` is None without a marker that can be read;
-    `batch`: the last one of its history."""
+class CheckpointFolder:
+    """A `step-*` folder. `token` (the history id) and `batch` come from its marker; both are None
+    if that cannot be read."""
 
     step: int
     token: str | None
@@ -177,35 +167,46 @@ class Found:
     def name(self) -> str:
         return Path(self.path).name
 
+    @property
+    def ref(self) -> CheckpointRef:
+        return CheckpointRef(self.step, self.token or "", self.path)
+
+    def recency(self) -> tuple[int, float]:
+        """A sort key: the step, then the time at which the marker was written."""
+        try:
+            return self.step, Path(self.path, MARKER).stat().st_mtime
+        except OSError:  # a running job may have just removed it
+            return self.step, 0.0
+
 
 def _batch_of(marker: Mapping[str, Any]) -> BatchRef | None:
-    """None at step 0, and where another version wrote it otherwise."""
+    """None at step 0, and for a marker of another format."""
     try:
         return BatchRef(int(marker["batch"]["id"]), str(marker["batch"]["digest"]))
     except (KeyError, TypeError, ValueError):
         return None
 
 
-def finder(folder: Path) -> Callable[[], list[Found]]:
-    """Lists the checkpoints in `folder`, complete or not."""
+def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
+    """A function that lists the checkpoints in `folder`, complete or not."""
 
-    def find() -> list[Found]:
+    def find() -> list[CheckpointFolder]:
         found = []
         for path in sorted(folder.glob("step-*")):
             number = path.name.split("-")[1]
             if not path.is_dir() or not number.isdecimal():
                 continue
             try:
-                told = json.loads((path / MARKER).read_bytes())
-                step, token, batch = int(told["step"]), str(told["token"]), _batch_of(told)
-                found.append(Found(step, token, str(path), batch))
+                data = json.loads((path / MARKER).read_bytes())
+                step, token, batch = int(data["step"]), str(data["token"]), _batch_of(data)
+                found.append(CheckpointFolder(step, token, str(path), batch))
             except (OSError, ValueError, KeyError, TypeError):
-                found.append(Found(int(number), None, str(path)))
+                found.append(CheckpointFolder(int(number), None, str(path)))
         return found
 
     return find
 
 
 def checker(run: Path) -> Callable[[CheckpointRef], str | None]:
-    """Says why a checkpoint cannot be loaded, or None. Relative paths are in the run folder."""
+    """A function that says why a checkpoint cannot be loaded. Paths may be relative to `run`."""
     return lambda checkpoint: flaw(run / checkpoint.path, checkpoint.step, checkpoint.token)

@@ -1,4 +1,4 @@
-"""The ledger as trainers see it: blocking calls with typed answers."""
+"""The trainers' blocking client of the ledger. `protocol.py` explains the order of the calls."""
 
 from __future__ import annotations
 
@@ -8,63 +8,38 @@ import secrets
 import threading
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
-from typing import Any, Literal
+from dataclasses import dataclass
+from typing import Any, Literal, TypeVar
 
-from torchtitan_rl_ft.journal.protocol import (
-    AttachAnswer,
-    BatchRef,
-    CheckpointRef,
-    OutcomeKind,
-)
-from torchtitan_rl_ft.journal.records import CommitRecord, Decision, Member, SealedBatch
+import msgspec
+import numpy as np
+
+from torchtitan_rl_ft.journal import messages as m
+from torchtitan_rl_ft.journal.messages import CommitAnswer, Offer, Stop
+from torchtitan_rl_ft.journal.protocol import AttachAnswer, BatchRef, BeginAnswer, RefusedAction
+from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 20.0
-GRACE_S = 10.0  # beyond a long poll's own time, for the answer to travel
+GRACE_S = 10.0  # added to a long poll's timeout, for the response to arrive
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Ready:
-    """A batch may be begun. `step` is the step it is for: the caller's next, or a later one when
-    the caller is behind and will be healed. `heal`: the caller's state is of another history: set
-    the manager's step to 0 before the quorum, so that no peer heals from it."""
+    """The batch of `step` is sealed. `step` is not the caller's next one if the caller is behind.
+
+    If `heal` is set, the caller holds a version of another history. It must set torchft's step to
+    0 before the quorum, so that no peer heals from it.
+    """
 
     step: int
     batch: BatchRef
     heal: bool = False
-
-
-@dataclass(frozen=True)
-class Offer:
-    """While waiting: duties nobody holds. Ask `duty` for one, do it, then wait again."""
-
-    duties: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class Stop:
-    outcome: OutcomeKind
-    reason: str
-
-
-@dataclass(frozen=True)
-class BeginAnswer:
-    decision: Decision
-    reason: str
-    batch: BatchRef | None
-    checkpoint: CheckpointRef | None
-    outcome: OutcomeKind | None  # STOP: how the run ended
-
-
-@dataclass(frozen=True)
-class CommitAnswer:
-    status: Literal["committed", "confirmed", "refused"]
-    reason: str
-    duties: tuple[str, ...]  # granted to the caller
 
 
 class BatchWaitTimeout(Exception):
@@ -72,150 +47,133 @@ class BatchWaitTimeout(Exception):
 
 
 class LedgerClient:
-    """Every request may repeat until its deadline, through restarts of the rollout role.
+    """Repeats each request until its deadline, also across restarts of the rollout role.
 
-    Methods raise rpc.client.RoleUnreachable after the deadline and RoleRefused when the ledger
-    answers with an error. Safe to use from the training loop and one side thread at once.
+    Methods raise RoleUnreachable after the deadline, and RoleRefused if the ledger answers with an
+    error. The training loop and one other thread may use the client at the same time.
     """
 
     def __init__(self, rpc: RoleClient, member: Member, deadline_s: float = 60.0) -> None:
         self._rpc = rpc
         self._deadline_s = deadline_s
         self.member = member
-        self._member = asdict(member)
 
     def attach(self) -> tuple[AttachAnswer, Version]:
-        """What a new process loads, and the ledger's tip."""
-        answer = self._post("attach")
-        start = AttachAnswer(
-            answer["start"], _checkpoint(answer["checkpoint"]), tuple(answer["skipped"])
-        )
-        return start, Version(answer["tip"]["step"], answer["tip"]["token"])
+        """Register a new trainer. Returns what it should load, and the tip."""
+        answer = self._post("attach", m.MemberRequest(self.member), m.AttachResponse)
+        return AttachAnswer(answer.start, answer.checkpoint, answer.skipped), answer.tip
 
     def next_batch(self, step: int, deadline_s: float, token: str = "") -> Ready | Offer | Stop:
-        """Wait for something to do at `step`; with the state's `token`, `Ready.heal` is told.
-        Raises BatchWaitTimeout."""
+        """Wait for work after `step`. `Ready.heal` can be set only if `token`, the caller's history
+        id, is given. Raises BatchWaitTimeout."""
         end = time.monotonic() + deadline_s
         why = "no batch was sealed"
         while (left := end - time.monotonic()) > 0:
+            query = _encode(m.NextQuery(step, min(left, POLL_S), self.member.uuid, token))
             try:
-                answer = self._rpc.get(
-                    "/v1/ledger/next",
-                    deadline_s=min(left, POLL_S + GRACE_S),
-                    step=step,
-                    timeout_s=min(left, POLL_S),
-                    uuid=self.member.uuid,
-                    token=token,
+                body = self._rpc.get(
+                    "/v1/ledger/next", deadline_s=min(left, POLL_S + GRACE_S), **query
                 )
             except RoleUnreachable as e:
                 why = str(e)
                 continue
             why = "no batch was sealed"
-            match answer["status"]:
-                case "ready":
-                    ref = BatchRef(answer["batch_id"], answer["digest"])
-                    return Ready(answer["step"], ref, answer["heal"])
-                case "stop":
-                    return Stop(answer["outcome"], answer["reason"])
-                case "waiting" if answer["duties"]:
-                    return Offer(tuple(answer["duties"]))
+            answer = msgspec.convert(body, m.NextResponse)
+            if isinstance(answer, m.NextBatch):
+                return Ready(answer.step, BatchRef(answer.batch_id, answer.digest), answer.heal)
+            if isinstance(answer, Stop) or answer.duties:
+                return answer
         raise BatchWaitTimeout(f"waited {deadline_s:g} s at step {step} for a batch: {why}")
 
     def batch(self, ref: BatchRef) -> SealedBatch:
-        """The sealed batch, checked. Raises records.BatchCorrupt."""
+        """Download a sealed batch and verify its digest. Raises BatchCorrupt."""
         data = self._rpc.get_bytes(f"/v1/batches/{ref.batch_id}", deadline_s=self._deadline_s)
         return SealedBatch.from_bytes(data, ref.digest)
 
     def begin(
         self, state: Version, tail: CommitRecord | None, *, participants: int, quorum_id: int
     ) -> BeginAnswer:
-        """Ask after the quorum, before the forward pass; also before a refused step is tried
-        again."""
-        answer = self._post(
-            "begin",
-            **state.to_json(),
-            tail=None if tail is None else tail.to_json(),
-            participants=participants,
-            quorum_id=quorum_id,
+        """Ask whether to train. Call this in each attempt, between quorum and forward pass."""
+        request = m.BeginRequest(
+            self.member, state.step, state.history_id, participants, quorum_id, tail
         )
-        ref = None
-        if answer["batch_id"] is not None:
-            ref = BatchRef(answer["batch_id"], answer["digest"])
-        decision = Decision(answer["decision"])
-        return BeginAnswer(
-            decision, answer["reason"], ref, _checkpoint(answer["checkpoint"]), answer["outcome"]
-        )
+        answer = self._post("begin", request, m.BeginResponse)
+        batch = None
+        if answer.batch_id is not None and answer.digest is not None:
+            batch = BatchRef(answer.batch_id, answer.digest)
+        return BeginAnswer(answer.decision, answer.reason, batch, answer.checkpoint, answer.outcome)
 
     def committed(self, record: CommitRecord, metrics: Mapping[str, float]) -> CommitAnswer:
-        """Report a commit; every committing group does."""
-        sent = {k: v if math.isfinite(v) else None for k, v in metrics.items()}
-        answer = self._post("committed", record=record.to_json(), metrics=sent)
-        return CommitAnswer(answer["status"], answer["reason"], tuple(answer["duties"]))
+        """Report a commit. Every group that committed the step does so."""
+        finite = {k: v if math.isfinite(v) else None for k, v in metrics.items()}
+        return self._post("committed", m.CommitRequest(self.member, record, finite), CommitAnswer)
+
+    def refused(self, step: int, batch_id: int, cause: str, *, numeric: bool) -> RefusedAction:
+        """Report a step that was not committed. `numeric`: the cause is a NaN or similar."""
+        request = m.RefusedRequest(
+            self.member, batch_id, cause, numeric, secrets.token_hex(8), step
+        )
+        return self._post("refused", request, m.RefusedResponse).action
 
     def duty(self, kind: str, state: Version) -> tuple[bool, str]:
-        """Ask to be the one that does `kind` ("publish", "save") for `state`: (granted, why)."""
-        answer = self._post("duty", kind=kind, **state.to_json())
-        return answer["granted"], answer["reason"]
+        """Ask for the duty to "publish" or "save" `state`. Returns (granted, reason)."""
+        request = m.DutyRequest(self.member, state.step, state.history_id, kind)
+        answer = self._post("duty", request, m.DutyResponse)
+        return answer.granted, answer.reason
 
     def duty_done(self, kind: str, state: Version, result: dict[str, Any]) -> list[str]:
-        """publish: result = {"version": v}; save: {"path": p}, once it is durable. Returns paths
-        of checkpoints that are not needed any more."""
-        return self._post("duty_done", kind=kind, **state.to_json(), result=result)["removable"]
+        """Report a publish with `{"version": number}`, or a durable save with `{"path": folder}`.
+        Returns the checkpoint folders that the caller may remove."""
+        request = m.DutyDoneRequest(self.member, state.step, state.history_id, kind, result)
+        return self._post("duty_done", request, m.DutyDoneResponse).removable
 
     def unusable(self, path: str, reason: str) -> None:
-        """The checkpoint at `path` is damaged: ask again for what to load."""
-        self._post("unusable", path=path, reason=reason)
-
-    def policy_version(self) -> int | None:
-        """The newest version that was announced."""
-        published = self.status()["published"]
-        return None if published is None else published["version"]
+        """Report a damaged checkpoint. `attach` and `begin` then name an earlier one."""
+        self._post("unusable", m.UnusableRequest(self.member, path, reason), dict)
 
     def live(self, state: Version, phase: str, deadline_s: float) -> None:
-        self._post("live", deadline_s, **state.to_json(), phase=phase)
-
-    def refused(
-        self, step: int, batch_id: int, cause: str, *, numeric: bool
-    ) -> Literal["retry", "drop", "stop"]:
-        """Report a step that was not committed; `numeric`: NaN and the like."""
-        return self._post(
-            "refused",
-            step=step,
-            batch_id=batch_id,
-            cause=cause,
-            numeric=numeric,
-            attempt=secrets.token_hex(8),
-        )["action"]
+        """Send a heartbeat."""
+        request = m.HeartbeatRequest(self.member, state.step, state.history_id, phase)
+        self._post("live", request, dict, deadline_s)
 
     def ask_exit(self, reason: str, deadline_s: float) -> Literal["exit", "leave"]:
-        """This process's group was told to end: the job stops at the next step boundary, or
-        this group leaves at its own."""
-        body = {"reason": reason, "replica_id": self.member.replica_id}
-        return self._rpc.post("/v1/ledger/exit", body, deadline_s=deadline_s)["action"]
+        """Report that this group was told to end. At the next step boundary the whole job stops
+        ("exit"), or only this group ("leave")."""
+        request = m.ExitRequest(reason, self.member.replica_id)
+        return self._post("exit", request, m.ExitResponse, deadline_s).action
 
     def status(self) -> dict[str, Any]:
         return self._rpc.get("/v1/ledger/status", deadline_s=self._deadline_s)
 
-    def dead_groups(self, deadline_s: float) -> set[int]:
-        """Replica ids of groups none of whose processes lives, as far as the ledger knows."""
-        members = self._rpc.get("/v1/ledger/status", deadline_s=deadline_s)["members"]
-        living = {m["replica_id"] for m in members if m["alive"]}
-        return {m["replica_id"] for m in members} - living
+    def policy_version(self) -> int | None:
+        """The number of the newest published policy."""
+        published = self.status()["published"]
+        return None if published is None else published["version"]
 
-    def _post(self, name: str, deadline_s: float | None = None, **body: Any) -> Any:
-        return self._rpc.post(
-            f"/v1/ledger/{name}",
-            {"member": self._member, **body},
-            deadline_s=deadline_s or self._deadline_s,
-        )
+    def dead_groups(self, deadline_s: float) -> set[int]:
+        """Replica ids of the groups that the ledger knows and that have no live process."""
+        members = self._rpc.get("/v1/ledger/status", deadline_s=deadline_s)["members"]
+        alive = {member["replica_id"] for member in members if member["alive"]}
+        return {member["replica_id"] for member in members} - alive
+
+    def _post(
+        self, route: str, request: msgspec.Struct, response: type[T], deadline_s: float = 0.0
+    ) -> T:
+        deadline_s = deadline_s or self._deadline_s
+        body = self._rpc.post(f"/v1/ledger/{route}", _encode(request), deadline_s=deadline_s)
+        return msgspec.convert(body, response)
+
+
+def _encode(request: msgspec.Struct) -> dict[str, Any]:
+    return msgspec.to_builtins(request, enc_hook=np.generic.item)  # metrics may be NumPy scalars
 
 
 class LiveBeats:
-    """Tells the ledger every `interval_s` from a side thread that this process lives."""
+    """Sends the ledger a heartbeat every `interval_s` from a background thread."""
 
     def __init__(self, client: LedgerClient, interval_s: float = 2.0) -> None:
         self._client, self._interval_s = client, interval_s
-        self._now: tuple[Version, str] | None = None
+        self._current: tuple[Version, str] | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ledger-live", daemon=True)
 
@@ -224,8 +182,8 @@ class LiveBeats:
         self._thread.start()
 
     def update(self, state: Version, phase: str) -> None:
-        """What the next beats say."""
-        self._now = (state, phase)
+        """Set what the next heartbeats report."""
+        self._current = (state, phase)
 
     def stop(self) -> None:
         self._stop.set()
@@ -234,14 +192,9 @@ class LiveBeats:
 
     def _run(self) -> None:
         while not self._stop.wait(self._interval_s):
-            assert self._now is not None
-            state, phase = self._now
+            assert self._current is not None
             try:
-                self._client.live(state, phase, deadline_s=self._interval_s)
+                self._client.live(*self._current, deadline_s=self._interval_s)
             except (RoleUnreachable, RoleRefused) as e:
-                # The ledger may be restarting; the training loop's own calls decide.
-                logger.debug("live beat: %s", e)
-
-
-def _checkpoint(answer: dict[str, Any] | None) -> CheckpointRef | None:
-    return None if answer is None else CheckpointRef(**answer)
+                # The ledger may be restarting. If it stays down, the training loop's calls fail.
+                logger.debug("heartbeat to the ledger failed: %s", e)

@@ -1,4 +1,4 @@
-"""The journal's SQLite file: schema, durable transactions, error kinds."""
+"""The journal's SQLite file: its schema, durable transactions, and errors."""
 
 from __future__ import annotations
 
@@ -20,15 +20,16 @@ from torchtitan_rl_ft.run_folder import fsync_dir
 FILE_NAME = "journal.sqlite"
 SCHEMA_VERSION = 2
 BUSY_TIMEOUT_S = 30.0
-"""How long a write waits for another program that has locked the file (a backup, a browser): longer
-than such a lock takes, since failing ends the run, and within recovery.rank_silence_timeout_s."""
+"""How long a write waits while another program, such as a backup, locks the file. A failed write
+ends the run, so this is long, but shorter than recovery.rank_silence_timeout_s."""
 
+QUICK_CHECK_MAX_BYTES = 1 << 28
 APPLICATION_ID = 0x54544A31  # "TTJ1", so that another program's database is not taken for ours
 
 SCHEMA = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 
--- The data source's position, always written together with what it stands for.
+-- The data source's position, written in one transaction with the prompts drawn up to it.
 CREATE TABLE source (id INTEGER PRIMARY KEY CHECK (id = 1), cursor TEXT NOT NULL);
 
 CREATE TABLE batches (
@@ -87,8 +88,8 @@ CREATE TABLE commits (
     quorum_id INTEGER NOT NULL,
     shares TEXT NOT NULL,             -- JSON: [group, samples, tokens] of each participant
     reporter TEXT NOT NULL,
-    adopted INTEGER NOT NULL,         -- 1: the report was lost, the state's own tail told it
-    metrics TEXT,                     -- the first report's, NULL while none has come
+    adopted INTEGER NOT NULL,         -- 1: the report was lost, and a trainer's tail supplied it
+    metrics TEXT,                     -- from the first report, NULL until one arrives
     committed_wall_s REAL NOT NULL,
     superseded_by INTEGER REFERENCES rewinds (id)
 );
@@ -117,22 +118,22 @@ CREATE TABLE members (
 ) WITHOUT ROWID;
 """
 
-# Not in journals of before: added when they are opened, ignored by what does not know it.
+# Older journals of the same SCHEMA_VERSION lack this table, so it is created on every open.
 PARTIALS = """
 CREATE TABLE IF NOT EXISTS partials (
     id INTEGER PRIMARY KEY,
     group_id INTEGER NOT NULL REFERENCES groups (id),
     sample INTEGER NOT NULL,
-    start INTEGER NOT NULL,           -- tokens of the sample before these, which stay
+    start INTEGER NOT NULL,           -- position of the first of these tokens in the sample
     output_ids BLOB NOT NULL,         -- int32
     logprobs BLOB NOT NULL,           -- float32
     versions BLOB NOT NULL,           -- int32
-    finish_reason TEXT                -- of a sample that ends with these
+    finish_reason TEXT                -- set if the sample ends with these tokens
 )
 """
 PARTIALS_INDEX = "CREATE INDEX IF NOT EXISTS partials_group ON partials (group_id)"
 
-# SQLite result codes that mean "the disk", not "the file".
+# SQLite result codes that mean a failed write rather than a damaged file.
 _WRITE_CODES = {
     sqlite3.SQLITE_FULL,
     sqlite3.SQLITE_IOERR,
@@ -147,12 +148,11 @@ _WRITE_CODES = {
 class Database:
     """One connection. Safe to call from several threads; `write` blocks are serialised."""
 
-    def __init__(self, path: Path | None, quick_check_limit_bytes: int = 1 << 28) -> None:
+    def __init__(self, path: Path | None) -> None:
         """Open or create `path`; None keeps everything in memory.
 
-        A file up to `quick_check_limit_bytes` has all its pages checked now; pages of a larger
-        one are checked as they are read, and each payload against its digest.
-        Raises JournalCorrupt, JournalWriteError.
+        All pages of a file up to QUICK_CHECK_MAX_BYTES are checked now. In a larger file, damage is
+        found when it is read. Raises JournalCorrupt, JournalWriteError.
         """
         self._path = path
         self._lock = threading.RLock()
@@ -175,8 +175,8 @@ class Database:
                 self._db.execute("PRAGMA foreign_keys=ON")
                 self._db.execute(f"PRAGMA journal_size_limit={64 << 20}")
                 self._create_schema()
-                if not fresh and path is not None:
-                    self._check_pages(path, quick_check_limit_bytes)
+                if not fresh and path and path.stat().st_size <= QUICK_CHECK_MAX_BYTES:
+                    check_pages(self._db, self.where)
             if path is not None:
                 fsync_dir(path.parent)  # SQLite does it for the WAL, not for a new database
                 fsync_dir(path.parent.parent)
@@ -189,7 +189,7 @@ class Database:
         return str(self._path) if self._path else "the in-memory journal"
 
     def _create_schema(self) -> None:
-        """Create the tables unless they are there: one transaction, so never half of them."""
+        """Create the tables in one transaction, unless they exist."""
         self._db.execute("BEGIN IMMEDIATE")
         version = self._db.execute("PRAGMA user_version").fetchone()[0]
         tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
@@ -204,14 +204,8 @@ class Database:
         self._db.execute(PARTIALS_INDEX)
         self._db.execute("COMMIT")
 
-    def _check_pages(self, path: Path, limit_bytes: int) -> None:
-        if path.stat().st_size > limit_bytes:
-            return
-        check_pages(self._db, self.where)
-
     def take_over(self) -> int:
-        """Become the writer: later writes of any earlier owner are refused. Returns the
-        owner's number, counted from 1."""
+        """Become the writer and fence earlier owners out. Returns the owner's number, from 1."""
         with self.write() as db:
             row = db.execute("SELECT value FROM meta WHERE key = 'owner'").fetchone()
             owner = int(row[0]) + 1 if row else 1
@@ -233,7 +227,7 @@ class Database:
                 self._db.execute("COMMIT")
             except BaseException:
                 if self._db.in_transaction:
-                    with contextlib.suppress(sqlite3.Error):  # the first error is the one to tell
+                    with contextlib.suppress(sqlite3.Error):  # report the first error
                         self._db.execute("ROLLBACK")
                 raise
 
@@ -242,7 +236,9 @@ class Database:
             return
         row = self._db.execute("SELECT value FROM meta WHERE key = 'owner'").fetchone()
         if row is None or row[0] != self._fence:
-            raise JournalFenced(f"{self.where} was taken over by a newer owner; this one stops")
+            raise JournalFenced(
+                f"{self.where} was taken over by a newer process; this one must stop"
+            )
 
     def all(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
         with self._lock, self._errors("read"):
@@ -262,16 +258,16 @@ class Database:
             self._db.close()
 
     @contextlib.contextmanager
-    def _errors(self, doing: str) -> Generator[None]:
+    def _errors(self, action: str) -> Generator[None]:
         try:
             yield
         except sqlite3.IntegrityError:
-            raise  # the caller's mistake, not the file's
+            raise  # a bug in the caller, not a damaged file
         except sqlite3.Error as e:
-            raise sqlite_error(e, doing, self.where) from e
+            raise sqlite_error(e, action, self.where) from e
 
 
-_MEND = "restore it from a copy, or move it away and start the run afresh"
+_REMEDY = "restore it from a copy, or move it away and start the run afresh"
 
 
 def check_format(db: sqlite3.Connection, where: str) -> None:
@@ -288,25 +284,25 @@ def check_format(db: sqlite3.Connection, where: str) -> None:
 
 
 def check_pages(db: sqlite3.Connection, where: str) -> None:
-    """Look at all pages. Raises JournalCorrupt."""
+    """Raises JournalCorrupt if a page is damaged."""
     found = db.execute("PRAGMA quick_check(1)").fetchone()[0]
     if found != "ok":
-        raise JournalCorrupt(f"{where} is damaged ({found}): {_MEND}")
+        raise JournalCorrupt(f"{where} is damaged ({found}): {_REMEDY}")
 
 
-def sqlite_error(e: sqlite3.Error, doing: str, where: str) -> JournalError:
-    """The journal's error for one of SQLite's."""
+def sqlite_error(e: sqlite3.Error, action: str, where: str) -> JournalError:
+    """Translate an error of SQLite."""
     code = getattr(e, "sqlite_errorcode", 0) & 0xFF
     if code == sqlite3.SQLITE_BUSY:
         return JournalWriteError(
-            f"cannot {doing} {where}: another program has had it locked for {BUSY_TIMEOUT_S:g} s. "
+            f"cannot {action} {where}: another program has had it locked for {BUSY_TIMEOUT_S:g} s. "
             "Nothing was changed; end that program, then start the job again"
         )
     if code in _WRITE_CODES or isinstance(e, sqlite3.DataError):
         return JournalWriteError(
-            f"cannot {doing} {where}: {e}. Nothing was changed; free space or repair the disk, "
+            f"cannot {action} {where}: {e}. Nothing was changed; free space or repair the disk, "
             "then start the job again"
         )
     if code in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
-        return JournalCorrupt(f"{where} is not a readable journal ({e}): {_MEND}")
-    return JournalError(f"cannot {doing} {where}: {e}")
+        return JournalCorrupt(f"{where} is not a readable journal ({e}): {_REMEDY}")
+    return JournalError(f"cannot {action} {where}: {e}")

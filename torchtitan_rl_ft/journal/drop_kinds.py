@@ -1,8 +1,7 @@
-"""Reasons to drop a prompt group, by kind: what `metrics.jsonl` counts."""
+"""Classifies the reasons for dropping a prompt group, for the counts in `metrics.jsonl`."""
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable
 
@@ -13,7 +12,7 @@ GENERATION = "generation"
 REWARD = "reward"
 CRASHED = "crashed"
 
-_BEGINNINGS = {
+_KIND_BY_START = {
     f"{TOO_OLD}:": "too_old",
     f"{TOO_LONG}:": "too_long",
     f"{FILTER}:": "filtered",
@@ -23,22 +22,20 @@ _BEGINNINGS = {
 }
 
 OTHER = "refused"
-"""Dropped with its batch, which no trainer can use, or by hand."""
+"""Any other reason, usually that trainers refused the group's whole batch."""
 
-KINDS = (*_BEGINNINGS.values(), OTHER)
+KINDS = (*_KIND_BY_START.values(), OTHER)
 
 PREFIX = "dropped_groups/"
-_SPLIT = re.compile("|".join(map(re.escape, _BEGINNINGS)))
 
 
 def kind(reason: str) -> str:
     """One of KINDS."""
-    found = _SPLIT.match(reason)
-    return OTHER if found is None else _BEGINNINGS[found.group()]
+    return next((k for start, k in _KIND_BY_START.items() if reason.startswith(start)), OTHER)
 
 
 def by_kind(reasons: Iterable[tuple[str, int]]) -> Counter[str]:
-    """Counts by kind of counts by reason."""
+    """Sum (reason, count) pairs by kind."""
     found: Counter[str] = Counter()
     for reason, count in reasons:
         found[kind(reason)] += count

@@ -1,7 +1,7 @@
-"""Files of dumped samples: safetensors whose metadata is JSON, written atomically, no pickle.
+"""Dump files: safetensors with JSON metadata, written atomically.
 
-Anything that reads safetensors reads them. Texts are a JSON document in a uint8 tensor, because
-safetensors limits the size of its header.
+Texts are stored as a JSON document in a uint8 tensor, because safetensors limits the size of its
+header.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from torchtitan_rl_ft.run_folder import write_atomic
 
 DUMP_FORMAT = 1
 SAMPLE_INDICES = "sample_indices"
-"""Key of a subsampled batch's meta: where its samples were in the dumped one."""
+"""In the `meta` of a subsampled batch: the positions of its samples in the dumped batch."""
 
 _KEY = "dump"
 _MAX_HEADER_BYTES = 100_000_000  # safetensors' own limit
 
 
 class DumpInvalid(Exception):
-    """The file is missing, damaged, or no dump of the wanted kind. One line that names it."""
+    """The file is missing, damaged, or not a dump of the expected kind."""
 
 
 class DumpWriteError(Exception):
-    """A dump could not be written. One line that names it."""
+    """A dump could not be written."""
 
 
 def write_dump(path: Path, kind: str, head: dict[str, Any], arrays: dict[str, np.ndarray]) -> None:
-    """Replace `path` by a dump. Raises DumpWriteError."""
+    """Write a dump to `path`, replacing any file there. Raises DumpWriteError."""
     text = json.dumps({"kind": kind, "format": DUMP_FORMAT, **head}, sort_keys=True)
     data = save({k: np.ascontiguousarray(v) for k, v in arrays.items()}, metadata={_KEY: text})
     try:
@@ -43,7 +43,7 @@ def write_dump(path: Path, kind: str, head: dict[str, Any], arrays: dict[str, np
 
 
 def read_head(path: Path, kind: str) -> dict[str, Any]:
-    """What the dump says of itself, without its arrays. Raises DumpInvalid."""
+    """The metadata of a dump, without reading its arrays. Raises DumpInvalid."""
     try:
         with open(path, "rb") as f:
             size = int.from_bytes(f.read(8), "little")
@@ -54,14 +54,14 @@ def read_head(path: Path, kind: str) -> dict[str, Any]:
 
 
 def read_dump(path: Path, kind: str) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
-    """(head, arrays) of a dump. Raises DumpInvalid."""
+    """The metadata and arrays of a dump. Raises DumpInvalid."""
     try:
         data = path.read_bytes()
         arrays = load(data)
     except OSError as e:
         raise DumpInvalid(f"cannot read the dump {path}: {e.strerror or e}") from e
     except (SafetensorError, KeyError, ValueError) as e:
-        raise DumpInvalid(f"{path} is no whole dump: {e}") from e
+        raise DumpInvalid(f"{path} is not a complete dump: {e}") from e
     return _head(path, kind, data[8 : 8 + int.from_bytes(data[:8], "little")]), arrays
 
 
@@ -70,10 +70,10 @@ def _head(path: Path, kind: str, header: bytes) -> dict[str, Any]:
         head = json.loads(json.loads(header)["__metadata__"][_KEY])
         found = head["kind"], head["format"]
     except (ValueError, KeyError, TypeError) as e:
-        raise DumpInvalid(f"{path} is no whole dump: {type(e).__name__}: {e}") from e
+        raise DumpInvalid(f"{path} is not a complete dump: {type(e).__name__}: {e}") from e
     if found != (kind, DUMP_FORMAT):
         raise DumpInvalid(
-            f"{path} is a {found[0]} dump of format {found[1]}, wanted is a {kind} dump of format "
+            f"{path} is a {found[0]} dump of format {found[1]}; expected a {kind} dump of format "
             f"{DUMP_FORMAT}"
         )
     return head

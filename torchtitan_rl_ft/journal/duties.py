@@ -1,7 +1,6 @@
-"""Duties of the ledger: what one process does for all (publish, save), under a lease.
+"""Leases on duties: the publishes and saves that one replica group does for all.
 
-Who holds a duty and whether it is done is durable (the journal's table); leases and offers are
-of this life of the ledger.
+The journal stores who holds a duty and whether it is done. Lease times are kept in memory.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.version import Version
 
 LEASE_S = 60.0
-OFFER_AGAIN_S = 5.0  # a duty that was offered cuts the same member's long poll no sooner
+OFFER_AGAIN_S = 5.0  # the shortest time between two offers of a duty to one member
 
-DutyKey = tuple[str, Version, int]  # kind, state, era
+DutyKey = tuple[str, Version, int]  # kind, version, era (see `_key`)
 
 
 class Lease(NamedTuple):
@@ -26,7 +25,7 @@ class Lease(NamedTuple):
 
 
 class Duties:
-    """Holders, leases and offers. Who may hold a duty is decided in protocol.py."""
+    """The state of all duties. `protocol.decide_duty` decides who may hold one."""
 
     def __init__(
         self, journal: Journal, members: Members, *, lease_s: float, mono_s: Callable[[], float]
@@ -38,19 +37,18 @@ class Duties:
         self._offered: dict[tuple[str, Version], float] = {}
 
     def view(self, kind: str, state: Version) -> DutyView | None:
-        """The duty as the rules see it; None: nobody has held it."""
+        """None if the duty was never granted."""
         key = self._key(kind, state)
         row = self._journal.duty(*key)
         if row is None:
             return None
         holder, done = row
         lease = self._leases.get(key)
-        # A holder known from an earlier life of the ledger gets one whole lease.
+        # A holder from before a restart of the ledger gets one full lease.
         until = lease.until_mono_s if lease else self._opened_mono_s + self._lease_s
         return DutyView(holder, self._members.alive(holder), until - self._mono_s(), done)
 
     def grant(self, kind: str, state: Version, uuid: str) -> None:
-        """`uuid` holds the duty from now on, for one lease."""
         key = self._key(kind, state)
         known = self._journal.duty(*key)
         if known is None or known[0] != uuid:
@@ -65,19 +63,19 @@ class Duties:
         self._leases.pop(key, None)
 
     def reopen(self, kind: str, state: Version) -> None:
-        """It is due again, if it was done."""
+        """Make a finished duty due again."""
         if (duty := self.view(kind, state)) is not None and duty.done:
             self._journal.reopen_duty(*self._key(kind, state))
 
     def renew(self, uuid: str) -> None:
-        """A beat of a holder."""
+        """Extend all leases of a member."""
         until = self._mono_s() + self._lease_s
         for key, lease in self._leases.items():
             if lease.holder == uuid:
                 self._leases[key] = Lease(uuid, until)
 
     def offer(self, uuid: str, state: Version) -> bool:
-        """Whether a duty of `state` may be offered to `uuid` again; from now on it was."""
+        """Record an offer of a duty to `uuid`. False if the previous offer is too recent."""
         now = self._mono_s()
         if now - self._offered.get((uuid, state), -OFFER_AGAIN_S) < OFFER_AGAIN_S:
             return False
@@ -85,11 +83,12 @@ class Duties:
         self._offered[uuid, state] = now
         return True
 
-    def in_hand(self, kind: str) -> set[Version]:
-        """States for which somebody holds a duty of this kind."""
+    def leased(self, kind: str) -> set[Version]:
+        """The versions for which a duty of this kind is leased."""
         return {state for held, state, _ in self._leases if held == kind}
 
     def _key(self, kind: str, state: Version) -> DutyKey:
-        """After a rewind the same state is published anew: serving holds a later policy. A
-        saved checkpoint stays saved."""
-        return kind, state, self._journal.era if kind == PUBLISH else 0
+        """A version must be published again after a rewind, because serving has a later policy by
+        then. So the key of a publish includes the number of rewinds, and that of a save does not.
+        """
+        return kind, state, self._journal.rewinds if kind == PUBLISH else 0

@@ -1,4 +1,4 @@
-"""What can go wrong with a journal. Each message says what, where and how to mend it."""
+"""Errors of the journal."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ class JournalError(Exception):
 
 
 class JournalBusy(JournalError):
-    """Another living process owns this run folder's journal."""
+    """Another live process owns this run folder's journal."""
 
 
 class JournalFenced(JournalError):
@@ -24,4 +24,4 @@ class JournalWriteError(JournalError):
 
 
 class JournalStateError(JournalError):
-    """The request does not fit the state of the group, batch or commit it names."""
+    """The request conflicts with the state of the prompt group, batch or commit that it names."""

@@ -1,7 +1,6 @@
-"""When a job stops early, at a step boundary, to be started again.
+"""Decides when a job stops early, at a step boundary, so that it can be started again.
 
-The ledger decides it, once for all ranks: what one rank's clock or signal says is only asked of
-it. `decide_exit` is the pure rule; `Exits` keeps what was asked, and by whom.
+The ledger decides once for all ranks. A rank that gets a signal only asks the ledger.
 """
 
 from __future__ import annotations
@@ -11,25 +10,26 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.run_folder import write_atomic
 
-REQUEUE, LEFT = "requeue", "left"
-"""Outcomes of `next` that mean: start again. The job stops; this group alone leaves."""
+REQUEUE: Final = "requeue"  # the outcome of a job that stops in order to be started again
+LEFT: Final = "left"  # the outcome of one replica group that leaves a running job
 
 AUTORESUME_FILE = "autoresume.request"
 
 
 @dataclass(frozen=True)
 class ExitRules:
-    """None: no such rule."""
+    """None turns a rule off."""
 
     duration_s: float | None = None
     interval: int | None = None
     autoresume_interval: int | None = None
     min_replica_size: int = 1
-    """Groups that must stay when one leaves; else the whole job stops."""
+    """A group may leave only if this many stay. Otherwise the whole job stops."""
 
     @classmethod
     def of(cls, recovery: RecoverySection, min_replica_size: int) -> ExitRules:
@@ -53,11 +53,11 @@ def decide_exit(
     asked: str | None,
     requested: Callable[[], bool],
 ) -> str | None:
-    """Why the job stops at the boundary after commit `step`; None: it goes on.
+    """The reason to stop the job after the commit of `step`, or None to continue.
 
-    `elapsed_s`: since the job's start, by the one clock of the ledger's host. `asked`: the reason
-    of who has asked. `requested`: is there a request to stop; called only at the steps that look
-    for one. After the last step nothing is left to start again for: only who has asked is heard.
+    `elapsed_s` is the job's age on the ledger's host. `asked` is the reason of an explicit request.
+    `requested` looks for the autoresume file and is called only at its interval. After the last
+    step nothing is left to resume, so only `asked` counts.
     """
     if asked is not None:
         return asked
@@ -74,49 +74,44 @@ def decide_exit(
 
 
 class RequestFile:
-    """A request to stop that a scheduler leaves as a file. It counts once."""
+    """A file with which a scheduler asks the job to stop. It counts once."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def there(self) -> bool:
+    def exists(self) -> bool:
         return self._path.exists()
 
     def take(self) -> None:
-        """It is honoured: the job that goes on does not find it again."""
-        if self.there():
+        """Rename the file, so that the resumed job does not stop again."""
+        if self.exists():
             os.replace(self._path, self._path.with_name(self._path.name + ".taken"))
 
 
 @dataclass(frozen=True)
 class ExitNote:
-    """The decision, durable: a ledger that is killed between it and the job's end goes on with
-    it, and the supervisor reads it. Only the job `attempt` heeds it."""
+    """The decision to stop, on disk for the supervisor and for a restarted ledger of this job."""
 
     path: Path
-    attempt: str
+    job_id: str
 
     def write(self, step: int, reason: str) -> None:
-        data = {"attempt": self.attempt, "step": step, "reason": reason}
+        data = {"attempt": self.job_id, "step": step, "reason": reason}
         write_atomic(self.path, json.dumps(data).encode() + b"\n")
 
     def read(self) -> tuple[int, str] | None:
-        """The step and the reason of this job's exit."""
+        """The step and reason of the exit; None if there is no note from this job."""
         try:
             data = json.loads(self.path.read_bytes())
         except FileNotFoundError:
             return None
-        if data["attempt"] != self.attempt:
+        if data["attempt"] != self.job_id:
             return None
         return int(data["step"]), str(data["reason"])
 
 
-def never() -> bool:
-    return False
-
-
 class Exits:
-    """What was asked, who leaves, and who is in the middle of a step."""
+    """Tracks requests to stop, groups that leave, and members that are in a step."""
 
     def __init__(
         self,
@@ -130,11 +125,11 @@ class Exits:
         self.asked: str | None = None
         self._elapsed_s, self._request, self._note = elapsed_s, request, note
         self._leaving: dict[str, str] = {}  # uuid -> reason
-        self._in_step: set[str] = set()  # uuids that were given a batch and are not back yet
+        self._in_step: set[str] = set()  # uuids that got a batch and have not returned
         self._has_trained = False
 
     def settled(self) -> str | None:
-        """Why this very job was stopped in an earlier life of the ledger."""
+        """The reason, if this job decided to stop before the ledger restarted."""
         found = self._note.read() if self._note is not None else None
         return found[1] if found is not None else None
 
@@ -147,13 +142,12 @@ class Exits:
             last_step=last_step,
             elapsed_s=self._elapsed_s(),
             asked=self.asked,
-            requested=self._request.there if self._request is not None else never,
+            requested=lambda: self._request is not None and self._request.exists(),
         )
 
     def due_between_steps(self, step: int, last_step: int | None) -> str | None:
-        """Why the job stops while nobody is in the middle of a step: it was asked to, or its time
-        is over. The latter not before a first step, so that a job that is started again and again
-        gets on."""
+        """The reason to stop between steps: a request, or the time limit. The limit applies only
+        after a first commit, so that a job that is requeued repeatedly still makes progress."""
         duration_s = self.rules.duration_s if self._has_trained else None
         return decide_exit(
             ExitRules(duration_s=duration_s),
@@ -161,7 +155,7 @@ class Exits:
             last_step=last_step,
             elapsed_s=self._elapsed_s(),
             asked=self.asked,
-            requested=never,
+            requested=lambda: False,
         )
 
     def settle(self, step: int, reason: str) -> None:
@@ -172,14 +166,16 @@ class Exits:
             self._request.take()
 
     def ask(self, reason: str) -> None:
-        """The first reason stays."""
+        """Request a stop. The first reason wins."""
         self.asked = self.asked or reason
 
     def ask_leave(
         self, uuids: Collection[str], stay: Mapping[int, Collection[str]], reason: str
     ) -> bool:
-        """The processes `uuids` of one group want to leave. `stay`: by replica id, the processes
-        of other groups that hold the state. False when too few would be left."""
+        """Let the members `uuids` of one group leave. False if too few groups would remain.
+
+        `stay` has the members of the other groups that hold the weights, by replica id.
+        """
         left = [g for g, others in stay.items() if not set(others) <= self._leaving.keys()]
         if len(left) < max(1, self.rules.min_replica_size):
             return False
@@ -188,17 +184,16 @@ class Exits:
         return True
 
     def leaves(self, uuid: str) -> str | None:
-        """Why this process, which is at a boundary, leaves; None: it stays."""
+        """The reason why this member must leave, or None."""
         return self._leaving.get(uuid)
 
-    def begins(self, uuid: str) -> None:
+    def begins_step(self, uuid: str) -> None:
         self._in_step.add(uuid)
 
-    def rests(self, uuid: str) -> None:
-        """It is at a step boundary."""
+    def ends_step(self, uuid: str) -> None:
         self._in_step.discard(uuid)
 
     def idle(self, living: Collection[str]) -> bool:
-        """Nobody who lives is in the middle of a step."""
+        """Whether no live member is in a step."""
         self._in_step &= set(living)
         return not self._in_step

@@ -1,4 +1,4 @@
-"""The journal's commit history: a chain of commits, its plan, and what was superseded."""
+"""The journal's commit history: the chain, the plan, and superseded commits."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.database import Database
@@ -16,7 +18,7 @@ from torchtitan_rl_ft.journal.registry import Registry
 from torchtitan_rl_ft.version import Version
 
 _UNKNOWN = ""
-"""The token, or the digest, of a step before the one that the history began after."""
+"""The history id and batch digest of the steps before an in-memory journal's first checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -32,25 +34,31 @@ class Commit:
 
 
 class History(Registry):
-    """Commits are appended and superseded, never erased. Whether a commit or a rewind is right
-    is decided by `protocol`; here only the chain itself is guarded."""
+    """Appends and supersedes commits; never erases one.
+
+    This class only keeps the chain intact. `protocol.py` decides whether to commit or rewind.
+    """
 
     def __init__(self, db: Database, events: EventSink, wall_s: Callable[[], float]) -> None:
         super().__init__(db, events, wall_s)
-        self._base_batch_id = 0  # the last batch of which nothing else is known
+        self._base_batch_id = 0  # the last batch before `begin_after`
         self._load()
 
     def _load(self) -> None:
-        """The living chain and the plan are kept in memory as well: decisions need them often."""
-        self._tokens = [GENESIS]
+        """Copy the chain and the plan into memory, where every request reads them.
+
+        Both grow with the run, by about 370 bytes a step. They are not trimmed: a late report or an
+        old checkpoint is judged by the history id of its step, however old that is.
+        """
+        self._history_ids = [GENESIS]
         for step, token in self._db.all(
             "SELECT step, token FROM commits WHERE superseded_by IS NULL ORDER BY step"
         ):
-            if step != len(self._tokens):
+            if step != len(self._history_ids):
                 raise JournalCorrupt(
-                    f"{self._db.where}: the history lacks step {len(self._tokens)}"
+                    f"{self._db.where}: the history lacks step {len(self._history_ids)}"
                 )
-            self._tokens.append(token)
+            self._history_ids.append(token)
         self._plan = {
             step: BatchRef(batch_id, digest_)
             for step, batch_id, digest_ in self._db.all(
@@ -61,56 +69,60 @@ class History(Registry):
         self._freed_through = int(self._meta("freed_through") or 0)
 
     def begin_after(self, state: Version, batch: BatchRef | None) -> None:
-        """Go on from `state`, whose last batch was `batch`, if known: what came before is final.
-        Possible until something is sealed. Raises JournalStateError."""
-        with self._mutex:
+        """Start an empty journal at `state`, whose last batch was `batch` (None if unknown).
+
+        The steps up to `state` are final. Raises JournalStateError once a batch is sealed.
+        """
+        with self._change():
             if not self.unwritten:
-                raise JournalStateError(f"the history goes on from step {self.tip.step}")
+                raise JournalStateError(f"the journal is already in use at step {self.tip.step}")
             with self._db.write() as db:
                 db.execute("DELETE FROM checkpoints")
             self._checkpoints = self._load_checkpoints()
             nothing = BatchRef(0, _UNKNOWN)
             last = nothing if batch is None else batch
             self._base_batch_id = last.batch_id
-            self._tokens = [GENESIS, *[_UNKNOWN] * state.step]
-            self._tokens[state.step] = state.token
+            self._history_ids = [GENESIS, *[_UNKNOWN] * state.step]
+            self._history_ids[state.step] = state.history_id
             self._plan = {step: nothing for step in range(1, state.step)}
             if not state.fresh:
                 self._plan[state.step] = last
             self._freed_through = state.step
-        self._changed()
 
     @property
     def unwritten(self) -> bool:
-        """Nothing was sealed, and so nothing was committed."""
+        """Whether no batch was sealed yet."""
         return self._db.one("SELECT 1 FROM batches LIMIT 1") is None
 
     @property
     def tokens(self) -> Sequence[str]:
-        """tokens[k]: the token after k commits of the living chain. Do not change it."""
-        return self._tokens
+        """The history ids of the chain, by step. Read-only."""
+        return self._history_ids
 
     @property
     def plan(self) -> Mapping[int, BatchRef]:
-        """step -> sealed batch, trained steps included. Do not change it."""
+        """The sealed batch of each step, trained steps included. Read-only."""
         return self._plan
 
     @property
     def tip(self) -> Version:
-        return Version(len(self._tokens) - 1, self._tokens[-1])
+        return Version(len(self._history_ids) - 1, self._history_ids[-1])
+
+    def on_chain(self, version: Version) -> bool:
+        return version.step <= self.tip.step and self.tokens[version.step] == version.history_id
 
     def head(self) -> BatchRef | None:
         """The sealed batch to train next."""
-        return self._plan.get(len(self._tokens))
+        return self._plan.get(len(self._history_ids))
 
     @property
     def sealed_ahead(self) -> int:
-        """Sealed batches that wait to be trained."""
+        """The number of sealed batches that wait to be trained."""
         return len(self._plan) - self.tip.step
 
     @property
     def freed_through(self) -> int:
-        """A durable checkpoint covers the steps up to this one: they are final."""
+        """The last step whose batch is freed. The chain cannot be rewound below it."""
         return self._freed_through
 
     def commit(
@@ -120,15 +132,14 @@ class History(Registry):
         reporter: str,
         metrics: Mapping[str, Any] | None,
         adopted: bool = False,
-    ) -> int:
-        """Append a commit that continues the tip; returns its id."""
-        with self._mutex:
+    ) -> None:
+        """Append a commit that continues the tip."""
+        with self._change():
             ref = BatchRef(record.batch_id, record.digest)
-            follows = Version(record.step - 1, record.prev_token) == self.tip
-            if not follows or self._plan.get(record.step) != ref:
+            if record.parent != self.tip or self.head() != ref:
                 raise JournalStateError(f"commit of step {record.step} does not continue the tip")
             with self._db.write() as db:
-                commit_id = db.execute(
+                db.execute(
                     "INSERT INTO commits (step, batch_id, digest, prev_token, token,"
                     " participants, quorum_id, shares, reporter, adopted, metrics,"
                     " committed_wall_s) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -146,11 +157,11 @@ class History(Registry):
                         None if metrics is None else json.dumps(dict(metrics)),
                         self._wall_s(),
                     ),
-                ).lastrowid
-                emit = self._outbox.put(
+                )
+                self._outbox.put(
                     db,
                     Kind.COMMIT,
-                    cause="a lost report, told by the state itself" if adopted else None,
+                    cause="recovered from a lost report" if adopted else None,
                     step=record.step,
                     batch=record.batch_id,
                     token=record.token,
@@ -159,33 +170,27 @@ class History(Registry):
                     shares=record.shares,
                     reporter=reporter,
                 )
-            assert commit_id is not None
-            self._tokens.append(record.token)
-        emit()
-        self._changed()
-        return commit_id
+            self._history_ids.append(record.token)
 
     def confirm(
         self, record: CommitRecord, *, reporter: str, metrics: Mapping[str, Any] | None
     ) -> None:
-        """Another group told of a commit; its metrics are kept when the commit has none."""
+        """Record another group's report of a commit, and its metrics if the commit has none."""
         row = self._db.one(
             "SELECT id, metrics FROM commits WHERE superseded_by IS NULL AND step = ?", record.step
         )
         if row is None:
             raise JournalStateError(f"step {record.step} is not committed")
-        if row[1] is None and metrics is not None:
-            with self._db.write() as db:
-                db.execute(
-                    "UPDATE commits SET metrics = ? WHERE id = ?",
-                    (json.dumps(dict(metrics)), row[0]),
-                )
-        self._events.emit(Kind.CONFIRM, step=record.step, token=record.token, reporter=reporter)
-        self._changed()
+        with self._change():
+            if row[1] is None and metrics is not None:
+                with self._db.write() as db:
+                    text = json.dumps(dict(metrics))
+                    db.execute("UPDATE commits SET metrics = ? WHERE id = ?", (text, row[0]))
+            self._events.emit(Kind.CONFIRM, step=record.step, token=record.token, reporter=reporter)
 
     def rewind(self, to_step: int, *, reason: str, member: str) -> None:
         """Supersede the commits after `to_step`. Their rows and the plan stay."""
-        with self._mutex:
+        with self._change():
             from_step = self.tip.step
             if not self._freed_through <= to_step < from_step:
                 raise JournalStateError(f"cannot rewind from step {from_step} to {to_step}")
@@ -199,7 +204,7 @@ class History(Registry):
                     "UPDATE commits SET superseded_by = ? WHERE superseded_by IS NULL AND step > ?",
                     (rewind_id, to_step),
                 )
-                emit = self._outbox.put(
+                self._outbox.put(
                     db,
                     Kind.SUPERSEDE,
                     cause=reason,
@@ -207,24 +212,22 @@ class History(Registry):
                     from_step=from_step,
                     to_step=to_step,
                 )
-            del self._tokens[to_step + 1 :]
-        emit()
-        self._changed()
+            del self._history_ids[to_step + 1 :]
 
     @property
     def known_history(self) -> bool:
         return self.tip.step > 0 or self._db.one("SELECT 1 FROM commits LIMIT 1") is not None
 
     @property
-    def era(self) -> int:
-        """How often the history was rewound."""
+    def rewinds(self) -> int:
+        """How often the chain was rewound."""
         return self._number("SELECT count(*) FROM rewinds")
 
     def last_commit_id(self) -> int:
         return self._number("SELECT coalesce(max(id), 0) FROM commits")
 
     def commits_after(self, commit_id: int) -> list[Commit]:
-        """All commits with a later id, superseded ones too, in the order they came."""
+        """All commits with a higher id, superseded ones included, oldest first."""
         rows = self._db.all(
             "SELECT id, step, batch_id, digest, prev_token, token, participants, quorum_id,"
             " shares, reporter, adopted, metrics, superseded_by FROM commits WHERE id > ?"
@@ -234,7 +237,7 @@ class History(Registry):
         return [
             Commit(
                 row[0],
-                CommitRecord(*row[1:8], shares=read_shares(row[8])),
+                CommitRecord(*row[1:8], shares=msgspec.json.decode(row[8], type=tuple[Share, ...])),
                 row[9],
                 bool(row[10]),
                 None if row[11] is None else json.loads(row[11]),
@@ -244,11 +247,11 @@ class History(Registry):
         ]
 
     def free_through(self, step: int) -> int:
-        """Free the batches of steps up to `step`, which a durable checkpoint covers; their rows
-        stay. Returns how many were freed. The boundary and the bytes go in one transaction.
+        """Delete the payloads of the batches up to `step`, which a durable checkpoint covers, and
+        return their number. The history up to `step` becomes final.
 
-        The history up to `step` is then final. The tip's own batch keeps its bytes until the next
-        call: `next` names it when all holders of the tip are dead.
+        The tip's batch is kept until a later call, because `decide_next` names it when all members
+        at the tip are dead.
         """
         with self._mutex:
             step = min(step, self.tip.step)
@@ -265,8 +268,3 @@ class History(Registry):
             self._freed_through = step
             self._db.reclaim()
         return freed
-
-
-def read_shares(text: str) -> tuple[Share, ...]:
-    """From a row of the commit history."""
-    return tuple(Share(*share) for share in json.loads(text))

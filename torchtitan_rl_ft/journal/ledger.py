@@ -1,7 +1,7 @@
-"""The ledger: the journal, who lives, and the exactly-once rules, applied.
+"""The ledger: applies the rules of `protocol.py` to the journal and the live trainers.
 
-The rollout role owns the one instance. Methods are plain calls on its event loop's thread;
-`service.py` puts them behind HTTP.
+The rollout role owns the only instance and calls it on its event loop's thread. `service.py`
+exposes it over HTTP.
 """
 
 from __future__ import annotations
@@ -14,28 +14,40 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+import msgspec
+
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
-from torchtitan_rl_ft.journal.checkpoints import Found
+from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
 from torchtitan_rl_ft.journal.members import LIVE_TTL_S, Members, process_gone
+from torchtitan_rl_ft.journal.messages import (
+    CommitAnswer,
+    NextBatch,
+    NextResponse,
+    Offer,
+    PublishResult,
+    SaveResult,
+    Stop,
+)
 from torchtitan_rl_ft.journal.protocol import (
     PUBLISH,
     SAVE,
     Adopt,
     AttachAnswer,
     BatchRef,
+    BeginAnswer,
     CheckpointRef,
     LedgerView,
     Outcome,
     OutcomeKind,
     Refusals,
+    RefusedAction,
     Rewind,
-    Verdict,
 )
-from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
+from torchtitan_rl_ft.journal.records import INITIAL, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.version import Version
@@ -44,7 +56,7 @@ RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
 
 
 class Ledger:
-    """Authority on the run's history. See `protocol.py` for the rules."""
+    """The authority on the run's history."""
 
     def __init__(
         self,
@@ -53,7 +65,7 @@ class Ledger:
         events: EventSink,
         metrics_path: Path,
         why_incomplete: Callable[[CheckpointRef], str | None],
-        find_checkpoints: Callable[[], Sequence[Found]] = tuple,
+        find_checkpoints: Callable[[], Sequence[CheckpointFolder]] = tuple,
         keep_checkpoints: int = 0,
         last_step: int | None = None,
         max_numeric_refusals: int = 3,
@@ -67,11 +79,10 @@ class Ledger:
         mono_s: Callable[[], float] = time.monotonic,
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
-        """`why_incomplete` says why a checkpoint cannot be loaded, `find_checkpoints` which folders
-        there are (checkpoints.py), the newest `keep_checkpoints` of which stay (0: all); no step
-        beyond `last_step` is begun. Without `publishes` nobody serves policies, so nobody is asked
-        to publish one. `exits`: when the job stops early. `of_run`: what each
-        line of the metrics tells of the whole run."""
+        """`why_incomplete` and `find_checkpoints` inspect the checkpoint folders (checkpoints.py).
+        The newest `keep_checkpoints` are kept; 0 keeps all. No step after `last_step` begins. Set
+        `publishes` to False if nothing serves policies. `exits` decides when the job stops early.
+        `of_run` returns run-wide values for each line of the metrics file."""
         self.journal = journal
         self._events, self._mono_s = events, mono_s
         self._last_step = last_step
@@ -87,15 +98,14 @@ class Ledger:
         self._metrics.flush()
         self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=mono_s)
         self._refusals = Refusals()
-        # uuid -> (attempt, action)
-        self._answered: dict[str, tuple[str, protocol.RefusedAction]] = {}
-        self._last_verdict: dict[str, str] = {}
+        self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
+        self._last_begin: dict[str, str] = {}
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
-        self._committed: tuple[Version, float] | None = None  # the newest, and when
+        self._committed: tuple[Version, float] | None = None  # the newest commit and its time
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
         self._awaited: tuple[str, Version] | None = None
-        self._pulse = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         journal.on_change(self._notify)
         if (reason := self._exits.settled()) is not None:
@@ -108,7 +118,7 @@ class Ledger:
         return self._outcome
 
     def set_outcome(self, kind: OutcomeKind, reason: str) -> None:
-        """The run is over: `next` and `begin` answer stop from now on. The first one stays."""
+        """End the run: `next` and `begin` answer stop from now on. The first outcome wins."""
         if self._outcome is None:
             self._outcome = Outcome(kind, reason)
         self._metrics.flush(final=True)
@@ -118,20 +128,20 @@ class Ledger:
         """Write a line of metrics that has waited for its evaluation."""
         self._metrics.flush()
 
-    def on_published(self, told: Callable[[int, float], None]) -> None:
-        """`told(version, push_s)`: a policy was announced, so many seconds after its commit."""
-        self._on_published = told
+    def on_published(self, callback: Callable[[int, float], None]) -> None:
+        """Call `callback(policy number, seconds since its commit)` after each publish."""
+        self._on_published = callback
 
-    # Early ends ---------------------------------------------------------------------------
+    # Early exits ----------------------------------------------------------------------------
 
     @property
     def exit_asked(self) -> bool:
-        """The job is to stop at the next step boundary: nothing new is begun."""
+        """Whether the job was asked to stop at the next step boundary."""
         return self._exits.asked is not None
 
     def ask_exit(self, reason: str, replica_id: int | None = None) -> Literal["exit", "leave"]:
-        """The whole job shall stop at the next step boundary or, when enough others hold the
-        state, the one group. May be asked again and again. Raises JournalError, OSError."""
+        """Stop the job at the next step boundary, or only the group `replica_id` if enough others
+        hold the weights. Idempotent. Raises JournalError, OSError."""
         if replica_id is not None and self.ask_leave(replica_id, reason):
             return "leave"
         self._exits.ask(reason)
@@ -140,15 +150,14 @@ class Ledger:
         return "exit"
 
     def ask_leave(self, replica_id: int, reason: str) -> bool:
-        """Let a group leave at its next step boundary. False if too few others hold the state."""
-        views = {m.uuid: m for m in self._members.views() if m.alive}
+        """Let a group leave at its next step boundary. False if too few others hold the tip."""
         groups: dict[int, set[str]] = {}
-        for uuid, view in views.items():
-            # One behind: it has voted for the tip, its report is on its way.
+        for view in self._members.views():
+            # A member one step behind has voted for the tip, and its report is in flight.
             holds = view.state is not None and view.state.step >= self.journal.tip.step - 1
-            group = self._members.replica_of(uuid)
-            if group == replica_id or holds:
-                groups.setdefault(group, set()).add(uuid)
+            group = self._members.replica_of(view.uuid)
+            if view.alive and (group == replica_id or holds):
+                groups.setdefault(group, set()).add(view.uuid)
         own = groups.pop(replica_id, set())
         new = any(self._exits.leaves(uuid) is None for uuid in own)
         if not self._exits.ask_leave(own, groups, reason):
@@ -159,8 +168,7 @@ class Ledger:
         return True
 
     def try_exit(self) -> None:
-        """Stop a job that was asked to, or has used its time up, when nobody is in the middle of
-        a step."""
+        """Stop a job that was asked to stop or is out of time, unless a group is in a step."""
         if self._outcome is not None:
             return
         reason = self._exits.due_between_steps(self.journal.tip.step, self._last_step)
@@ -168,7 +176,7 @@ class Ledger:
             self._requeue(reason)
 
     def _exit_if_due(self) -> None:
-        """After a commit."""
+        """Check the exit rules after a commit."""
         if self._outcome is None:
             reason = self._exits.due(self.journal.tip.step, self._last_step)
             if reason is not None:
@@ -181,20 +189,22 @@ class Ledger:
         self.set_outcome(REQUEUE, reason)
 
     def tip_saved(self) -> bool:
-        """Is there a complete checkpoint of the tip, or nothing to save yet?"""
+        """Whether the tip has a complete checkpoint, or nothing was trained yet."""
         tip = self.journal.tip
         return tip.fresh or self._checkpoints.saved(tip)
 
     def fail(self, reason: str) -> None:
-        """The job has failed, perhaps in the journal: stop the run without writing any more."""
+        """Fail the run without writing anything, because the journal itself may be broken."""
         if self._outcome is None:
             self._outcome = Outcome("failed", reason)
         self._notify()
 
     def publish_awaited(self, by: str) -> None:
-        """Serving, with the owner `by`, takes no request before that one's trainer has published.
-        What was published for the tip earlier is published again, once for each owner: by the
-        journal alone nothing would be due."""
+        """Have the tip published again, once for each owner `by` of serving.
+
+        Serving takes no request until a trainer of its current owner has published, even if the
+        journal says that an earlier job published the tip.
+        """
         tip = self.journal.tip
         if self._awaited == (by, tip):
             return
@@ -204,24 +214,23 @@ class Ledger:
     async def changed(self, timeout_s: float) -> None:
         """Return at the next change of journal or outcome, or after `timeout_s`."""
         self._loop = asyncio.get_running_loop()
-        pulse = self._pulse
+        wakeup = self._wakeup
         # Not wait_for: Python 3.11's can lose a cancellation that arrives with the wake-up.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await pulse.wait()
+                await wakeup.wait()
 
     def _notify(self) -> None:
-        """Wake all waiters; also from a thread that used the journal."""
+        """Wake all waiters. Any thread may call this."""
         if self._loop is not None and self._loop.is_running():
-            self._loop.call_soon_threadsafe(self._swap_pulse)
+            self._loop.call_soon_threadsafe(self._wake_waiters)
 
-    def _swap_pulse(self) -> None:
-        self._pulse.set()
-        self._pulse = asyncio.Event()
+    def _wake_waiters(self) -> None:
+        self._wakeup.set()
+        self._wakeup = asyncio.Event()
 
     def _plan(self) -> Mapping[int, BatchRef]:
-        """What may be trained: batches that an earlier start of the run sealed for steps beyond
-        the present end stay where they are."""
+        """The plan up to `last_step`. A resumed run may have sealed batches beyond it."""
         plan = self.journal.plan
         if self._last_step is None or len(plan) <= self._last_step:
             return plan  # not a copy: this runs for every request, and the plan only grows
@@ -230,7 +239,7 @@ class Ledger:
 
     def view(self) -> LedgerView:
         return LedgerView(
-            tokens=self.journal.tokens,
+            history_ids=self.journal.tokens,
             plan=self._plan(),
             members=self._members.views(),
             checkpoints=self.journal.checkpoints,
@@ -243,74 +252,61 @@ class Ledger:
     # What trainers ask ----------------------------------------------------------------------
 
     def attach(self, member: Member) -> AttachAnswer:
-        """A new process asks what to load."""
-        self._checkpoints.note_unreported(self.view().on_chain)
-        gone = [*self._members.succeeded_by(member), *self._members.forget_dead()]
-        self.journal.forget_members(gone)
+        """Register a new trainer and tell it what to load."""
+        self._checkpoints.add_unreported()
+        self.journal.forget_members(self._members.forget_stale(member))
         self.journal.add_member(member)
-        self._members.holds(member, Version(0, GENESIS), "starting")
+        self._members.holds(member, INITIAL, "starting")
         answer = protocol.decide_attach(self.view(), member.uuid)
-        if protocol.holders_after(self.view(), member.uuid, 0):
+        if protocol.members_ahead(self.view(), member.uuid, 0):
             return answer  # it heals from a peer
-        return dataclasses.replace(
-            answer, skipped=(*answer.skipped, *self._checkpoints.left_behind(answer))
+        unlisted = self._checkpoints.skipped_after(
+            answer.checkpoint.step if answer.checkpoint else 0
         )
+        return dataclasses.replace(answer, skipped=(*answer.skipped, *unlisted))
 
     def unusable(self, member: Member, path: str, reason: str) -> None:
-        """A trainer found a checkpoint damaged while it loaded it: it is not offered again."""
+        """Stop offering a checkpoint that a trainer found damaged while loading it."""
         if self._checkpoints.unusable(path, reason):
             self._events.emit(Kind.WARN, cause=f"checkpoint {path}: {reason}", uuid=member.uuid)
 
-    def next_now(self, step: int, uuid: str, token: str = "") -> dict[str, Any] | None:
-        """The answer to `next` if there is one yet."""
-        self._exits.rests(uuid)
+    def next_now(self, step: int, uuid: str, history_id: str = "") -> NextResponse | None:
+        """The answer to `next`, or None if the member must keep waiting."""
+        self._exits.ends_step(uuid)
         self.try_exit()
         if self._outcome is not None:
-            return {
-                "status": "stop",
-                "reason": self._outcome.reason,
-                "outcome": self._outcome.kind,
-            }
+            return Stop(self._outcome.kind, self._outcome.reason)
         if (reason := self._exits.leaves(uuid)) is not None:
-            return {"status": "stop", "reason": reason, "outcome": LEFT}
+            return Stop(LEFT, reason)
         view = self.view()
         batch = protocol.decide_next(view, step)
         if batch is not None:
-            self._exits.begins(uuid)
-            return {
-                "status": "ready",
-                "batch_id": batch.batch_id,
-                "digest": batch.digest,
-                "step": self._step_of(batch),
-                "heal": bool(token) and protocol.must_heal(view, Version(step, token)),
-            }
-        if duties := self._offers(step, uuid):
-            return {"status": "waiting", "duties": duties}
-        return None
+            self._exits.begins_step(uuid)
+            heal = bool(history_id) and protocol.must_heal(view, Version(step, history_id))
+            return NextBatch(self._step_of(batch), batch.batch_id, batch.digest, heal)
+        return Offer((PUBLISH,)) if self._offer_publish(view, step, uuid) else None
 
-    async def next(self, step: int, uuid: str, timeout_s: float, token: str = "") -> dict[str, Any]:
-        """Long poll for the batch after `step`."""
+    async def next(
+        self, step: int, uuid: str, timeout_s: float, history_id: str = ""
+    ) -> NextResponse:
+        """Long poll for work after `step`. Returns an empty Offer after `timeout_s`."""
         end = self._mono_s() + timeout_s
-        while True:
-            answer = self.next_now(step, uuid, token)
-            left = end - self._mono_s()
-            if answer is not None:
-                return answer
-            if left <= 0:
-                return {"status": "waiting", "duties": []}
+        while (answer := self.next_now(step, uuid, history_id)) is None:
+            if (left := end - self._mono_s()) <= 0:
+                return Offer(())
             await self.changed(min(left, RECHECK_S))
+        return answer
 
     def _step_of(self, batch: BatchRef) -> int:
         plan = self.journal.plan
         return next(step for step in range(len(plan), 0, -1) if plan[step] == batch)
 
-    def _offers(self, step: int, uuid: str) -> list[str]:
-        state = self.journal.tip
-        if not self._publishes or step != state.step or uuid not in self._members:
-            return []
-        if not protocol.publish_due(self.view(), state, uuid, self._duties.view(PUBLISH, state)):
-            return []
-        return [PUBLISH] if self._duties.offer(uuid, state) else []
+    def _offer_publish(self, view: LedgerView, step: int, uuid: str) -> bool:
+        tip = view.tip
+        if not self._publishes or step != tip.step or uuid not in self._members:
+            return False
+        due = protocol.publish_due(view, tip, uuid, self._duties.view(PUBLISH, tip))
+        return due and self._duties.offer(uuid, tip)
 
     def begin(
         self,
@@ -320,51 +316,52 @@ class Ledger:
         *,
         participants: int,
         quorum_id: int,
-    ) -> Verdict:
-        """May this process train the next batch?"""
+    ) -> BeginAnswer:
+        """Decide whether the member may train the next batch."""
         self._members.holds(member, state, "begin")
-        verdict = protocol.decide_begin(self.view(), member.uuid, state, tail)
-        for effect in verdict.effects:
+        answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
+        for effect in answer.effects:
             match effect:
                 case Adopt(record):
                     self.journal.commit(record, reporter=member.uuid, metrics=None, adopted=True)
                     self._metrics.flush()
                     self._exit_if_due()
                 case Rewind(to_step):
-                    self.journal.rewind(to_step, reason=verdict.reason, member=member.uuid)
-        if verdict.decision is Decision.GO and self._outcome is not None:  # by what was adopted
-            verdict = protocol.decide_begin(self.view(), member.uuid, state, tail)
-        self._tell(member, state, verdict, participants, quorum_id)
-        return verdict
+                    self.journal.rewind(to_step, reason=answer.reason, member=member.uuid)
+        if answer.decision is Decision.GO and self._outcome is not None:
+            # The adopted commit has ended the job.
+            answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
+        self._emit_begin(member, state, answer, participants, quorum_id)
+        return answer
 
-    def _tell(
-        self, member: Member, state: Version, verdict: Verdict, participants: int, quorum_id: int
+    def _emit_begin(
+        self, member: Member, state: Version, answer: BeginAnswer, participants: int, quorum_id: int
     ) -> None:
-        """Emit an answer other than GO, once while it stays the same."""
-        text = f"{verdict.decision}: {verdict.reason}"
-        if verdict.decision is Decision.GO:
-            self._last_verdict.pop(member.uuid, None)
-        elif self._last_verdict.get(member.uuid) != text:
-            self._last_verdict[member.uuid] = text
+        """Emit an event for an answer other than GO, unless it repeats the previous answer."""
+        text = f"{answer.decision}: {answer.reason}"
+        if answer.decision is Decision.GO:
+            self._last_begin.pop(member.uuid, None)
+        elif self._last_begin.get(member.uuid) != text:
+            self._last_begin[member.uuid] = text
             self._events.emit(
                 Kind.BEGIN,
-                cause=verdict.reason,
+                cause=answer.reason,
                 step=state.step,
-                decision=str(verdict.decision),
+                decision=str(answer.decision),
                 replica_id=member.replica_id,
                 uuid=member.uuid,
-                token=state.token,
+                token=state.history_id,
                 participants=participants,
                 quorum_id=quorum_id,
             )
 
     def committed(
         self, member: Member, record: CommitRecord, metrics: dict[str, Any]
-    ) -> tuple[protocol.CommitStatus, str, list[str]]:
-        """A group reports a commit: (status, reason, duties granted to it)."""
-        state = Version(record.step, record.token)
+    ) -> CommitAnswer:
+        """Take a group's report of a commit, and grant it the publish duty if that is free."""
+        state = record.version
         self._members.holds(member, state, "committed")
-        self._exits.rests(member.uuid)
+        self._exits.ends_step(member.uuid)
         status, reason = protocol.decide_commit(self.view(), record)
         if status == "committed":
             self.journal.commit(record, reporter=member.uuid, metrics=metrics)
@@ -372,16 +369,16 @@ class Ledger:
         elif status == "confirmed":
             self.journal.confirm(record, reporter=member.uuid, metrics=metrics)
         else:
-            return status, reason, []
+            return CommitAnswer(status, reason, ())
         self._metrics.flush()
         if status == "committed":
             self._exit_if_due()
-        going_on = self._outcome is None or self._outcome.kind != REQUEUE
-        granted = self._publishes and going_on and self.duty(member, PUBLISH, state)[0]
-        return status, reason, [PUBLISH] if granted else []
+        continues = self._outcome is None or self._outcome.kind != REQUEUE
+        granted = self._publishes and continues and self.duty(member, PUBLISH, state)[0]
+        return CommitAnswer(status, reason, (PUBLISH,) if granted else ())
 
     def duty(self, member: Member, kind: str, state: Version) -> tuple[bool, str]:
-        """Ask for a duty."""
+        """Lease a duty to the member if it is free. Returns (granted, reason)."""
         known = self._duties.view(kind, state)
         granted, reason = protocol.decide_duty(self.view(), kind, state, member.uuid, known)
         if granted:
@@ -391,43 +388,43 @@ class Ledger:
     def duty_done(
         self, member: Member, kind: str, state: Version, result: dict[str, Any]
     ) -> list[str]:
-        """A duty's work is durable. Returns paths of checkpoints that the caller may remove. Raises
-        KeyError when `result` lacks what the kind needs."""
+        """Record a finished duty. Returns the checkpoint folders that the caller may remove.
+
+        Raises ValueError or msgspec.ValidationError if `kind` or `result` is invalid.
+        """
         removable: list[str] = []
         if kind == PUBLISH:
-            version = int(result["version"])
+            version = msgspec.convert(result, PublishResult).version
             self.journal.add_published(version, state)
             if self._committed is not None and self._committed[0] == state:
                 self._on_published(version, self._mono_s() - self._committed[1])
         elif kind == SAVE:
-            checkpoint = CheckpointRef(state.step, state.token, result["path"])
+            path = msgspec.convert(result, SaveResult).path
+            checkpoint = CheckpointRef(state.step, state.history_id, path)
             self.journal.add_checkpoint(checkpoint, saved_by=member.replica_id)
-            being_saved = self._duties.in_hand(SAVE) - {state}
-            on_chain = self.view().on_chain
-            removable = self._checkpoints.superfluous(on_chain, being_saved)
-            self._checkpoints.free_covered(on_chain, removable)
+            removable = self._checkpoints.removable(self._duties.leased(SAVE) - {state})
+            self._checkpoints.free_covered(removable)
         else:
-            raise KeyError(f"no such duty: {kind}")
+            raise ValueError(f"no such duty: {kind}")
         self._duties.finish(kind, state, member.uuid)
         return removable
 
     def live(self, member: Member, state: Version, phase: str) -> None:
-        """A beat: renews the member's life and its leases."""
+        """Take a heartbeat, which keeps the member alive and renews its leases."""
         if member.uuid not in self._members:
             self.journal.add_member(member)
-        self._members.beats(member, state, phase)
+        self._members.heartbeat(member, state, phase)
         self._duties.renew(member.uuid)
 
     def refused(
         self, member: Member, batch_id: int, cause: str, *, numeric: bool, attempt: str
-    ) -> protocol.RefusedAction:
-        """A group did not commit. `attempt` names the refusal, so that a repeated request
-        counts once."""
+    ) -> RefusedAction:
+        """Take a group's report that it did not commit. Each `attempt` counts once."""
         head = self.journal.head()
         if self._outcome is not None:
             return "retry" if self._outcome.kind == REQUEUE else "stop"
         if head is None or head.batch_id != batch_id:
-            return "retry"  # others went on: `begin` tells what to do
+            return "retry"  # other groups committed the batch; `begin` sorts this one out
         answered = self._answered.get(member.uuid)
         if answered is not None and answered[0] == attempt:
             return answered[1]
@@ -451,14 +448,14 @@ class Ledger:
     def status(self) -> dict[str, Any]:
         tip, head, published = self.journal.tip, self.journal.head(), self.journal.published()
         return {
-            "tip": {"step": tip.step, "token": tip.token},
-            "head": None if head is None else {"batch_id": head.batch_id, "digest": head.digest},
+            "tip": tip.to_json(),
+            "head": None if head is None else dataclasses.asdict(head),
             "sealed_ahead": self.journal.sealed_ahead,
             "published": None
             if published is None
             else {"version": published[0], "step": published[1].step},
             "freed_through": self.journal.freed_through,
-            "rewinds": self.journal.era,
+            "rewinds": self.journal.rewinds,
             "counts": self.journal.counts(),
             "members": self._members.status(),
             "outcome": None

@@ -1,4 +1,4 @@
-"""`torchtitan report --ledger`: the journal's accounts, proved and shown."""
+"""`torchtitan report --ledger`: the audit of a journal, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from torchtitan_rl_ft.journal.audit import Audit, HistoryRow, Rows, audit_rows, 
 from torchtitan_rl_ft.journal.records import GENESIS
 
 MAX_SPANS = 12
-"""Spans of steps with the same groups that are shown; JSON has every step."""
+"""The text shows this many ranges of steps with the same replica groups. The JSON has all."""
 
 
 @dataclass(frozen=True)
 class GroupRow:
-    """Where one prompt group is. `step`: of the batch that it is in, trained or planned."""
+    """The state of one prompt group. `step` is the step of its batch, trained or not."""
 
     group_id: int
     key: str | None
@@ -30,7 +30,7 @@ class GroupRow:
 
 @dataclass(frozen=True)
 class SupersededRow:
-    """A commit that no longer leads to the current parameters."""
+    """A commit that a rewind removed from the chain."""
 
     step: int
     batch_id: int
@@ -43,8 +43,6 @@ class SupersededRow:
 
 @dataclass(frozen=True)
 class LedgerReport:
-    """The accounts of one run; they hold when `audit.ok`."""
-
     folder: Path
     audit: Audit
     groups: list[GroupRow]
@@ -52,17 +50,16 @@ class LedgerReport:
 
     @classmethod
     def of(cls, folder: Path) -> LedgerReport:
-        """Of the journal in `folder` (RUN/journal), whether its owner lives or has died.
+        """Read the journal in `folder` (RUN/journal), whether or not its job is running.
 
-        Nothing is written. Raises JournalError when there is no journal, or it is damaged or of
-        another format.
+        Raises JournalError if the journal is missing, damaged or of another format.
         """
         with snapshot(folder) as rows:
             return cls(folder, audit_rows(rows), _groups(rows), _superseded(rows))
 
     @property
     def shares(self) -> dict[str, tuple[int, int, int]]:
-        """(steps, samples, tokens) that each replica group trained of the living history."""
+        """The (steps, samples, tokens) that each replica group trained in the current history."""
         total: dict[str, tuple[int, int, int]] = {}
         for commit in self.audit.history:
             for share in commit.shares:
@@ -71,17 +68,13 @@ class LedgerReport:
         return dict(sorted(total.items()))
 
     def to_json(self) -> dict[str, Any]:
-        """Everything, fit for JSON: each step with its digest, tokens and shares, each prompt
-        group, each superseded commit."""
+        """Every step, prompt group and superseded commit."""
         history = self.audit.history
         return {
             "journal": str(self.folder),
             "ok": self.audit.ok,
             "problems": self.audit.problems,
-            "tip": {
-                "step": len(history),
-                "token": history[-1].token if history else GENESIS,
-            },
+            "tip": {"step": len(history), "token": history[-1].token if history else GENESIS},
             "history": [
                 {**asdict(c), "shares": [share._asdict() for share in c.shares]} for c in history
             ],
@@ -96,7 +89,6 @@ class LedgerReport:
         }
 
     def lines(self) -> list[str]:
-        """The report for people."""
         history, counts = self.audit.history, self.audit.counts
         rows = [
             ("journal", str(self.folder)),
@@ -107,7 +99,7 @@ class LedgerReport:
             *_labelled("trained", _shares_text(self.shares, history)),
             *_labelled("steps", _spans(history)),
             *_labelled("violation", self.audit.problems),
-            ("accounts", "hold" if self.audit.ok else f"{len(self.audit.problems)} violations"),
+            ("audit", "passed" if self.audit.ok else f"{len(self.audit.problems)} violations"),
         ]
         return [f"{name:<11}{text}" for name, text in rows]
 
@@ -144,16 +136,16 @@ def _history_text(history: list[HistoryRow]) -> str:
     if not history:
         return "no step is committed"
     adopted = sum(c.adopted for c in history)
-    lost = f", {adopted} of them told by the state itself (lost reports)" if adopted else ""
-    return f"{len(history)} steps{lost}; tip {history[-1].token}"
+    lost = f", {adopted} of them recovered from lost reports" if adopted else ""
+    return f"{len(history)} steps{lost}; history id {history[-1].token}"
 
 
 def _superseded_text(superseded: list[SupersededRow]) -> str:
     if not superseded:
         return "none"
     rewinds = Counter((s.from_step, s.to_step) for s in superseded)
-    spans = ", ".join(f"{start} -> {to}" for start, to in rewinds)
-    return f"{len(superseded)} commits, kept; the history went back {spans}"
+    spans = ", ".join(f"from step {start} to {to}" for start, to in rewinds)
+    return f"{len(superseded)} commits; the run was rewound {spans}"
 
 
 def _prompts_text(counts: dict[str, int]) -> str:
@@ -170,12 +162,12 @@ def _shares_text(shares: dict[str, tuple[int, int, int]], history: list[HistoryR
 
 
 def _spans(history: list[HistoryRow]) -> list[str]:
-    """Steps that the same groups trained, run together."""
+    """One line for each range of steps that the same replica groups trained."""
     spans = []
     for names, commits in groupby(history, key=lambda c: [s.group for s in c.shares]):
         span = list(commits)
         samples = (sum(c.shares[i].samples for c in span) for i in range(len(names)))
-        told = " + ".join(f"{name} {n}" for name, n in zip(names, samples, strict=True))
-        spans.append(f"{span[0].step}..{span[-1].step}: {told} samples")
+        parts = " + ".join(f"{name} {n}" for name, n in zip(names, samples, strict=True))
+        spans.append(f"{span[0].step}..{span[-1].step}: {parts} samples")
     hidden = len(spans) - MAX_SPANS
     return spans if hidden <= 0 else [f"({hidden} more, see --json)", *spans[-MAX_SPANS:]]

@@ -1,4 +1,4 @@
-"""Which trainer processes live, and what state each holds."""
+"""Tracks which trainer processes are alive and which version each holds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LIVE_TTL_S = 10.0
 
 
 def process_gone(member: Member) -> bool:
-    """True when the member ran on this host and its process is no more."""
+    """Whether the member ran on this host and its process has ended."""
     if member.host != socket.gethostname():
         return False
     return not ProcessId(member.pid, member.start_time).alive()
@@ -31,8 +31,8 @@ class _Entry:
 
 
 class Members:
-    """A member lives while it was heard of within `ttl_s` and its process is not known to be
-    gone. Safety never rests on this (tokens fence); it decides who waits for whom."""
+    """A member is alive if it was heard from within `ttl_s` and its process is not known to be
+    gone."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Members:
         mono_s: Callable[[], float] = time.monotonic,
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
-        """`known`: members of an earlier life of the ledger; they get one `ttl_s` to speak."""
+        """`known` are the members from before a restart. Each gets `ttl_s` to report."""
         self._ttl_s, self._mono_s, self._gone = ttl_s, mono_s, gone
         self._entries = {m.uuid: _Entry(m, mono_s()) for m in known}
 
@@ -50,11 +50,11 @@ class Members:
         return uuid in self._entries
 
     def holds(self, member: Member, state: Version, phase: str = "") -> None:
-        """The member says for certain what it holds."""
+        """Set the member's version from a request of its training loop."""
         self._entries[member.uuid] = _Entry(member, self._mono_s(), state, phase)
 
-    def beats(self, member: Member, state: Version, phase: str) -> None:
-        """A beat from a side thread. It may arrive late, so it never takes a member back."""
+    def heartbeat(self, member: Member, state: Version, phase: str) -> None:
+        """A heartbeat can arrive late, so it never lowers the member's step."""
         entry = self._entries.get(member.uuid)
         if entry is None or entry.state is None or state.step > entry.state.step:
             self.holds(member, state, phase)
@@ -71,30 +71,23 @@ class Members:
         return frozenset(u for u in self._entries if self.alive(u))
 
     def replica_of(self, uuid: str) -> int:
-        """Raises KeyError."""
         return self._entries[uuid].member.replica_id
 
     def views(self) -> list[MemberView]:
         return [MemberView(u, self.alive(u), e.state) for u, e in self._entries.items()]
 
-    def succeeded_by(self, member: Member) -> list[str]:
-        """Drop the members that its process was before (an in-process restart): what they held is
-        gone. Returns their uuids."""
-        old = [
+    def forget_stale(self, newcomer: Member) -> list[str]:
+        """Remove dead members, and those that `newcomer` replaces by a restart within the same
+        process. Returns their uuids."""
+        stale = [
             uuid
-            for uuid, e in self._entries.items()
-            if e.member == replace(member, uuid=uuid) and uuid != member.uuid
+            for uuid, entry in self._entries.items()
+            if not self.alive(uuid)
+            or (uuid != newcomer.uuid and entry.member == replace(newcomer, uuid=uuid))
         ]
-        for uuid in old:
+        for uuid in stale:
             del self._entries[uuid]
-        return old
-
-    def forget_dead(self) -> list[str]:
-        """Drop the members that do not live; returns their uuids."""
-        dead = [u for u in self._entries if not self.alive(u)]
-        for uuid in dead:
-            del self._entries[uuid]
-        return dead
+        return stale
 
     def status(self) -> list[dict[str, object]]:
         return [
@@ -104,7 +97,7 @@ class Members:
                 "pid": e.member.pid,
                 "host": e.member.host,
                 "step": e.state.step if e.state else None,
-                "token": e.state.token if e.state else None,
+                "token": e.state.history_id if e.state else None,
                 "phase": e.phase,
                 "alive": self.alive(uuid),
             }

@@ -23,13 +23,19 @@ class Outbox:
     def __init__(self, db: Database, events: EventSink) -> None:
         self._db, self._events = db, events
         self._log = events if isinstance(events, EventLog) else None
+        self._pending: list[Callable[[], None]] = []
 
-    def put(self, db: sqlite3.Connection, kind: Kind, **fields: Any) -> Callable[[], None]:
-        """Store an event in the open transaction. Call the result after the commit to emit it."""
+    def put(self, db: sqlite3.Connection, kind: Kind, **fields: Any) -> None:
+        """Store an event in the open transaction. `Tables._change` emits it after the commit."""
         if self._log is not None:
             entry = json.dumps([JsonlTail(self._log.path).size(), kind, fields])
             db.execute("INSERT OR REPLACE INTO meta VALUES ('outbox', ?)", (entry,))
-        return functools.partial(self._events.emit, kind, **fields)
+        self._pending.append(functools.partial(self._events.emit, kind, **fields))
+
+    def take(self) -> list[Callable[[], None]]:
+        """Remove and return the calls that emit the stored events."""
+        pending, self._pending = self._pending, []
+        return pending
 
     def recover(self) -> None:
         """Emit the stored event if the previous writer did not.

@@ -1,4 +1,4 @@
-"""One living owner per journal folder."""
+"""Ensures that a journal folder has only one live owner."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ from torchtitan_rl_ft.run_folder import ProcessId
 
 
 class OwnerLock:
-    """An exclusive lock on `folder/owner.lock` that ends with the process, also by kill -9.
+    """An exclusive lock on `folder/owner.lock` that ends with the process, even after kill -9.
 
-    A POSIX record lock: a forked child (a process pool) does not keep it when its parent
-    dies, as it would keep a `flock`. Such a lock does not exclude the same process, so the
-    folders held here are remembered.
+    This is a POSIX record lock because a forked child would keep a `flock` after its parent dies. A
+    record lock does not exclude its own process, so `_held` does that.
     """
 
     _held: ClassVar[set[Path]] = set()
@@ -43,7 +42,7 @@ class OwnerLock:
                 owner = _describe(os.pread(self._fd, 4096, 0))
                 os.close(self._fd)
                 raise JournalBusy(
-                    f"{self._folder} is in use by {owner}: a run folder has one living job. "
+                    f"{self._folder} is in use by {owner}: only one job can use a run folder. "
                     "End that job, or give this one another job.dump_folder"
                 ) from e
             try:
@@ -60,7 +59,7 @@ class OwnerLock:
         os.pwrite(self._fd, json.dumps(owner).encode(), 0)
 
     def release(self) -> None:
-        """Again: nothing. The number of a closed file may be another file's by then."""
+        """Idempotent, because the descriptor may belong to another file after the first call."""
         with self._guard:
             if not self._released:
                 self._released = True

@@ -15,8 +15,7 @@ _TOKENS, _LOGPROBS = np.dtype("<i4"), np.dtype("<f4")
 
 @dataclass(frozen=True)
 class Piece:
-    """What a sample has from token `start` on; what it had there before is no more. The lists
-    have one length."""
+    """A chunk of a sample. It replaces the tokens from `start` on. The lists have equal lengths."""
 
     sample: int
     start: int
@@ -24,15 +23,14 @@ class Piece:
     logprobs: Sequence[float]
     versions: Sequence[int]
     finish_reason: str | None = None
-    """"stop" or "length": the sample ends with these."""
+    """Set to "stop" or "length" if this chunk ends the sample."""
 
 
 class Partials(Tables):
-    """They go with the group's end as pending: accepted, or dropped."""
+    """The chunks of a group are deleted when the group is accepted or dropped."""
 
     def keep_partials(self, pieces: Mapping[int, Sequence[Piece]]) -> None:
-        """Append pieces of groups, in one transaction. Those of a group that is not pending any
-        more are left out."""
+        """Append chunks, by group id, in one transaction. Skips groups that are not pending."""
         rows = [
             (
                 group_id,
@@ -56,7 +54,7 @@ class Partials(Tables):
             )
 
     def partial(self, group_id: int) -> list[Piece]:
-        """The pieces of a group in their order, up to the first that is damaged."""
+        """The chunks of a group in order, up to the first damaged one."""
         found = []
         for sample, start, *blobs, finish_reason in self._db.all(
             "SELECT sample, start, output_ids, logprobs, versions, finish_reason FROM partials"
@@ -77,7 +75,7 @@ def forget(db: sqlite3.Connection, group_id: int) -> None:
 def _decoded(
     output_ids: bytes, logprobs: bytes, versions: bytes
 ) -> tuple[list[int], list[float], list[int]] | None:
-    """None when they do not fit together."""
+    """None if the lengths do not match."""
     if len(output_ids) % 4 or not len(output_ids) == len(logprobs) == len(versions):
         return None
     return (

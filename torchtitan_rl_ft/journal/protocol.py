@@ -1,10 +1,42 @@
-"""Who may train what: the exactly-once rules, as pure functions of plain views.
+"""The exactly-once commit protocol, as pure functions that `ledger.py` applies.
 
-The ledger is the authority on history. History is a chain of commits; a trainer's state is
-named by `(step, token)` and is *on the chain* when the chain has that token at that step. A
-state also carries its last commit record (its `tail`), so that a lost report can be adopted.
+Each sealed batch is trained exactly once in the history that leads to the current weights. torchft
+alone cannot guarantee this. Each replica group votes on a step by itself, so groups can disagree,
+and torchft heals towards the largest step number, whichever weights it stands for. The ledger is
+therefore the authority on history.
 
-The caller applies the returned effects to the journal before it answers.
+Terms:
+
+* A `Version` names weights by their step and history id, a hash over all commits up to that step.
+* The *chain* is the sequence of commits that the ledger has accepted. The *tip* is its last
+  version.
+* The *plan* assigns a sealed batch to each step. The *head* is the batch of the step after the tip.
+* A *member* is a trainer process. It keeps its last commit record, the *tail*, with its weights;
+  healing and checkpoints copy both.
+* A *duty* is work that one group does for all: to publish or to save a version. It is leased, so
+  another group takes it over if its holder dies.
+
+A new trainer calls `attach` to learn what to load. Then, in every step, each group
+
+1. waits in `next` until the head is sealed,
+2. joins torchft's quorum, which heals groups that are behind,
+3. presents its version and tail to `begin`, and trains only if the answer is GO,
+4. all-reduces, votes, steps the optimizer and derives the new history id,
+5. reports the commit. The first report extends the chain, an equal one confirms it, and any other
+   is refused.
+
+`begin` resolves every failure by comparing the caller's version with the chain:
+
+* One step past the tip, with a tail that continues it: the report was lost. Adopt the tail; GO.
+* At the tip: GO.
+* Behind, and a live member is ahead: WAIT until the quorum heals the caller.
+* Behind, and all later weights died with their trainers: rewind the chain to the caller; GO. The
+  later commits are superseded but the plan stays, so the same batches are trained again. A caller
+  with the initial weights, or whose next batch was freed, gets RESTORE of the newest checkpoint.
+* Not on the chain (a fork): HEAL from a live member that is, or else RESTORE.
+
+Liveness decides only who waits for whom. Safety rests on history ids alone; quorum ids cannot
+provide it, because they start over when the lighthouse restarts.
 """
 
 from __future__ import annotations
@@ -19,7 +51,7 @@ from torchtitan_rl_ft.version import Version
 PUBLISH, SAVE = "publish", "save"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class BatchRef:
     batch_id: int
     digest: str
@@ -31,10 +63,14 @@ class CheckpointRef:
     token: str
     path: str
 
+    @property
+    def version(self) -> Version:
+        return Version(self.step, self.token)
+
 
 @dataclass(frozen=True)
 class MemberView:
-    """A trainer process. `state` is None until it has spoken to this life of the ledger."""
+    """A trainer process. `state` is None until it reports to this incarnation of the ledger."""
 
     uuid: str
     alive: bool
@@ -50,46 +86,35 @@ class Outcome:
     reason: str
 
 
-def never_incomplete(checkpoint: CheckpointRef) -> str | None:
-    return None
-
-
 @dataclass(frozen=True)
 class LedgerView:
-    """What the decisions depend on.
+    """The state of the ledger that the decisions depend on."""
 
-    tokens[k] is the token after k commits on the living chain (tokens[0] is GENESIS); plan maps
-    a step to its sealed batch, also beyond the tip; `why_incomplete` says why a checkpoint
-    cannot be loaded (None: it can) and is asked only when the answer matters; batches of steps
-    up to `freed_through` are gone; `known_history` is True once anything was ever committed.
-    """
-
-    tokens: Sequence[str] = (GENESIS,)
-    plan: Mapping[int, BatchRef] = field(default_factory=dict)
+    history_ids: Sequence[str] = (GENESIS,)  # of the chain, by step
+    plan: Mapping[int, BatchRef] = field(default_factory=dict)  # by step, also after the tip
     members: Sequence[MemberView] = ()
     checkpoints: Sequence[CheckpointRef] = ()  # newest first
-    why_incomplete: Callable[[CheckpointRef], str | None] = never_incomplete
-    freed_through: int = 0
-    known_history: bool = False
+    why_incomplete: Callable[[CheckpointRef], str | None] = lambda checkpoint: None  # reads files
+    freed_through: int = 0  # the batches up to this step are freed
+    known_history: bool = False  # a step was committed, even if it was superseded later
     outcome: Outcome | None = None
 
     @property
     def tip(self) -> Version:
-        return Version(len(self.tokens) - 1, self.tokens[-1])
+        return Version(len(self.history_ids) - 1, self.history_ids[-1])
 
     @property
     def head(self) -> BatchRef | None:
         """The batch to train next, once it is sealed."""
-        return self.plan.get(len(self.tokens))
+        return self.plan.get(len(self.history_ids))
 
     def on_chain(self, state: Version) -> bool:
-        return state.step < len(self.tokens) and self.tokens[state.step] == state.token
+        return (
+            state.step < len(self.history_ids) and self.history_ids[state.step] == state.history_id
+        )
 
     def others(self, uuid: str) -> list[MemberView]:
         return [m for m in self.members if m.alive and m.uuid != uuid]
-
-
-# Effects ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -110,97 +135,78 @@ Effect = Adopt | Rewind
 
 
 @dataclass(frozen=True)
-class Verdict:
-    """The answer to `begin`."""
-
+class BeginAnswer:
     decision: Decision
     reason: str
-    effects: tuple[Effect, ...] = ()
     batch: BatchRef | None = None  # GO
     checkpoint: CheckpointRef | None = None  # RESTORE; None: the initial weights
     outcome: OutcomeKind | None = None  # STOP
+    effects: tuple[Effect, ...] = ()  # the ledger writes these to the journal before it answers
 
 
-def _stop(outcome: OutcomeKind, reason: str, effects: tuple[Effect, ...] = ()) -> Verdict:
-    return Verdict(Decision.STOP, reason, effects, outcome=outcome)
+def _stop(outcome: OutcomeKind, reason: str, effects: tuple[Effect, ...] = ()) -> BeginAnswer:
+    return BeginAnswer(Decision.STOP, reason, outcome=outcome, effects=effects)
 
 
 # begin --------------------------------------------------------------------------------------
 
 
-def decide_begin(view: LedgerView, uuid: str, state: Version, tail: CommitRecord | None) -> Verdict:
-    """May the process `uuid`, which holds `state`, train the next batch?
-
-    PROTOCOL rules 4 and 5, in this order: a lost report is adopted; the tip goes; a state
-    behind waits for a living holder of a later one, else the ledger comes back to it; a state
-    of another history heals from a living holder, else restores.
-    """
-    if continues(view, state, tail):
-        assert tail is not None
-        adopted = (Adopt(tail),)
-        return _go(view, state.step + 1, "a lost report was adopted", adopted)
+def decide_begin(
+    view: LedgerView, uuid: str, state: Version, tail: CommitRecord | None
+) -> BeginAnswer:
+    """Decide whether the member `uuid`, which holds `state`, may train the next batch."""
+    if tail is not None and tail.version == state and continues_tip(view, tail):
+        return _go(view, state.step + 1, "a lost report was adopted", (Adopt(tail),))
     if view.outcome is not None:
         return _stop(view.outcome.kind, view.outcome.reason)
     if not view.on_chain(state):
         return _off_chain(view, uuid, state)
     if state.step == view.tip.step:
         return _go(view, state.step + 1, "at the tip")
-    if ahead := holders_after(view, uuid, state.step):
-        return Verdict(
-            Decision.WAIT, f"{ahead[0].uuid} lives and is ahead of step {state.step}: heal from it"
+    if ahead := members_ahead(view, uuid, state.step):
+        return BeginAnswer(
+            Decision.WAIT, f"{ahead[0].uuid} is alive and ahead of step {state.step}: heal from it"
         )
     if state.fresh:
         return _fresh_and_alone(view)
     return _behind_and_alone(view, state)
 
 
-def continues(view: LedgerView, state: Version, tail: CommitRecord | None) -> bool:
-    """True when `state` is the tip plus the one commit that `tail` tells of."""
-    return (
-        tail is not None
-        and state == Version(tail.step, tail.token)
-        and tail.step == view.tip.step + 1
-        and tail.prev_token == view.tip.token
-        and view.plan.get(tail.step) == BatchRef(tail.batch_id, tail.digest)
-    )
+def continues_tip(view: LedgerView, record: CommitRecord) -> bool:
+    """Whether `record` commits the head batch on top of the tip."""
+    return record.parent == view.tip and view.head == BatchRef(record.batch_id, record.digest)
 
 
-def holders_after(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
-    """Living others that hold, or may hold, a state of this history later than `step`.
+def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
+    """Other live members that hold, or may hold, a version of this history after `step`.
 
-    One that has not spoken since the ledger started counts; so does one just beyond the tip,
-    whose report may be on its way: its own `begin` will settle it.
+    This includes a member that has not reported since the ledger started, and one just past the
+    tip, whose report may be in flight.
     """
 
-    def later(m: MemberView) -> bool:
-        if m.state is None:
-            return True
-        if m.state.step <= step:
-            return False
-        return view.on_chain(m.state) or m.state.step == view.tip.step + 1
+    def ahead(state: Version) -> bool:
+        return state.step > step and (view.on_chain(state) or state.step == view.tip.step + 1)
 
-    return [m for m in view.others(uuid) if later(m)]
+    return [m for m in view.others(uuid) if m.state is None or ahead(m.state)]
 
 
 def donors(view: LedgerView, uuid: str) -> list[MemberView]:
-    """Living others that a process of another history can heal from."""
+    """Other live members from which a trainer of another history can heal."""
 
-    def donor(m: MemberView) -> bool:
-        if m.state is None:
-            return True
-        return view.on_chain(m.state) and (not m.state.fresh or view.tip.step == 0)
+    def usable(state: Version) -> bool:
+        return view.on_chain(state) and (not state.fresh or view.tip.step == 0)
 
-    return [m for m in view.others(uuid) if donor(m)]
+    return [m for m in view.others(uuid) if m.state is None or usable(m.state)]
 
 
 SUPERSEDED = "step {step} of a superseded history"
 
 
 def newest_complete(view: LedgerView) -> tuple[CheckpointRef | None, list[str]]:
-    """The newest checkpoint of this history that can be loaded, and why newer ones cannot."""
+    """The newest loadable checkpoint of this history, and why each newer one was skipped."""
     skipped = []
     for checkpoint in view.checkpoints:
-        if not view.on_chain(Version(checkpoint.step, checkpoint.token)):
+        if not view.on_chain(checkpoint.version):
             skipped.append(f"{checkpoint.path}: {SUPERSEDED.format(step=checkpoint.step)}")
         elif checkpoint.step < view.freed_through:
             skipped.append(f"{checkpoint.path}: the batches after step {checkpoint.step} are freed")
@@ -211,56 +217,58 @@ def newest_complete(view: LedgerView) -> tuple[CheckpointRef | None, list[str]]:
     return None, skipped
 
 
-def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = ()) -> Verdict:
+def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = ()) -> BeginAnswer:
     if view.outcome is not None:
         return _stop(view.outcome.kind, view.outcome.reason, effects)
     batch = view.plan.get(step)
     if batch is None:
-        return Verdict(Decision.WAIT, f"the batch of step {step} is not sealed yet", effects)
-    return Verdict(Decision.GO, reason, effects, batch=batch)
+        return BeginAnswer(
+            Decision.WAIT, f"the batch of step {step} is not sealed yet", effects=effects
+        )
+    return BeginAnswer(Decision.GO, reason, batch, effects=effects)
 
 
-def _off_chain(view: LedgerView, uuid: str, state: Version) -> Verdict:
-    what = f"step {state.step} ({state.token[:8]}) is not in the ledger's history"
+def _off_chain(view: LedgerView, uuid: str, state: Version) -> BeginAnswer:
+    what = f"{state} is not in the ledger's history"
     if donor := donors(view, uuid):
-        return Verdict(Decision.HEAL, f"{what}: heal from {donor[0].uuid}")
+        return BeginAnswer(Decision.HEAL, f"{what}: heal from {donor[0].uuid}")
     if not view.known_history:
         return _stop(
             "failed",
-            f"{what}, which is empty: this trainer belongs to another run, or the journal of "
-            "this one was lost",
+            f"{what}, which is empty: this trainer belongs to another run, or this run's journal "
+            "was lost",
         )
     return _restore(view, what)
 
 
-def _fresh_and_alone(view: LedgerView) -> Verdict:
-    """A fresh state never takes the history back while something of it is left."""
-    verdict = _restore(view, "nothing of this history lives")
+def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
+    """Rewind to the initial weights only if no checkpoint can be loaded."""
+    verdict = _restore(view, "no live trainer holds this history")
     if verdict.decision is Decision.RESTORE and verdict.checkpoint is None:
-        why = "nothing of this history lives and no checkpoint is complete: replay from the start"
+        why = "no live trainer holds this history and no checkpoint is complete: replaying the run"
         return _go(view, 1, why, (Rewind(0),))
     return verdict
 
 
-def _behind_and_alone(view: LedgerView, state: Version) -> Verdict:
-    why = f"no living holder of a step after {state.step}"
+def _behind_and_alone(view: LedgerView, state: Version) -> BeginAnswer:
+    why = f"no live trainer holds a step after {state.step}"
     if state.step < view.freed_through:
         return _restore(view, f"{why}, and the batches after it are freed")
     return _go(view, state.step + 1, why, (Rewind(state.step),))
 
 
-def _restore(view: LedgerView, why: str) -> Verdict:
+def _restore(view: LedgerView, why: str) -> BeginAnswer:
     checkpoint, skipped = newest_complete(view)
     if checkpoint is not None:
         reason = f"{why}: load {checkpoint.path}"
-        return Verdict(Decision.RESTORE, "; ".join([reason, *skipped]), checkpoint=checkpoint)
+        return BeginAnswer(Decision.RESTORE, "; ".join([reason, *skipped]), checkpoint=checkpoint)
     if view.freed_through > 0:
         text = (
             f"{why}, no checkpoint can be loaded, and the batches up to step "
-            f"{view.freed_through} were freed when one was complete"
+            f"{view.freed_through} are freed, so the run cannot be replayed"
         )
         return _stop("failed", "; ".join([text, *skipped]))
-    return Verdict(Decision.RESTORE, "; ".join([f"{why}: the initial weights", *skipped]))
+    return BeginAnswer(Decision.RESTORE, "; ".join([f"{why}: load the initial weights", *skipped]))
 
 
 # attach -------------------------------------------------------------------------------------
@@ -268,7 +276,10 @@ def _restore(view: LedgerView, why: str) -> Verdict:
 
 @dataclass(frozen=True)
 class AttachAnswer:
-    """What a new trainer loads. "fresh": the initial weights; it heals from a living group."""
+    """What a new trainer loads. With "fresh" it loads the initial weights and heals in a quorum.
+
+    `skipped` says why newer checkpoints were not chosen.
+    """
 
     start: Literal["fresh", "restore"]
     checkpoint: CheckpointRef | None = None
@@ -276,8 +287,8 @@ class AttachAnswer:
 
 
 def decide_attach(view: LedgerView, uuid: str) -> AttachAnswer:
-    """Never a checkpoint while a group of this history lives."""
-    if view.tip.step == 0 or holders_after(view, uuid, 0):
+    """Name a checkpoint only if no live member holds a trained version of this history."""
+    if view.tip.step == 0 or members_ahead(view, uuid, 0):
         return AttachAnswer("fresh")
     checkpoint, skipped = newest_complete(view)
     if checkpoint is None:
@@ -291,16 +302,15 @@ CommitStatus = Literal["committed", "confirmed", "refused"]
 
 
 def decide_commit(view: LedgerView, record: CommitRecord) -> tuple[CommitStatus, str]:
-    """The first report of the next step commits it, the same one again confirms it."""
-    state = Version(record.step, record.token)
-    if view.on_chain(state):
+    """The first report of the next step commits it, and an equal report confirms it."""
+    if view.on_chain(record.version):
         return "confirmed", "already committed"
-    if continues(view, state, record):
+    if continues_tip(view, record):
         return "committed", "continues the tip"
     if record.step != view.tip.step + 1:
-        return "refused", f"the ledger is at step {view.tip.step}, this is step {record.step}"
-    if record.prev_token != view.tip.token:
-        return "refused", f"it continues {record.prev_token[:8]}, the tip is {view.tip.token[:8]}"
+        return "refused", f"the ledger is at step {view.tip.step}, but this is step {record.step}"
+    if record.prev_token != view.tip.history_id:
+        return "refused", f"it continues {record.parent}, but the tip is {view.tip}"
     return "refused", f"batch {record.batch_id} is not the batch of step {record.step}"
 
 
@@ -308,22 +318,22 @@ def decide_commit(view: LedgerView, record: CommitRecord) -> tuple[CommitStatus,
 
 
 def decide_next(view: LedgerView, step: int) -> BatchRef | None:
-    """The batch a trainer at `step` may prefetch; None while there is nothing to begin.
+    """The batch that a trainer at `step` may prefetch; None if it must keep waiting.
 
-    A trainer behind waits for the head batch too: it will heal. Two have something to begin at
-    once: one beyond the tip, whose report was lost; and all, when the tip died with its holders
-    before its policy was published. No batch will be sealed on that policy, so `begin` has to take
-    the history back, or a checkpoint.
+    A trainer that is behind waits for the head too, because it will heal. In two cases the trainer
+    must proceed to `begin` although the head is not sealed. If it is past the tip, `begin` adopts
+    its lost report. If all members at the tip died before they published it, no batch will be
+    sealed for that policy, so `begin` must rewind or restore.
     """
     if step > view.tip.step:
         return view.plan.get(step + 1) or view.head
-    if view.head is None and view.tip.step > 0 and not tip_lives(view):
+    if view.head is None and view.tip.step > 0 and not tip_is_held(view):
         return view.plan[view.tip.step]
     return view.head
 
 
-def tip_lives(view: LedgerView) -> bool:
-    """Does a living process hold, or may it hold, the tip or the step after it?"""
+def tip_is_held(view: LedgerView) -> bool:
+    """Whether a live member holds, or may hold, the tip or the step after it."""
     return any(
         m.state is None or m.state == view.tip or m.state.step == view.tip.step + 1
         for m in view.members
@@ -332,11 +342,10 @@ def tip_lives(view: LedgerView) -> bool:
 
 
 def must_heal(view: LedgerView, state: Version) -> bool:
-    """True when `begin` would not take `state`, so that it must not be offered to peers.
+    """Whether `state` is of another history, so that peers must not heal from it.
 
-    torchft heals towards the largest step, whatever its history: a process that slept through a
-    rewind would otherwise spread its superseded state. One beyond the tip is for `begin` to
-    judge, by its tail.
+    torchft heals towards the largest step, so a trainer that missed a rewind would spread its
+    superseded weights. A version just past the tip is left to `begin`, which checks its tail.
     """
     return not view.on_chain(state) and state.step != view.tip.step + 1
 
@@ -361,15 +370,15 @@ class DutyView:
 def decide_duty(
     view: LedgerView, kind: str, state: Version, uuid: str, duty: DutyView | None
 ) -> tuple[bool, str]:
-    """One holder per (kind, state), until it is done, dead or its lease is over."""
+    """Grant a duty to one member at a time, until it finishes, dies or its lease expires."""
     if kind not in (PUBLISH, SAVE):
         return False, f"no such duty: {kind}"
     if not view.on_chain(state):
-        return False, f"step {state.step} ({state.token[:8]}) is not in the ledger's history"
+        return False, f"{state} is not in the ledger's history"
     if kind == PUBLISH and state != view.tip:
-        return False, f"overtaken: the ledger is at step {view.tip.step}"
-    if kind == SAVE and view.outcome is not None and state != view.tip and tip_lives(view):
-        return False, f"the run ends at step {view.tip.step}, which others hold"
+        return False, f"outdated: the ledger is at step {view.tip.step}"
+    if kind == SAVE and view.outcome is not None and state != view.tip and tip_is_held(view):
+        return False, f"the run ends at step {view.tip.step}, which another group holds"
     if duty is None:
         return True, "granted"
     if duty.done:
@@ -377,15 +386,15 @@ def decide_duty(
     if duty.holder == uuid:
         return True, "held by the caller"
     if duty.free:
-        why = "its lease is over" if duty.holder_alive else "it is dead"
+        why = "its lease expired" if duty.holder_alive else "it is dead"
         return True, f"taken over from {duty.holder}: {why}"
     return False, f"held by {duty.holder}"
 
 
 def publish_due(view: LedgerView, state: Version, uuid: str, duty: DutyView | None) -> bool:
-    """Should `uuid`, which holds `state` and waits, be offered the publish duty?
+    """Whether to offer the publish duty to the waiting member `uuid`, which holds `state`.
 
-    Its holder too: one that waits for a batch is not publishing, so its try has failed.
+    The duty's own holder gets the offer too: if it waits for a batch, its publish has failed.
     """
     if state != view.tip or (duty is not None and duty.done):
         return False
@@ -399,7 +408,7 @@ RefusedAction = Literal["retry", "drop", "stop"]
 
 @dataclass(frozen=True)
 class Refusals:
-    """Numeric refusals of one batch by each member, while `members` stayed the same."""
+    """How often each member refused one batch on numeric grounds while `members` was unchanged."""
 
     batch_id: int = 0
     members: frozenset[str] = frozenset()
@@ -416,8 +425,11 @@ def decide_refused(
     limit: int,
     at_limit: Literal["drop", "stop"],
 ) -> tuple[Refusals, RefusedAction, str]:
-    """A group did not commit `batch_id`. Only numeric causes count, and only while the living
-    members are the same: a joiner that comes and goes must not end healthy groups."""
+    """Decide what follows when a group did not commit `batch_id`.
+
+    Only numeric causes count towards `limit`. The count restarts when the live members change, so
+    that a group that keeps joining and failing cannot end the healthy ones.
+    """
     if before.batch_id != batch_id or before.members != members:
         before = Refusals(batch_id, members)
     if not numeric:

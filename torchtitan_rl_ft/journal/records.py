@@ -8,8 +8,11 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 from safetensors.numpy import load, save
+
+from torchtitan_rl_ft.version import Version
 
 BATCH_FORMAT = 1
 
@@ -34,8 +37,11 @@ class BatchCorrupt(Exception):
 
 @dataclass(frozen=True)
 class SealedBatch:
-    """A final batch: tokens, advantages, masks, weights, ages. Any number of replica groups
-    trains it to the same gradient, because `weights` is normalised over the whole batch."""
+    """An immutable training batch.
+
+    Any number of replica groups computes the same gradient from it, because `weights` is normalised
+    over the whole batch.
+    """
 
     batch_id: int
     arrays: dict[str, np.ndarray]
@@ -62,7 +68,7 @@ class SealedBatch:
     def from_bytes(cls, data: bytes, expect_digest: str | None = None) -> SealedBatch:
         """Raises BatchCorrupt."""
         if expect_digest is not None and digest(data) != expect_digest:
-            raise BatchCorrupt(f"digest {digest(data)} is not the sealed {expect_digest}")
+            raise BatchCorrupt(f"its digest is {digest(data)}, expected {expect_digest}")
         try:
             size = int.from_bytes(data[:8], "little")
             head = json.loads(json.loads(data[8 : 8 + size])["__metadata__"]["batch"])
@@ -70,7 +76,7 @@ class SealedBatch:
         except Exception as e:
             raise BatchCorrupt(f"not a sealed batch: {e}") from e
         if head["format"] != BATCH_FORMAT or set(arrays) != set(ARRAYS):
-            raise BatchCorrupt(f"sealed batch of another format ({head['format']})")
+            raise BatchCorrupt(f"the sealed batch has an unknown format ({head['format']})")
         return cls(head["batch_id"], arrays, head["meta"])
 
 
@@ -79,14 +85,15 @@ def digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-GENESIS = "genesis"  # the token of a state with no commit
+GENESIS = "genesis"  # the history id before the first commit
+INITIAL = Version(0, GENESIS)
 
 
 def next_token(token: str, batch_digest: str, nonce: int) -> str:
-    """Token of the state after a commit: names the whole history that led to it.
+    """The history id after one more commit on top of the history id `token`.
 
-    `nonce` is the sum of the participants' random integers, agreed by all-reduce, so two
-    histories that train the same batch on the same state still differ.
+    `nonce` is the all-reduced sum of the participants' random integers. It tells apart two quorums
+    that train the same batch on the same weights.
     """
     return hashlib.sha256(f"{token}|{batch_digest}|{nonce}".encode()).hexdigest()[:32]
 
@@ -96,18 +103,14 @@ class Member:
     """One replica group's process, as the ledger knows it."""
 
     replica_id: int
-    uuid: str  # new for each process life
+    uuid: str  # new for each incarnation
     pid: int
     start_time: float
     host: str
 
-    @classmethod
-    def from_json(cls, data: dict[str, Any]) -> Member:
-        return cls(**{k: data[k] for k in cls.__dataclass_fields__})
-
 
 class Share(NamedTuple):
-    """What one replica group trained of a step's batch, as the coverage proof has it."""
+    """The part of a step's batch that one replica group trained."""
 
     group: str  # the trainer's name, "trainer-1"
     samples: int
@@ -116,7 +119,8 @@ class Share(NamedTuple):
 
 @dataclass(frozen=True)
 class CommitRecord:
-    """One committed step. `step` counts commits from 1; the state before has `prev_token`."""
+    """One committed step, counted from 1. `prev_token` and `token` are the history ids before and
+    after it."""
 
     step: int
     batch_id: int
@@ -127,20 +131,27 @@ class CommitRecord:
     quorum_id: int
     shares: tuple[Share, ...] = ()  # in the order of the groups' ranks in the quorum
 
+    @property
+    def version(self) -> Version:
+        return Version(self.step, self.token)
+
+    @property
+    def parent(self) -> Version:
+        return Version(self.step - 1, self.prev_token)
+
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> CommitRecord:
-        fields = {k: data[k] for k in cls.__dataclass_fields__ if k != "shares"}
-        return cls(**fields, shares=tuple(Share(*s) for s in data.get("shares", ())))
+        return msgspec.convert(data, cls)
 
 
 class Decision(StrEnum):
     """The ledger's answer to `begin`."""
 
     GO = "go"  # train the named batch
-    WAIT = "wait"  # a living group is ahead: ask for a quorum again, it will heal you
-    HEAL = "heal"  # your history is not the ledger's: set the manager's step to 0, ask again
-    RESTORE = "restore"  # load the named checkpoint (or the initial weights), begin again
-    STOP = "stop"  # the run is over, or must not go on; see reason
+    WAIT = "wait"  # a live group is ahead, or the batch is not sealed: join the next quorum
+    HEAL = "heal"  # the caller is on another history: set torchft's step to 0 and retry
+    RESTORE = "restore"  # load the named checkpoint (or the initial weights) and retry
+    STOP = "stop"  # the run is over or cannot continue

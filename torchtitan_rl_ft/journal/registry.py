@@ -1,4 +1,4 @@
-"""The journal's register of checkpoints, published policies, duties and members."""
+"""The journal's tables of checkpoints, published policies, duties and members."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from torchtitan_rl_ft.version import Version
 
 
 class Registry(Tables):
-    """Rows about states of the history. Whether a state is on the living chain is not judged
-    here."""
+    """Stores rows about versions without checking that these are on the chain."""
 
     def __init__(self, db: Database, events: EventSink, wall_s: Callable[[], float]) -> None:
         super().__init__(db, events, wall_s)
@@ -23,32 +22,25 @@ class Registry(Tables):
     # Checkpoints and published policies --------------------------------------------------
 
     def add_checkpoint(self, checkpoint: CheckpointRef, saved_by: int | None = None) -> None:
-        """A checkpoint is durable at its path. `saved_by`: the replica id of its group."""
-        emit = None
-        with self._db.write() as db:
-            added = db.execute(
-                "INSERT OR IGNORE INTO checkpoints (step, token, path, saved_wall_s)"
-                " VALUES (?, ?, ?, ?)",
-                (checkpoint.step, checkpoint.token, checkpoint.path, self._wall_s()),
-            ).rowcount
+        """Record a durable checkpoint, unless it is known. `saved_by` is a replica id."""
+        step, token, path = checkpoint.step, checkpoint.token, checkpoint.path
+        with self._change():
+            with self._db.write() as db:
+                added = db.execute(
+                    "INSERT OR IGNORE INTO checkpoints (step, token, path, saved_wall_s)"
+                    " VALUES (?, ?, ?, ?)",
+                    (step, token, path, self._wall_s()),
+                ).rowcount
+                if added:
+                    self._outbox.put(
+                        db, Kind.CHECKPOINT, step=step, path=path, token=token, saved_by=saved_by
+                    )
             if added:
-                emit = self._outbox.put(
-                    db,
-                    Kind.CHECKPOINT,
-                    step=checkpoint.step,
-                    path=checkpoint.path,
-                    token=checkpoint.token,
-                    saved_by=saved_by,
-                )
-        if emit is not None:
-            self._checkpoints = self._load_checkpoints()
-            emit()
-        self._changed()
+                self._checkpoints = self._load_checkpoints()
 
     @property
     def checkpoints(self) -> Sequence[CheckpointRef]:
-        """All that were ever durable, the newest first; whether one still is, its files say.
-        Do not change it."""
+        """Every checkpoint that was recorded, newest first; its files may be gone. Read-only."""
         return self._checkpoints
 
     def _load_checkpoints(self) -> list[CheckpointRef]:
@@ -56,70 +48,63 @@ class Registry(Tables):
         return [CheckpointRef(*row) for row in rows]
 
     def add_published(self, version: int, state: Version) -> None:
-        """A policy version was announced; telling it again changes nothing."""
-        emit = None
-        with self._db.write() as db:
+        """Record that `state` was published as policy number `version`. Idempotent."""
+        with self._change(), self._db.write() as db:
             added = db.execute(
                 "INSERT OR IGNORE INTO published VALUES (?, ?, ?, ?)",
-                (version, state.step, state.token, self._wall_s()),
+                (version, state.step, state.history_id, self._wall_s()),
             ).rowcount
             if added:
-                emit = self._outbox.put(
-                    db, Kind.PUBLISH, step=state.step, version=version, token=state.token
+                self._outbox.put(
+                    db, Kind.PUBLISH, step=state.step, version=version, token=state.history_id
                 )
-        if emit is not None:
-            emit()
-        self._changed()
 
     def published(self) -> tuple[int, Version] | None:
-        """The newest announced policy: (version, state)."""
+        """The number and the weights of the newest published policy."""
         row = self._db.one("SELECT version, step, token FROM published ORDER BY version DESC")
         return None if row is None else (row[0], Version(row[1], row[2]))
 
     def version_of(self, state: Version) -> int | None:
-        """The newest version that was published from `state`."""
+        """The highest policy number under which `state` was published."""
         row = self._db.one(
             "SELECT max(version) FROM published WHERE step = ? AND token = ?",
             state.step,
-            state.token,
+            state.history_id,
         )
         return None if row is None else row[0]
 
     # Duties and members ---------------------------------------------------------------------
 
     def grant_duty(self, kind: str, state: Version, era: int, holder: str) -> None:
-        with self._db.write() as db:
+        with self._change(), self._db.write() as db:
             db.execute(
                 "INSERT INTO duties VALUES (?, ?, ?, ?, ?, 0) ON CONFLICT DO UPDATE"
                 " SET holder = excluded.holder WHERE done = 0",
-                (kind, state.step, state.token, era, holder),
+                (kind, state.step, state.history_id, era, holder),
             )
-        self._changed()
 
     def finish_duty(self, kind: str, state: Version, era: int, holder: str) -> None:
-        with self._db.write() as db:
+        with self._change(), self._db.write() as db:
             db.execute(
                 "INSERT OR REPLACE INTO duties VALUES (?, ?, ?, ?, ?, 1)",
-                (kind, state.step, state.token, era, holder),
+                (kind, state.step, state.history_id, era, holder),
             )
-        self._changed()
 
     def reopen_duty(self, kind: str, state: Version, era: int) -> None:
-        """It has to be done again."""
-        with self._db.write() as db:
+        """Mark a finished duty as not done."""
+        with self._change(), self._db.write() as db:
             db.execute(
                 "UPDATE duties SET done = 0 WHERE kind = ? AND step = ? AND token = ? AND era = ?",
-                (kind, state.step, state.token, era),
+                (kind, state.step, state.history_id, era),
             )
-        self._changed()
 
     def duty(self, kind: str, state: Version, era: int) -> tuple[str, bool] | None:
-        """(holder, done), or None when it was never granted."""
+        """(holder, done), or None if the duty was never granted."""
         row = self._db.one(
             "SELECT holder, done FROM duties WHERE kind = ? AND step = ? AND token = ? AND era = ?",
             kind,
             state.step,
-            state.token,
+            state.history_id,
             era,
         )
         return None if row is None else (row[0], bool(row[1]))

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.history import Commit
 from torchtitan_rl_ft.journal.store import Journal
 
-# Keys that each line has; null where neither the report nor the batch told a value.
+# Every line has these keys. A value is null if neither the report nor the batch has it.
 REQUIRED = (
     "step",
     "loss",
@@ -51,11 +51,11 @@ class Evaluations(Protocol):
 
 
 class StepMetrics:
-    """Appends what the journal has and the file lacks.
+    """Appends a line for each commit that the journal has and the file lacks.
 
-    The journal's commit rows are the truth; a line carries its row's number as `commit`, so a
-    line is never written twice and one lost in a crash is written at the next open. After a
-    rewind a step gets a second line: the last one of a step counts.
+    A line stores its commit's id as `commit`, so no line is written twice, and one that a crash
+    lost is written after the restart. A step that is trained again after a rewind gets a second
+    line; the last line of a step counts.
     """
 
     def __init__(
@@ -65,25 +65,24 @@ class StepMetrics:
         of_run: Callable[[], Mapping[str, Any]] = dict,
         evaluations: Evaluations | None = None,
     ) -> None:
-        """`of_run` tells, at once, what each line says of the whole run. Raises
-        JournalWriteError."""
+        """`of_run` returns run-wide values and must not block. Raises JournalWriteError."""
         self._path, self._journal, self._of_run = path, journal, of_run
         self._evaluations = evaluations
-        self._told = self._mend()
-        if self._told > journal.last_commit_id():
-            self._told = 0  # the file is older than this journal
+        self._written = self._repair()
+        if self._written > journal.last_commit_id():
+            self._written = 0  # the file is older than this journal
 
-    def _mend(self) -> int:
-        """Cut a torn last line off; return the last line's commit number."""
+    def _repair(self) -> int:
+        """Remove a partly written last line, and return the id of the last commit in the file."""
         try:
             with open(self._path, "a+b") as f:
                 f.seek(0)
-                told = end = 0
+                last = end = 0
                 for line in f:
                     if not line.endswith(b"\n"):
                         break
                     end += len(line)
-                    told = _commit_of(line) or told
+                    last = _commit_of(line) or last
                 f.truncate(end)
         except OSError as e:
             raise JournalWriteError(f"cannot open {self._path}: {e.strerror}") from e
@@ -91,17 +90,20 @@ class StepMetrics:
             raise JournalWriteError(
                 f"{self._path} has a line that is not JSON ({e}): move it away"
             ) from e
-        return told
+        return last
 
     def flush(self, final: bool = False) -> None:
-        """Append the lines of new commits. The newest one waits for its evaluation and, if its
-        report was lost, for another group's; `final` does not wait. Raises JournalWriteError."""
-        commits = self._journal.commits_after(self._told)
+        """Append the lines of new commits. Raises JournalWriteError.
+
+        Unless `final` is set, the newest commit waits for its evaluation and, if its report was
+        lost, for another group's metrics.
+        """
+        commits = self._journal.commits_after(self._written)
         for i, commit in enumerate(commits):
             if i == len(commits) - 1 and not final and self._incomplete(commit):
                 return
             self._append(json.dumps(self._line(commit)).encode() + b"\n")
-            self._told = commit.commit_id
+            self._written = commit.commit_id
 
     def _incomplete(self, commit: Commit) -> bool:
         if self._evaluations is not None and self._evaluations.awaits(commit.record.step):
@@ -140,16 +142,16 @@ class StepMetrics:
 
 
 def _commit_of(line: bytes) -> int | None:
-    """Raises ValueError when the line is no object of JSON."""
+    """Raises ValueError if the line is not a JSON object."""
     row = json_text.parse(line)
     if not isinstance(row, dict):
-        raise ValueError("no object")
+        raise ValueError("expected an object")
     commit = row.get("commit")
     return commit if isinstance(commit, int) else None
 
 
 def _scalars(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Numbers, texts and flags; a number that JSON cannot carry (NaN) becomes null."""
+    """Keep numbers, strings and booleans. NaN and infinity become null, since JSON lacks them."""
     return {
         k: None if isinstance(v, float) and not math.isfinite(v) else v
         for k, v in values.items()

@@ -1,8 +1,8 @@
-"""The journal: prompt groups, sealed batches and the commit history of a run, in SQLite.
+"""The journal: a run's prompt groups, sealed batches and commit history, in SQLite.
 
-Each prompt group is at all times in exactly one state: pending, accepted, sealed (not trained),
-trained (sealed, and its batch is committed on the living chain) or dropped with a reason.
-Everything is plain data: JSON and safetensors; nothing is ever unpickled.
+A prompt group is always in exactly one state: pending, accepted, sealed, trained (its batch is
+committed on the chain) or dropped with a reason. Data is stored as JSON and safetensors, never as a
+pickle.
 """
 
 from __future__ import annotations
@@ -35,8 +35,7 @@ from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, digest
 
 @dataclass(frozen=True)
 class NewGroup:
-    """A prompt to issue. `prompt` is JSON; `key` names the visit (say "epoch:index") and may
-    be issued once only."""
+    """A prompt to issue. `prompt` is JSON. `key`, such as "epoch:index", must be unique."""
 
     prompt: Any
     key: str | None = None
@@ -44,7 +43,7 @@ class NewGroup:
 
 @dataclass(frozen=True)
 class PromptGroup:
-    """An issued prompt, and once accepted its samples as plain arrays."""
+    """An issued prompt. It has samples once it is accepted."""
 
     group_id: int
     key: str | None
@@ -69,30 +68,23 @@ class SealedInfo:
 
 
 class Journal(History, Partials):
-    """Use `Journal.open`. One writer; every method that changes something is one durable
-    transaction and then emits its events, so an event never tells of what is not on disk.
+    """The only writer of a journal; create it with `Journal.open`.
 
-    Methods raise JournalWriteError (full disk; nothing changed), JournalFenced, JournalCorrupt
-    and, where the caller's request does not fit, JournalStateError.
+    Each change is one durable transaction, and its event is emitted after the transaction. Methods
+    raise JournalWriteError, JournalFenced, JournalCorrupt and JournalStateError.
     """
 
-    forgetful = False
-    """It is kept in memory alone."""
+    in_memory = False
 
     def __init__(
-        self,
-        db: Database,
-        lock: OwnerLock | None,
-        events: EventSink,
-        wall_s: Callable[[], float],
+        self, db: Database, lock: OwnerLock, events: EventSink, wall_s: Callable[[], float]
     ) -> None:
         self._owner_lock = lock
         self.owner = db.take_over()
         super().__init__(db, events, wall_s)
-        self.uuid = self._meta("uuid") or self._named()
+        self.uuid = self._meta("uuid") or self._create_uuid()
 
-    def _named(self) -> str:
-        """A name for this history, other than that of any other journal."""
+    def _create_uuid(self) -> str:
         name = secrets.token_hex(8)
         with self._db.write() as db:
             db.execute("INSERT INTO meta VALUES ('uuid', ?)", (name,))
@@ -107,11 +99,10 @@ class Journal(History, Partials):
         durable: bool = True,
         wall_s: Callable[[], float] = time.time,
     ) -> Self:
-        """Open or create the journal in `folder` (RUN/journal) as its only writer.
+        """Open or create the journal in `folder` (RUN/journal).
 
-        `durable=False` (`rollout.journal=false`) keeps it in memory, with the same interface: it is
-        `forgetful`, and empty at first.
-        Raises JournalBusy when another living job owns the folder, JournalCorrupt,
+        With `durable=False` (`rollout.journal = false`) the journal starts empty and is kept in
+        memory. Raises JournalBusy if another live job owns the folder, JournalCorrupt,
         JournalWriteError.
         """
         try:
@@ -121,18 +112,17 @@ class Journal(History, Partials):
         lock = OwnerLock(folder)
         try:
             db = Database(folder / FILE_NAME if durable else None)
-            made = cls(db, lock, events, wall_s)
-            made.forgetful = not durable
-            made._outbox.recover()
-            return made
+            journal = cls(db, lock, events, wall_s)
+            journal.in_memory = not durable
+            journal._outbox.recover()
+            return journal
         except BaseException:
             lock.release()
             raise
 
     def close(self) -> None:
         self._db.close()
-        if self._owner_lock is not None:
-            self._owner_lock.release()
+        self._owner_lock.release()
 
     def __enter__(self) -> Self:
         return self
@@ -143,22 +133,21 @@ class Journal(History, Partials):
     # Prompt groups --------------------------------------------------------------------------
 
     def issue(self, groups: Sequence[NewGroup], cursor: Any) -> list[int]:
-        """Record prompts as pending together with the source's position after them (JSON).
-        Returns their ids, in order."""
+        """Record prompts as pending, together with the data source's position after them (JSON).
+        Returns their ids in order."""
         now = self._wall_s()
-        with self._db.write() as db:
+        with self._change(), self._db.write() as db:
             ids = [_insert_group(db, g, now) for g in groups]
             _save_cursor(db, cursor)
-        self._changed()
         return ids
 
     def cursor(self) -> Any | None:
-        """The source's last recorded position; None before the first `issue`."""
+        """The data source's last recorded position; None before the first `issue`."""
         row = self._db.one("SELECT cursor FROM source")
         return None if row is None else json.loads(row[0])
 
     def pending(self) -> list[PromptGroup]:
-        """Issued and not rolled out: what a restarted rollout role generates first."""
+        """Groups that are issued but not rolled out. A restarted rollout role begins with them."""
         rows = self._db.all(
             "SELECT id, key, prompt FROM groups WHERE state = 'pending' ORDER BY id"
         )
@@ -175,11 +164,10 @@ class Journal(History, Partials):
         cursor: Any | None = None,
         event_data: Mapping[str, Any] | None = None,
     ) -> None:
-        """Make the rolled-out samples of a pending group durable, with `cursor` when given.
-        With `event_data`, also emit an ACCEPT event that carries it."""
-        emit = None
+        """Store the samples of a pending group, together with `cursor` if given. With `event_data`,
+        also emit an ACCEPT event that carries it."""
         payload = save({k: np.ascontiguousarray(v) for k, v in samples.items()})
-        with self._db.write() as db:
+        with self._change(), self._db.write() as db:
             _require(db, group_id, "pending")
             db.execute(
                 "UPDATE groups SET state = 'accepted', samples = ?, meta = ?, min_version = ?,"
@@ -197,12 +185,7 @@ class Journal(History, Partials):
             if cursor is not None:
                 _save_cursor(db, cursor)
             if event_data is not None:
-                emit = self._outbox.put(
-                    db, Kind.ACCEPT, version=min_version, group=group_id, **event_data
-                )
-        if emit is not None:
-            emit()
-        self._changed()
+                self._outbox.put(db, Kind.ACCEPT, version=min_version, group=group_id, **event_data)
 
     def accepted(self, limit: int | None = None) -> list[PromptGroup]:
         """Accepted groups, oldest first, with their samples."""
@@ -217,10 +200,10 @@ class Journal(History, Partials):
         ]
 
     def drop(self, group_id: int, reason: str) -> None:
-        """Take a pending or accepted group out for good."""
+        """Drop a pending or accepted group permanently."""
         if not reason:
             raise JournalStateError(f"group {group_id}: a drop needs a reason")
-        with self._db.write() as db:
+        with self._change(), self._db.write() as db:
             _require(db, group_id, "pending", "accepted")
             db.execute(
                 "UPDATE groups SET state = 'dropped', reason = ?, samples = NULL,"
@@ -228,9 +211,7 @@ class Journal(History, Partials):
                 (reason, self._wall_s(), group_id),
             )
             forget(db, group_id)
-            emit = self._outbox.put(db, Kind.DROP, cause=reason, group=group_id)
-        emit()
-        self._changed()
+            self._outbox.put(db, Kind.DROP, cause=reason, group=group_id)
 
     # Batches --------------------------------------------------------------------------------
 
@@ -241,12 +222,14 @@ class Journal(History, Partials):
     def seal(
         self, batch: SealedBatch, group_ids: Sequence[int], *, cursor: Any | None = None
     ) -> SealedInfo:
-        """Make `batch` final and plan it for the next free step, in one transaction with its
-        groups. The journal assigns `batch_id`; `meta["dropped_groups"]` is filled in when
-        absent: groups dropped since the batch before."""
-        with self._mutex:
+        """Store `batch` as the batch of the next free step, and mark its groups as sealed.
+
+        The journal assigns `batch_id`. It also adds to `meta` the number of groups dropped since
+        the previous batch, unless `meta` already has these keys.
+        """
+        with self._change():
             if set(np.unique(batch.arrays["group_ids"]).tolist()) != set(group_ids):
-                raise JournalStateError("the batch's samples are not those of the named groups")
+                raise JournalStateError("the batch's samples do not match the given prompt groups")
             dropped = drop_kinds.by_kind(self._dropped())
             news = dropped - self._dropped_told()
             batch = dataclasses.replace(
@@ -272,22 +255,20 @@ class Journal(History, Partials):
                 db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (told,))
                 if cursor is not None:
                     _save_cursor(db, cursor)
-                emit = self._seal_event(db, info, group_ids)
+                self._seal_event(db, info, group_ids)
             self._plan[info.step] = info.ref
-        emit()
-        self._changed()
         return info
 
     def _dropped(self) -> list[tuple[str, int]]:
-        """Dropped groups by reason."""
+        """The number of dropped groups for each reason."""
         return self._db.all(
             "SELECT reason, count(*) FROM groups WHERE state = 'dropped' GROUP BY reason"
         )
 
     def _dropped_told(self) -> Counter[str]:
-        """Those that batches have told of, by kind."""
+        """By kind, the dropped groups that the `meta` of a batch has already counted."""
         told = json.loads(self._meta("dropped_told") or "{}")
-        if isinstance(told, int):  # of a version that counted all as one
+        if isinstance(told, int):  # an older journal, which stored only the total
             first = self._db.all(
                 "SELECT reason, 1 FROM groups WHERE state = 'dropped' ORDER BY changed_wall_s, id"
                 " LIMIT ?",
@@ -297,12 +278,16 @@ class Journal(History, Partials):
         return Counter(told)
 
     def import_batch(self, batch: SealedBatch, prompts: Mapping[int, Any]) -> SealedInfo:
-        """Plan a batch that another journal has sealed for the next free step, byte for byte and
-        with the numbers that it has. `prompts` are JSON by group id. Batches of one journal come
-        in their order; JournalStateError when this one or a group of it does not follow."""
-        with self._mutex:
+        """Plan a batch from another journal for the next free step, with its bytes and ids
+        unchanged. `prompts` are JSON, by group id.
+
+        Raises JournalStateError if batches arrive out of order, or a group is in an earlier batch.
+        """
+        with self._change():
             if batch.batch_id < self.next_batch_id():
-                raise JournalStateError(f"batch {batch.batch_id} follows one of a higher number")
+                raise JournalStateError(
+                    f"batch {batch.batch_id} is out of order: its id is not the highest"
+                )
             payload = batch.to_bytes()
             info = self._planned(batch, payload)
             now = self._wall_s()
@@ -317,22 +302,19 @@ class Journal(History, Partials):
                         " changed_wall_s) VALUES (?, ?, 'sealed', ?, ?, ?)",
                         row,
                     )
-                emit = self._seal_event(db, info, list(prompts))
+                self._seal_event(db, info, list(prompts))
             self._plan[info.step] = info.ref
-        emit()
-        self._changed()
         return info
 
     def _planned(self, batch: SealedBatch, payload: bytes) -> SealedInfo:
-        """As the batch of the next free step."""
         return SealedInfo(
             batch.batch_id, len(self._plan) + 1, digest(payload), batch.n_samples, batch.n_tokens
         )
 
     def _seal_event(
         self, db: sqlite3.Connection, info: SealedInfo, group_ids: Sequence[int]
-    ) -> Callable[[], None]:
-        return self._outbox.put(
+    ) -> None:
+        self._outbox.put(
             db,
             Kind.SEAL,
             step=info.step,
@@ -344,9 +326,11 @@ class Journal(History, Partials):
         )
 
     def drop_batch(self, batch_id: int, reason: str) -> None:
-        """Take a sealed batch that is not committed, and its groups, out for good. Batches
-        planned after it move up one step. The next one tells of the drops that it told of."""
-        with self._mutex:
+        """Drop an uncommitted batch and its groups permanently; later batches move up one step.
+
+        The drops that its `meta` counted are counted again in the next batch that is sealed.
+        """
+        with self._change():
             step = next((s for s, b in self._plan.items() if b.batch_id == batch_id), None)
             if step is None or step <= self.tip.step:
                 raise JournalStateError(f"batch {batch_id} is not waiting to be trained")
@@ -366,24 +350,20 @@ class Journal(History, Partials):
                     (reason, now, batch_id),
                 ).fetchall()
                 db.execute("DELETE FROM plan WHERE step = ?", (step,))
-                # In two moves: a primary key may not collide halfway through an UPDATE.
+                # Two statements, because primary keys must not collide during an UPDATE.
                 db.execute("UPDATE plan SET step = 1 - step WHERE step > ?", (step,))
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
                 ids = [g for (g,) in groups]
-                emit = self._outbox.put(
-                    db, Kind.DROP, cause=reason, step=step, batch=batch_id, groups=ids
-                )
-            steps = sorted(s for s in self._plan if s > step)
-            for later in steps:
-                self._plan[later - 1] = self._plan[later]
-            del self._plan[max(self._plan)]
-        emit()
-        self._changed()
+                self._outbox.put(db, Kind.DROP, cause=reason, step=step, batch=batch_id, groups=ids)
+            last = len(self._plan)
+            for later in range(step, last):
+                self._plan[later] = self._plan[later + 1]
+            del self._plan[last]
 
     def batch_bytes(self, batch_id: int) -> bytes:
-        """The sealed bytes, checked against their digest.
+        """The bytes of a sealed batch, verified against its digest.
 
-        Raises JournalStateError (no such batch, or freed), JournalCorrupt.
+        Raises JournalStateError if the batch is unknown or freed, JournalCorrupt.
         """
         row = self._db.one("SELECT payload, digest FROM batches WHERE id = ?", batch_id)
         if row is None:
@@ -415,14 +395,14 @@ class Journal(History, Partials):
             raise JournalStateError(f"there is no batch {batch_id}")
         return json.loads(row[0]), row[1], row[2]
 
-    # Accounts -------------------------------------------------------------------------------
+    # Accounting -----------------------------------------------------------------------------
 
     def audit(self) -> Audit:
-        """Prove the accounts from the tables (see audit.py)."""
+        """Check the tables for consistency; see `audit.py`."""
         return audit_rows(self._db.all)
 
     def counts(self) -> dict[str, Any]:
-        """Prompt groups by state; `dropped` by reason."""
+        """The number of prompt groups in each state. `dropped` is split by reason."""
         by_state = dict(self._db.all("SELECT state, count(*) FROM groups GROUP BY state"))
         trained = self._number(
             "SELECT count(*) FROM groups JOIN commits USING (batch_id)"

@@ -1,9 +1,10 @@
-"""What all parts of the journal share: the database, events, and who listens for changes."""
+"""The base of `Journal`'s parts: the database, the event outbox and the change listeners."""
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.database import Database
@@ -11,8 +12,6 @@ from torchtitan_rl_ft.journal.outbox import Outbox
 
 
 class Tables:
-    """Base of the journal's parts."""
-
     def __init__(self, db: Database, events: EventSink, wall_s: Callable[[], float]) -> None:
         self._db, self._events, self._wall_s = db, events, wall_s
         self._outbox = Outbox(db, events)
@@ -23,9 +22,17 @@ class Tables:
         """Call `listener` after each change, on the thread that made it."""
         self._listeners.append(listener)
 
-    def _changed(self) -> None:
-        for listener in self._listeners:
-            listener()
+    @contextlib.contextmanager
+    def _change(self) -> Generator[None]:
+        """Hold the mutex for one transaction and the update of the copies in memory. If the block
+        succeeds, emit the event that it put in the outbox and call the listeners."""
+        with self._mutex:
+            try:
+                yield
+            finally:
+                emits = self._outbox.take()
+        for call in (*emits, *self._listeners):
+            call()
 
     def _meta(self, key: str) -> str | None:
         row = self._db.one("SELECT value FROM meta WHERE key = ?", key)

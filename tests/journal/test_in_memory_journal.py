@@ -1,4 +1,4 @@
-"""`rollout.journal = false`: a checkpoint alone says where a run goes on."""
+"""With `rollout.journal = false`, a run resumes from a checkpoint alone."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def started(folder: Path, durable: bool = False) -> Iterator[Ledger]:
         )
 
 
-def test_the_newest_complete_checkpoint_is_gone_on_from(tmp_path: Path) -> None:
+def test_the_run_resumes_from_the_newest_complete_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 2, "two")
     newest = save(tmp_path, 4, "four")
     torn = save(tmp_path, 6, "six")
@@ -74,7 +74,7 @@ def test_the_newest_complete_checkpoint_is_gone_on_from(tmp_path: Path) -> None:
         verdict = ledger.begin(A, state, None, participants=1, quorum_id=1)
         assert (verdict.decision, verdict.batch) == (Decision.GO, info.ref)
         done = record(ledger.journal)
-        assert ledger.committed(A, done, {"loss": 0.5})[0] == "committed"
+        assert ledger.committed(A, done, {"loss": 0.5}).status == "committed"
         path = save(tmp_path, 5, done.token)
         removable = ledger.duty_done(A, SAVE, Version(5, done.token), {"path": str(path)})
         assert [Path(p).name for p in removable] == ["step-2-two"]
@@ -84,7 +84,7 @@ def test_the_newest_complete_checkpoint_is_gone_on_from(tmp_path: Path) -> None:
         assert ledger.attach(B).start == "fresh"
 
 
-def test_a_checkpoint_that_proves_damaged_gives_way_to_the_one_before(tmp_path: Path) -> None:
+def test_a_damaged_checkpoint_falls_back_to_the_previous_one(tmp_path: Path) -> None:
     older, newest = save(tmp_path, 2, "two"), save(tmp_path, 4, "four")
     with started(tmp_path) as ledger:
         assert ledger.attach(A).checkpoint is not None
@@ -107,14 +107,14 @@ def test_groups_that_outlive_the_rollout_role_come_back_to_the_checkpoint(tmp_pa
         assert at_it.decision is Decision.WAIT  # for a batch
 
 
-def test_of_two_histories_of_one_step_the_later_is_gone_on_from(tmp_path: Path) -> None:
+def test_of_two_checkpoints_of_one_step_the_later_is_used(tmp_path: Path) -> None:
     for name, written_s in (("aaa", 2000.0), ("zzz", 1000.0)):
         os.utime(save(tmp_path, 4, name) / MARKER, (written_s, written_s))
     with started(tmp_path) as ledger:
         assert ledger.journal.tip == Version(4, "aaa")
 
 
-def test_a_journal_that_is_kept_says_itself_where_the_run_stands(tmp_path: Path) -> None:
+def test_a_durable_journal_does_not_start_from_a_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 4, "four")
     with started(tmp_path, durable=True) as ledger:
         assert ledger.journal.tip == Version(0, GENESIS)
@@ -122,5 +122,5 @@ def test_a_journal_that_is_kept_says_itself_where_the_run_stands(tmp_path: Path)
         assert "superseded" in skipped
     with started(tmp_path / "other") as ledger:
         seal(ledger.journal)
-        with pytest.raises(JournalStateError, match="goes on from step 0"):
+        with pytest.raises(JournalStateError, match="already in use at step 0"):
             ledger.journal.begin_after(Version(4, "four"), BatchRef(14, "d4"))

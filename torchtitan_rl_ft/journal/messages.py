@@ -1,0 +1,166 @@
+"""Requests and responses of the ledger's HTTP routes, shared by `client.py` and `service.py`.
+
+A client repeats a request until it gets a response, so every route is idempotent.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Struct
+
+from torchtitan_rl_ft.journal.protocol import (
+    CheckpointRef,
+    CommitStatus,
+    OutcomeKind,
+    RefusedAction,
+)
+from torchtitan_rl_ft.journal.records import CommitRecord, Decision, Member
+from torchtitan_rl_ft.version import Version
+
+Step = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class MemberRequest(Struct):
+    member: Member
+
+
+class VersionRequest(MemberRequest):
+    """A request about the version that the member holds."""
+
+    step: Step
+    history_id: str = msgspec.field(name="token")
+
+    @property
+    def version(self) -> Version:
+        return Version(self.step, self.history_id)
+
+
+class AttachResponse(Struct):
+    """`protocol.AttachAnswer`, and the tip."""
+
+    start: Literal["fresh", "restore"]
+    checkpoint: CheckpointRef | None
+    skipped: tuple[str, ...]
+    tip: Version
+
+
+class NextQuery(Struct):
+    step: Step
+    timeout_s: float = 0.0
+    uuid: str = ""
+    history_id: str = msgspec.field(name="token", default="")
+
+
+class NextBatch(Struct, frozen=True, tag_field="status", tag="ready"):
+    """The wire form of `client.Ready`."""
+
+    step: int
+    batch_id: int
+    digest: str
+    heal: bool
+
+
+class Offer(Struct, frozen=True, tag_field="status", tag="waiting"):
+    """No batch is ready, but these duties are free. Ask `duty` for one, do it, and wait again."""
+
+    duties: tuple[str, ...]
+
+
+class Stop(Struct, frozen=True, tag_field="status", tag="stop"):
+    """The run is over, or the caller's replica group must leave it."""
+
+    outcome: OutcomeKind
+    reason: str
+
+
+NextResponse = NextBatch | Offer | Stop
+
+
+class BeginRequest(VersionRequest):
+    participants: int
+    quorum_id: int
+    tail: CommitRecord | None = None
+
+
+class BeginResponse(Struct):
+    """The wire form of `protocol.BeginAnswer`."""
+
+    decision: Decision
+    reason: str
+    batch_id: int | None
+    digest: str | None
+    checkpoint: CheckpointRef | None
+    outcome: OutcomeKind | None
+
+
+class CommitRequest(MemberRequest):
+    record: CommitRecord
+    metrics: dict[str, Any]
+
+
+class CommitAnswer(Struct, frozen=True):
+    status: CommitStatus
+    reason: str
+    duties: tuple[str, ...]  # granted to the caller
+
+
+class DutyRequest(VersionRequest):
+    kind: str
+
+
+class DutyResponse(Struct):
+    granted: bool
+    reason: str
+
+
+class DutyDoneRequest(DutyRequest):
+    result: dict[str, Any]  # PublishResult or SaveResult, by `kind`
+
+
+class PublishResult(Struct):
+    version: int
+
+
+class SaveResult(Struct):
+    path: str
+
+
+class DutyDoneResponse(Struct):
+    removable: list[str]  # checkpoint folders that the caller may remove
+
+
+class UnusableRequest(MemberRequest):
+    path: str
+    reason: str
+
+
+class HeartbeatRequest(VersionRequest):
+    phase: str
+
+
+class RefusedRequest(MemberRequest):
+    batch_id: int
+    cause: str
+    numeric: bool
+    attempt: str = ""  # unique per refusal, so that a repeated request counts once
+    step: int | None = None
+
+
+class RefusedResponse(Struct):
+    action: RefusedAction
+
+
+class ExitRequest(Struct):
+    reason: str
+    replica_id: int | None = None  # of the group that was told to end; None: the whole job
+
+
+class ExitResponse(Struct):
+    action: Literal["exit", "leave"]
+
+
+class LeaveRequest(Struct):
+    replica_id: int
+    reason: str
