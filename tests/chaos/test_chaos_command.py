@@ -14,7 +14,7 @@ from config_jobs import GOOD, job
 from test_chaos_injector import Run, stopped, until
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.chaos.memory import Memory, to_json
+from torchtitan_rl_ft.chaos.injection_log import InjectionLog, to_json
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress
@@ -112,12 +112,12 @@ def test_what_a_killed_command_held_is_lifted_by_the_next(run: RunningJob) -> No
 
 def test_the_jobs_own_injector_is_left_alone(run: RunningJob) -> None:
     rollout = run.victims["rollout"]
-    own = Memory(run.folder)
+    own = InjectionLog(run.folder)
     own.hold("stop trainer-0 #1", name="trainer-0", stopped=to_json([rollout]))
     command = run.command("kill trainer-1")
     command.communicate(timeout=50)
     assert command.returncode == ExitCode.DONE
-    assert Memory(run.folder).held == own.held
+    assert InjectionLog(run.folder).held == own.held
 
 
 @pytest.mark.parametrize(

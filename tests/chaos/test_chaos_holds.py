@@ -15,7 +15,7 @@ from small_disks import mounted
 from test_chaos_injector import Run, running, until
 
 from torchtitan_rl_ft.chaos import disk, failing_reduce
-from torchtitan_rl_ft.chaos.memory import Memory
+from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -66,7 +66,7 @@ class Trainer:
             "PYTHONPATH": os.pathsep.join([str(package.parent), os.environ.get("PYTHONPATH", "")]),
         }
         if wrapped:
-            failing_reduce.put_before(env)
+            failing_reduce.install(env)
         script = TRAINER + "\nassert sys.next_ran"
         self.popen = subprocess.Popen(
             [sys.executable, "-c", script],
@@ -103,7 +103,7 @@ def test_one_sum_of_one_trainer_fails(run: Run, tmp_path: Path) -> None:
         until(lambda: run.seen(phase="lift"))
     [event] = run.seen()
     assert (event.data["fault"], event.data["pid"]) == ("fail", two.id.pid)
-    assert Memory(run.folder).held == {}
+    assert InjectionLog(run.folder).held == {}
     assert list((run.folder.path / "chaos" / "failing_reduce").iterdir()) == []
     assert two.popen.stdin is not None
     two.popen.stdin.close()
@@ -120,13 +120,13 @@ def test_all_sums_of_a_time_fail(run: Run, tmp_path: Path) -> None:
     assert len(run.seen(phase="lift")) == 1
 
 
-def test_an_order_for_a_launcher_is_obeyed_by_one_of_its_ranks(run: Run, tmp_path: Path) -> None:
+def test_an_order_for_a_launcher_is_failed_rank_one_of_its_ranks(run: Run, tmp_path: Path) -> None:
     ranks = [Trainer(run, "trainer-0", tmp_path) for _ in range(2)]
-    failing_reduce.order(run.folder, os.getpid(), failing_reduce.ONCE)  # their parent
+    failing_reduce.request(run.folder, os.getpid(), failing_reduce.ONCE)  # their parent
     assert sorted(r.sum(1) for r in ranks) == ["2", FAILED]
-    assert failing_reduce.obeyed_by(run.folder, os.getpid()) == ranks[0].id.pid
+    assert failing_reduce.failed_rank(run.folder, os.getpid()) == ranks[0].id.pid
     failing_reduce.withdraw(run.folder, os.getpid())
-    assert failing_reduce.obeyed_by(run.folder, os.getpid()) is None
+    assert failing_reduce.failed_rank(run.folder, os.getpid()) is None
 
 
 def test_a_trainer_that_was_not_started_for_it(run: Run, tmp_path: Path) -> None:
@@ -143,8 +143,8 @@ def test_a_trainer_that_was_not_started_for_it(run: Run, tmp_path: Path) -> None
 def test_an_order_of_a_killed_injector_is_withdrawn(run: Run, tmp_path: Path) -> None:
     run.start()
     trainer = Trainer(run, "trainer-0", tmp_path)
-    failing_reduce.order(run.folder, trainer.id.pid, failing_reduce.ALL)
-    Memory(run.folder).hold("fail #1", name="trainer-0", failing=trainer.id.pid)
+    failing_reduce.request(run.folder, trainer.id.pid, failing_reduce.ALL)
+    InjectionLog(run.folder).hold("fail #1", name="trainer-0", failing=trainer.id.pid)
     assert trainer.sum(1) == FAILED
     with running(run.injector()):
         until(lambda: run.seen(phase="lift"))
@@ -217,25 +217,25 @@ def test_a_fault_of_the_same_look_waits_for_a_full_disk(small_disk: Path) -> Non
 def test_what_a_killed_injector_filled_is_removed(small_disk: Path) -> None:
     run = Run(small_disk / "run")
     run.start()
-    memory = Memory(run.folder)
+    memory = InjectionLog(run.folder)
     memory.hold("fill #1", name="rollout", ballast=str(small_disk / disk.NAME))
     disk.Ballast(small_disk).fill()
     assert full(small_disk)
     with running(run.injector()):
         until(lambda: run.seen(phase="lift"))
-    assert not full(small_disk) and Memory(run.folder).held == {}
+    assert not full(small_disk) and InjectionLog(run.folder).held == {}
     run.log.close()
 
 
 def test_a_large_disk_is_left_alone(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk, "LARGEST_BYTES", 1024**2)
+    monkeypatch.setattr(disk, "MAX_BYTES", 1024**2)
     run.start()
     run.spawn("rollout")
     with running(run.injector("fill disk of rollout for 1 s after 0.01 s")):
         until(lambda: run.seen(Kind.WARN, None))
-    assert "GiB at most is filled: put it on a small one" in str(run.seen(Kind.WARN, None)[0].cause)
+    assert "GiB: put the folder on a small file system" in str(run.seen(Kind.WARN, None)[0].cause)
     assert run.seen() == [] and not list(tmp_path.rglob(disk.NAME))
 
 

@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 import pytest
 
+from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
-from torchtitan_rl_ft.chaos.memory import Memory
 from torchtitan_rl_ft.chaos.plan import parse
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
@@ -77,7 +77,7 @@ class Run:
             self.folder,
             Schedule(keyed([parse(line) for line in lines]), time.monotonic()),
             Targets(self.folder, names, self.status, seed),
-            Memory(self.folder),
+            InjectionLog(self.folder),
             events,
         )
 
@@ -261,7 +261,7 @@ def test_a_stop_is_over_in_time_and_with_the_injector(run: Run) -> None:
     assert (first.data["subject"], second.data["subject"]) == ("trainer-0", "rollout")
     injected = run.seen()[0]
     assert 0.3 <= first.mono_s - injected.mono_s < 5
-    assert Memory(run.folder).held == {}
+    assert InjectionLog(run.folder).held == {}
 
 
 def test_the_next_injector_lets_go_of_what_a_killed_one_held(run: Run) -> None:
@@ -271,13 +271,13 @@ def test_the_next_injector_lets_go_of_what_a_killed_one_held(run: Run) -> None:
     time.sleep(0.02)
     first.tick()  # and is never told to end
     until(lambda: stopped(victim))
-    assert len(Memory(run.folder).held) == 1
+    assert len(InjectionLog(run.folder).held) == 1
     with running(run.injector("stop rollout after 0.01 s")):
         until(lambda: not stopped(victim))
         time.sleep(0.1)
     assert not stopped(victim)
     assert len(run.seen()) == 1
-    assert Memory(run.folder).held == {}
+    assert InjectionLog(run.folder).held == {}
     first._ended.set()
 
 
@@ -320,8 +320,8 @@ def test_a_role_behind_a_black_hole_is_found_again(run: Run) -> None:
 
 def test_a_memory_that_cannot_be_read_is_not_started_over(run: Run) -> None:
     (run.folder.path / "chaos.json").write_text('{"struck":')
-    with pytest.raises(ValueError, match="remove it to have them all again"):
-        Memory(run.folder)
+    with pytest.raises(ValueError, match="remove it to inject all of them again"):
+        InjectionLog(run.folder)
 
 
 def test_the_injector_is_one_more_role_of_a_job_that_asks_for_it(tmp_path: Path) -> None:

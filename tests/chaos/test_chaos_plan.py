@@ -19,8 +19,8 @@ from torchtitan_rl_ft.chaos.plan import (
     Moment,
     When,
     parse,
+    parse_action,
     parse_command,
-    parse_deed,
 )
 from torchtitan_rl_ft.chaos.role import made_ready
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
@@ -125,43 +125,43 @@ def test_lines_are_understood(line: str, fault: tuple[Any, ...]) -> None:
         ),
         ("kill enigne-1 at step 2", "unknown target 'enigne-1'; did you mean 'engine-0'?"),
         ("kill trainer-1.server at step 2", "only engines have parts"),
-        ("kill engine-1.gpu at step 2", "'engine-1.gpu' names none of"),
+        ("kill engine-1.gpu at step 2", "'engine-1.gpu' is not one (server,"),
         ("kill any at step 2", "unknown target 'any at'"),
         ("kill engine-1", "the line ends where a moment (at, after) should follow"),
-        ("kill engine-1 at step two", "step is followed by a number from 1, found 'two'"),
-        ("kill engine-1 at step 0", "step is followed by a number from 1, found '0'"),
+        ("kill engine-1 at step two", "step needs a number of at least 1, found 'two'"),
+        ("kill engine-1 at step 0", "step needs a number of at least 1, found '0'"),
         ("kill engine-1 for 3 s at step 2", "kill has no duration"),
         ("kill engine-1 at step 2 now", "nothing may follow the moment, found 'now'"),
         ("stop serving for 3 at step 2", "expected 's', found 'at'"),
-        ("stop serving for 0 s at step 2", "a time is above 0 s"),
+        ("stop serving for 0 s at step 2", "a time must be above 0 s"),
         ("slow engine-0 for 5 s at step 2", "expected the share of time that it is stopped"),
-        ("slow engine-0 100 % for 5 s at step 2", "a share is above 0 % and below 100 %"),
+        ("slow engine-0 100 % for 5 s at step 2", "the share must be between 0 % and 100 %"),
         ("slow engine-0 50 % at step 2", "slow needs a duration, like: for 5 s"),
-        ("blackhole trainer-0 at step 2", "no client finds 'trainer-0' anew"),
-        ("fail engine-1 all-reduce at step 2", "'engine-1' takes part in no sum over the groups"),
+        ("blackhole trainer-0 at step 2", "blackhole cannot target 'trainer-0'"),
+        ("fail engine-1 all-reduce at step 2", "only trainers all-reduce, not 'engine-1'"),
         ("fail trainer-1 at step 2", "expected 'all-reduce', found 'at'"),
         ("fail trainer-1 all-gather at step 2", "expected 'all-reduce', found 'all-gather'"),
         ("fill rollout for 5 s at step 2", "expected 'disk', found 'rollout'"),
         ("fill disk of rollout at step 2", "fill needs a duration, like: for 5 s"),
         ("kill standby-0.server at step 2", "only engines have parts"),
         ("kill relay-0.server at step 2", "only engines have parts"),
-        ("blackhole relay-0 at step 2", "no client finds 'relay-0' anew"),
+        ("blackhole relay-0 at step 2", "blackhole cannot target 'relay-0'"),
         ("kill source at step 2", "expected 'of', found 'at'"),
-        ("kill source of engine-0 at step 2", "trainers have sources, like trainer-1"),
+        ("kill source of engine-0 at step 2", "expected a trainer such as trainer-1"),
         ("kill source of any engine at step 2", "expected 'trainer', found 'engine'"),
-        ("blackhole source of trainer-0 at step 2", "a source can be killed, stopped and slowed"),
+        ("blackhole source of trainer-0 at step 2", "blackhole cannot target a source"),
         ("kill engine-1 before step 2", "'before' is not a moment (at, after)"),
         ("kill engine-1 at step 2 plus 1", "the line ends where 's' should follow"),
-        ("kill engine-1 at step 2 plus 0 s", "a time is above 0 s"),
+        ("kill engine-1 at step 2 plus 0 s", "a time must be above 0 s"),
         ("kill engine-1 after 2 s plus 1 s", "nothing may follow the moment, found 'plus'"),
         ("kill engine-1 after 2 s of trainin", "expected 'training', found 'trainin'"),
     ],
 )
-def test_a_bad_line_says_what_and_how_to_mend_it(line: str, message: str) -> None:
+def test_a_bad_line_is_explained_with_an_example(line: str, message: str) -> None:
     with pytest.raises(FaultInvalid) as invalid:
         parse(line)
     assert message in str(invalid.value)
-    assert "a line reads like 'kill engine-1 at step 2' (docs/faults.md)" in str(invalid.value)
+    assert "example: 'kill engine-1 at step 2' (docs/faults.md)" in str(invalid.value)
 
 
 @pytest.mark.parametrize(
@@ -178,16 +178,18 @@ def test_a_bad_line_says_what_and_how_to_mend_it(line: str, message: str) -> Non
         "stop relay-0 for 2 s",
     ],
 )
-def test_a_deed_has_no_moment(line: str) -> None:
-    found = parse_deed(line)
-    assert found.moment == NOW and found.deed() == line
+def test_an_action_has_no_moment(line: str) -> None:
+    found = parse_action(line)
+    assert found.moment == NOW and found.action() == line
     assert parse_command(line) == found
     whole = parse_command(f"{line} at step 2")
-    assert whole == parse(f"{line} at step 2") and whole.deed() == line
-    assert parse_deed(found.deed(found.target.replace("any trainer", "trainer-7"))).moment == NOW
-    with pytest.raises(FaultInvalid, match="no moment belongs here, found 'at step 2'"):
-        parse_deed(f"{line} at step 2")
-    with pytest.raises(FaultInvalid, match="a line reads like 'kill engine-1' "):
+    assert whole == parse(f"{line} at step 2") and whole.action() == line
+    assert (
+        parse_action(found.action(found.target.replace("any trainer", "trainer-7"))).moment == NOW
+    )
+    with pytest.raises(FaultInvalid, match="expected no moment, found 'at step 2'"):
+        parse_action(f"{line} at step 2")
+    with pytest.raises(FaultInvalid, match="example: 'kill engine-1' "):
         parse_command(f"{line} at step two")
 
 
@@ -217,7 +219,7 @@ def faults_of(tmp_path: Path, *lines: str, text: str = "", enable: bool = True) 
         ("kill source of trainer-0.1 at step 1", "so there is no source of trainer-0.1"),
     ],
 )
-def test_faults_that_a_job_cannot_suffer(tmp_path: Path, line: str, message: str) -> None:
+def test_faults_that_are_impossible_in_a_job(tmp_path: Path, line: str, message: str) -> None:
     [problem] = job_plan.problems(faults_of(tmp_path, "kill engine-1 at step 1", line))
     assert problem.startswith(f"chaos.faults[1] = {line!r} (")
     assert "job.toml:" in problem
@@ -295,12 +297,12 @@ def test_faults_to_be_drawn(tmp_path: Path) -> None:
     listed = ", ".join(f'"{f}"' for f in faults)
     problems = job_plan.problems(of_section(tmp_path, "mtbf_s = 60.0", f"mtbf_faults = [{listed}]"))
     assert [p.split(" ")[0] for p in problems] == [f"chaos.mtbf_faults[{i}]" for i in range(3)]
-    assert "no moment belongs here" in problems[0]
+    assert "expected no moment" in problems[0]
     assert "there is no engine-9" in problems[1] and "no standby trainer" in problems[2]
 
 
 @pytest.mark.parametrize("key", ["faults", "mtbf_faults"])
-def test_a_failing_sum_starts_roles_with_the_wrapper(
+def test_a_failing_all_reduce_starts_roles_with_the_wrapper(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", "elsewhere")
@@ -380,7 +382,7 @@ def test_at_a_phase_of_anybody_or_somebody() -> None:
     assert due(found) == list(zip(lines, [1.0, 3.0, 4.0, 5.0], strict=True))
 
 
-def test_only_the_present_life_counts() -> None:
+def test_only_the_current_run_segment_counts() -> None:
     lines = ["kill engine-1 at step 2", "kill engine-0 after 5 s"]
     found = schedule(*lines)
     found.see(event("run", 100.0, phase="start"))
@@ -403,7 +405,7 @@ def test_a_time_after_a_moment() -> None:
     assert due(found, 3.0) == [(lines[0], 2.4), (lines[1], 3.0)]
 
 
-def test_the_time_of_training_goes_on_over_lives() -> None:
+def test_training_time_continues_across_run_segments() -> None:
     line = "kill engine-1 after 5 s of training"
     found = schedule(line)
     found.see(event("run", 100.0, phase="start"))

@@ -12,20 +12,19 @@ from config_jobs import GOOD, job
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.chaos import job_plan
-from torchtitan_rl_ft.chaos.draws import drawn
 from torchtitan_rl_ft.chaos.job_plan import JobPlan
-from torchtitan_rl_ft.chaos.plan import parse_deed
-from torchtitan_rl_ft.chaos.schedule import Planned, Schedule, keyed
+from torchtitan_rl_ft.chaos.plan import parse_action
+from torchtitan_rl_ft.chaos.schedule import Planned, Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import Recorded, load, record
 from torchtitan_rl_ft.config.sections import ChaosSection
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-DEEDS = [parse_deed("kill any trainer"), parse_deed("stop rollout for 3 s")]
+ACTIONS = [parse_action("kill any trainer"), parse_action("stop rollout for 3 s")]
 
 
 def draw(n: int, mtbf_s: float = 60.0, seed: int = 0) -> list[Planned]:
-    return list(itertools.islice(drawn(DEEDS, mtbf_s, seed), n))
+    return list(itertools.islice(drawn(ACTIONS, mtbf_s, seed), n))
 
 
 def test_draws_are_exponential_and_alike_for_equal_seeds() -> None:
@@ -40,7 +39,7 @@ def test_draws_are_exponential_and_alike_for_equal_seeds() -> None:
     assert share == pytest.approx(0.5, abs=0.04)
     # Twice as often: the same faults in half the time.
     half = draw(4000, 30.0)
-    assert [p.fault.deed() for p in half] == [p.fault.deed() for p in found]
+    assert [p.fault.action() for p in half] == [p.fault.action() for p in found]
     assert half[-1].fault.moment.after_s == pytest.approx(times[-1] / 2, rel=1e-4)
 
 
@@ -51,7 +50,7 @@ def event(kind: str, mono_s: float, **fields: Any) -> dict[str, Any]:
 
 def test_drawn_faults_come_by_the_clock_of_training() -> None:
     [first, second] = draw(2)
-    found = Schedule(keyed([]), 0.0, drawn(DEEDS, 60.0, 0))
+    found = Schedule(keyed([]), 0.0, drawn(ACTIONS, 60.0, 0))
     found.see(event("run", 100.0, phase="start"))
     assert found.due(1e6) == []
     found.see(event("commit", 150.0, step=1))
@@ -92,7 +91,7 @@ FAULTS = [
 ]
 
 
-def test_a_run_tells_what_hit_it_and_when() -> None:
+def test_the_faults_of_a_run_are_recorded_with_their_times() -> None:
     assert record(RUN) == FAULTS
     assert [f.fault("time").line for f in FAULTS] == [
         "kill serving after 3.500 s",
@@ -120,12 +119,14 @@ def test_a_trace_is_recorded_and_replayed(tmp_path: Path, capsys: Any) -> None:
     trace = tmp_path / "trace.json"
     for source in (path, path.parent):
         assert cli.main(["chaos", "--record", str(source), str(trace)]) == ExitCode.DONE
-        assert capsys.readouterr().out == f"4 faults of {path} are in {trace}\n"
+        assert capsys.readouterr().out == f"recorded 4 faults from {path} in {trace}\n"
         assert load(trace) == load(path) == FAULTS
+    first = {"deed": "kill serving", "after_s": None, "start_s": 3.5, "step": 0, "step_s": 3.5}
+    assert json.loads(trace.read_text())["faults"][0] == first  # the stored format
     for file, by in itertools.product((trace, path), ("time", "step")):
         plan = JobPlan.of(ChaosSection(replay=str(file), replay_by=by))
         assert plan.faults == [f.fault(by) for f in FAULTS]
-        assert plan.failing_sums() and not plan.engines_behind_proxy()
+        assert plan.needs_failing_all_reduce() and not plan.needs_engine_proxies()
 
 
 def test_a_replayed_run_is_recorded_alike() -> None:
@@ -148,7 +149,7 @@ def test_a_replayed_run_is_recorded_alike() -> None:
                 lines.append(injected(now, due.fault.line, due.fault.target))
         now += 0.03
     found = record(lines)
-    assert [f.deed for f in found] == [f.deed for f in FAULTS]
+    assert [f.action for f in found] == [f.action for f in FAULTS]
     assert [f.step for f in found] == [f.step for f in FAULTS]
     for one, other in zip(found, FAULTS, strict=True):
         assert one.step_s == pytest.approx(other.step_s, abs=0.04)
@@ -160,7 +161,7 @@ def test_a_replayed_run_is_recorded_alike() -> None:
         (None, "cannot be read: [Errno 2]"),
         ("", "holds no injected fault"),
         ('{"kind": "commit", "mono_s": 1, "step": 1}\n', "holds no injected fault"),
-        ('{"format": "x", "faults": []}', "its format is 'x', known is"),
+        ('{"format": "x", "faults": []}', "its format is 'x', expected"),
         ('{"format": "torchtitan_rl_ft fault trace 1", "faults": [{"deed": "kill x"}]}', "missing"),
         (
             '{"format": "torchtitan_rl_ft fault trace 1", "faults": [{"deed": "kill trainer-1", '
@@ -191,13 +192,13 @@ def test_a_run_does_not_repeat_itself(tmp_path: Path) -> None:
     own = found.run_folder.path / "events.jsonl"
     found = job(tmp_path, GOOD + f'[chaos]\nreplay = "{own}"\n')
     [problem] = job_plan.problems(found)
-    assert "a run cannot repeat its own faults" in problem
+    assert "a run cannot replay its own faults" in problem
 
 
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        ([], "nothing was injected into the run"),
+        ([], "has no injected faults to record"),
         ([injected(1.0, "melt trainer-1 at step 2", "trainer-1")], "does not know: 'melt' is not"),
     ],
 )

@@ -62,7 +62,7 @@ def test_a_failing_sum_and_a_full_disk_cost_an_attempt_and_a_checkpoint(tmp_path
         "fault_tolerance__min_replica_size": 2,
     }
     with small_disk(folder / "checkpoint"), TrainerRun(folder, steps=4000, groups=2, **keys) as run:
-        failing_reduce.put_before(run.env)
+        failing_reduce.install(run.env)
         run.start_all()
         know_trainers(run)
         run.wait_for(lambda: run.events("checkpoint"), "a checkpoint")
@@ -108,7 +108,7 @@ def test_a_failing_sum_and_a_full_disk_cost_an_attempt_and_a_checkpoint(tmp_path
         out, err = (command := chaos(run, "--record", str(folder), str(trace))).communicate()
         assert command.returncode == ExitCode.DONE, err
         first, second = load(trace)
-        assert (first.deed, second.deed) == (FAIL, FILL)
+        assert (first.action, second.action) == (FAIL, FILL)
         assert first.step < step < second.step
         run.kill("host")
         with Journal.open(run.run.journal, events=EventList()) as journal:

@@ -1,5 +1,4 @@
-"""Fault injection from outside: processes killed, stopped and slowed, connections that go dead.
+"""Fault injection from outside: kill, stop or slow processes, cut connections, fill disks.
 
-Imported by the command line, tests and benchmarks alone. No part of the product knows that it is
-there: a victim is found like a stranger would find it, and stays registered.
+Only the command line, tests and benchmarks import this package. The roles have no hooks for it.
 """

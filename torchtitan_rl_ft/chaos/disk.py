@@ -1,4 +1,4 @@
-"""A disk that is full: a file takes all room that a small file system has left."""
+"""Fills a small file system with one file."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 from torchtitan_rl_ft.chaos.plan import kind_of
 from torchtitan_rl_ft.config.resolve import Resolved
 
-LARGEST_BYTES = 2 * 1024**3
-"""Of a file system that may be filled: more would take long, and others live there."""
+MAX_BYTES = 2 * 1024**3
+"""A larger file system is not filled: that would be slow, and other programs probably use it."""
 
 NAME = ".chaos-ballast"
-PIECE_BYTES, LEAST_BYTES = 64 * 1024**2, 4096
+CHUNK_BYTES, BLOCK_BYTES = 64 * 1024**2, 4096
 
 
 def of(target: str, resolved: Resolved) -> Path:
-    """Where a process keeps what it may not lose: trainers their checkpoints, the rollout role its
-    journal, all others (their events) the run folder. It need not exist yet."""
+    """The folder that `fill disk of TARGET` fills, which may not exist yet: the checkpoint folder
+    of a trainer, the journal of the rollout role, and otherwise the run folder."""
     folder = resolved.run_folder
     if kind_of(target) in ("trainer", "standby"):
         return folder.path / str(resolved.get("checkpoint.folder"))
@@ -27,20 +27,20 @@ def of(target: str, resolved: Resolved) -> Path:
 
 
 def existing(path: Path) -> Path:
-    """It, or the nearest folder above it that is there."""
+    """`path`, or its nearest parent that exists."""
     return next(p for p in (path, *path.parents) if p.is_dir())
 
 
 def too_large(path: Path) -> str | None:
-    """Why the file system of `path` is not filled, or None."""
+    """Why the file system of `path` must not be filled, or None."""
     at = existing(path)
     found = os.statvfs(at)
     size = found.f_blocks * found.f_frsize
-    if size <= LARGEST_BYTES:
+    if size <= MAX_BYTES:
         return None
     return (
-        f"the file system of {at} has {size / 1024**3:.1f} GiB, and only one of "
-        f"{LARGEST_BYTES // 1024**3} GiB at most is filled: put it on a small one (a tmpfs)"
+        f"the file system of {at} has {size / 1024**3:.1f} GiB, but fill accepts at most "
+        f"{MAX_BYTES // 1024**3} GiB: put the folder on a small file system, such as a tmpfs"
     )
 
 
@@ -48,22 +48,22 @@ class Ballast:
     """The file that fills a file system."""
 
     def __init__(self, folder: Path) -> None:
-        """`folder` exists. Raises OSError."""
+        """`folder` must exist. Raises OSError."""
         self.path = folder / NAME
         self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._size = os.fstat(self._fd).st_size
 
     def fill(self) -> None:
-        """Take what is free now, to the last block. Raises OSError but for ENOSPC."""
-        piece = PIECE_BYTES
-        while piece >= LEAST_BYTES:
+        """Allocate all free blocks. Raises OSError, except for ENOSPC."""
+        chunk = CHUNK_BYTES
+        while chunk >= BLOCK_BYTES:
             try:
-                os.posix_fallocate(self._fd, self._size, piece)
-                self._size += piece
+                os.posix_fallocate(self._fd, self._size, chunk)
+                self._size += chunk
             except OSError as e:
                 if e.errno != errno.ENOSPC:
                     raise
-                piece //= 2
+                chunk //= 2
 
     def remove(self) -> None:
         os.close(self._fd)
@@ -71,7 +71,7 @@ class Ballast:
 
 
 def free(ballast: Path) -> None:
-    """Remove a ballast file. Its room is there at once, also while somebody has it open."""
+    """Remove a ballast file. Truncating frees its space even while a process has it open."""
     with contextlib.suppress(FileNotFoundError):
         os.truncate(ballast, 0)
         ballast.unlink()

@@ -1,10 +1,10 @@
-"""Runs an engine behind a proxy, so that its connections can go dead while it lives.
+"""Runs an engine behind a proxy, so that its connections can be cut while it keeps running.
 
     python -m torchtitan_rl_ft.chaos.engine_wrapper PROGRAM [ARGUMENT...] --port=N [...]
 
-The proxy takes port N, the program gets another one. SIGUSR1 makes the proxy a black hole,
-SIGUSR2 lifts that. A job's engines come here through `rollout.engine_python`, which names the
-script that `make_interpreter` writes: the serving role knows nothing of it.
+The proxy takes port N and the program gets another one. SIGUSR1 turns the proxy into a black hole,
+and SIGUSR2 restores it. A job uses this by setting `rollout.engine_python` to the script that
+`make_interpreter` writes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BLACKHOLE = signal.SIGUSR1
 LIFT = signal.SIGUSR2
 
 HELD = "chaos: a black hole holds back traffic of this engine"
-"""Written to the engine's log. Without it, a black hole has disturbed nothing."""
+"""Written to the engine's log as proof that the black hole has affected traffic."""
 
 PORT_OPTION = "--port"
 MARKER = "torchtitan_rl_ft.chaos.engine_wrapper"
@@ -43,7 +43,7 @@ def make_interpreter(path: Path, python: str = "") -> Path:
 
 
 def is_wrapper(pid: int) -> bool:
-    """Whether process `pid` is one of these."""
+    """Whether process `pid` runs this module."""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
@@ -52,8 +52,7 @@ def is_wrapper(pid: int) -> bool:
 
 
 def take_port(arguments: Sequence[str], inner: int) -> tuple[int, list[str]]:
-    """The port in a command line, and the command line with `inner` in its place. Raises
-    ValueError."""
+    """The port in a command line, and that command line with port `inner`. Raises ValueError."""
     words = list(arguments)
     for i, word in enumerate(words):
         if word.startswith(PORT_OPTION + "="):
@@ -71,7 +70,7 @@ def _log_held() -> None:
 
 
 async def run(arguments: Sequence[str]) -> int:
-    """The program's exit code; a signal that ended it ends this process too."""
+    """Run the program behind the proxy and return its return code."""
     inner = free_port()
     outer, command = take_port(arguments, inner)
     proxy = TcpProxy(HOST, inner, on_held=_log_held)
@@ -91,7 +90,7 @@ def main() -> None:
         code = asyncio.run(run(sys.argv[1:]))
     except (ValueError, OSError) as e:
         sys.exit(f"engine behind a proxy: {e}")
-    if code < 0:  # as the engine died, so does this
+    if code < 0:  # end with the signal that ended the engine
         if -code != signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)

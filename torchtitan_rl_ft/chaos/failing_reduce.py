@@ -1,14 +1,12 @@
-"""Sums over the replica groups that fail in one process, as a broken link or a collective library
-in trouble lets them fail: that process gets an error and takes no part, the others wait for it.
+"""Makes the all-reduce across replica groups fail in one process, as a broken link would.
 
-A trainer is started with `site/` in its PYTHONPATH, which wraps torchft's process groups while they
-are imported: the trainer knows nothing of it. An order is a file named by a process id, of the rank
-or of the launcher of its group; it is looked for before each sum.
+That process gets an error, and the others wait for it. A trainer is started with `site/` in its
+PYTHONPATH, which wraps torchft's process groups on import. Before each all-reduce the wrapper looks
+for a request: a file named after the pid of the rank or of its launcher.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import MutableMapping
 from pathlib import Path
@@ -21,17 +19,17 @@ ONCE, ALL = "once", "all"
 
 
 class AllReduceFailed(RuntimeError):
-    """Injected."""
+    """An injected failure."""
 
 
-def put_before(environment: MutableMapping[str, str]) -> None:
-    """Start Python processes with the wrapper."""
+def install(environment: MutableMapping[str, str]) -> None:
+    """Make Python processes that start with `environment` load the wrapper."""
     paths = [str(SITE), *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     environment["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(paths))
 
 
 def is_wrapped(pid: int) -> bool:
-    """Whether process `pid` was started so."""
+    """Whether process `pid` was started with the wrapper."""
     try:
         words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     except OSError:
@@ -44,59 +42,57 @@ def is_wrapped(pid: int) -> bool:
 
 
 def wrap(process_group: Any) -> None:
-    """`process_group`: torchft's module. All its groups on torch's own backends (gloo, NCCL, XCCL)
-    sum through one class."""
+    """Patch the module `torchft.process_group`. One class there serves gloo, NCCL and XCCL."""
     run = os.environ.get(RUN_ENV)
     if not run:
         return
-    folder = _orders(RunFolder(run))
+    folder = _requests(RunFolder(run))
     all_reduce = process_group.ProcessGroupWrapper.allreduce
 
     def allreduce(group: Any, *args: Any, **kwargs: Any) -> Any:
         for pid in (os.getpid(), os.getppid()):
-            if _obeys(folder / str(pid)):
+            if _take_request(folder / str(pid)):
                 raise AllReduceFailed("the all-reduce has failed (injected)")
         return all_reduce(group, *args, **kwargs)
 
     process_group.ProcessGroupWrapper.allreduce = allreduce
 
 
-def _obeys(order: Path) -> bool:
+def _take_request(path: Path) -> bool:
     try:
-        if order.read_text() == ALL:
+        if path.read_text() == ALL:
             return True
-        order.rename(order.with_name(f"{order.name}.{os.getpid()}"))  # one rank alone
-    except OSError:  # no order, or another rank was faster
+        path.rename(path.with_name(f"{path.name}.{os.getpid()}"))  # only one rank succeeds
+    except OSError:  # no request, or another rank was faster
         return False
     return True
 
 
-# Outside ----------------------------------------------------------------------------------------
+# In the injector --------------------------------------------------------------------------------
 
 
-def order(folder: RunFolder, pid: int, what: str) -> None:
-    """Let the next sum of process `pid` (or of one of its children) fail, or `ALL`. Raises
+def request(folder: RunFolder, pid: int, what: str) -> None:
+    """Fail the next all-reduce (`ONCE`), or `ALL`, of process `pid` or its children. Raises
     OSError."""
-    path = _orders(folder) / str(pid)
+    path = _requests(folder) / str(pid)
     path.parent.mkdir(parents=True, exist_ok=True)
     new = path.with_name(f".{pid}")
     new.write_text(what)
     new.rename(path)
 
 
-def obeyed_by(folder: RunFolder, pid: int) -> int | None:
-    """The process whose sum has failed by the order (`ONCE`) for `pid`; None: none has yet."""
-    found = [int(p.suffix[1:]) for p in _orders(folder).glob(f"{pid}.*")]
+def failed_rank(folder: RunFolder, pid: int) -> int | None:
+    """The pid that took the `ONCE` request for `pid`; None if none has yet."""
+    found = [int(p.suffix[1:]) for p in _requests(folder).glob(f"{pid}.*")]
     return found[0] if found else None
 
 
 def withdraw(folder: RunFolder, pid: int) -> None:
-    """The order is over."""
-    (_orders(folder) / str(pid)).unlink(missing_ok=True)
-    for done in _orders(folder).glob(f"{pid}.*"):
-        with contextlib.suppress(FileNotFoundError):
-            done.unlink()
+    """Remove the request for `pid`."""
+    (_requests(folder) / str(pid)).unlink(missing_ok=True)
+    for taken in _requests(folder).glob(f"{pid}.*"):
+        taken.unlink(missing_ok=True)
 
 
-def _orders(folder: RunFolder) -> Path:
+def _requests(folder: RunFolder) -> Path:
     return folder.path / "chaos" / "failing_reduce"

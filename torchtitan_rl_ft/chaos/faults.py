@@ -1,4 +1,4 @@
-"""What can be done to a living process from outside. Each victim is named by pid and start time."""
+"""Kill, stop and slow processes. A `ProcessId` includes the start time, so pid reuse is safe."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 
 DUTY_PERIOD_S = 0.2
-"""One stop and one go of a slowed process."""
+"""The length of one stop-and-continue cycle of a slowed process."""
 
-TREE_LOOK_S = 1.0
-"""How often a slowed process is asked for new children: a look takes a good part of a period."""
+TREE_REFRESH_S = 1.0
+"""How often to list the children of a slowed process. Listing takes much of a cycle."""
 
 
 def tree(root: ProcessId) -> list[ProcessId]:
-    """A process and all below it."""
+    """A process and its descendants."""
     return [root, *process.descendants(root)] if root.alive() else []
 
 
 def kill(victim: ProcessId, *, whole_tree: bool = True) -> list[ProcessId]:
-    """SIGKILL, as a crash: of a process and all below it, or of it alone. Returns whom it hit."""
+    """Send SIGKILL to a process, by default with its descendants. Returns the processes hit."""
     victims = tree(victim) if whole_tree else [victim]
     return [p for p in victims if process.kill(p)]
 
 
 def stop(victim: ProcessId, *, whole_tree: bool = True) -> list[ProcessId]:
-    """SIGSTOP: it keeps its sockets and answers nothing. Returns whom it hit, for `resume`."""
+    """Send SIGSTOP: sockets stay open, but nothing answers. Returns the processes to `resume`."""
     if whole_tree:
         return sorted(process.freeze([victim]), key=lambda p: p.pid)
     return [victim] if process.kill(victim, signal.SIGSTOP) else []
 
 
 def resume(stopped: Iterable[ProcessId]) -> None:
-    """SIGCONT, the newest first: a parent finds its children awake."""
+    """Send SIGCONT, newest process first, so that a parent wakes up after its children."""
     for victim in sorted(stopped, key=lambda p: -p.pid):
         process.kill(victim, signal.SIGCONT)
 
 
 @contextlib.contextmanager
 def stopped(victim: ProcessId, *, whole_tree: bool = True) -> Iterator[list[ProcessId]]:
-    """Stopped inside the block."""
+    """Keep the process stopped inside the block."""
     held = stop(victim, whole_tree=whole_tree)
     try:
         yield held
@@ -61,13 +61,13 @@ def slow(
     period_s: float = DUTY_PERIOD_S,
     ended: threading.Event | None = None,
 ) -> None:
-    """Keep it stopped for `share` (0 to 1) of each period, until the time is over, `ended` is set
-    or it is gone. Blocks; it runs freely afterwards."""
+    """Stop the process for `share` (0 to 1) of each period. Blocks until `duration_s` has passed,
+    `ended` is set or the process is gone, and leaves it running."""
     over = ended or threading.Event()
     end = time.monotonic() + duration_s
     members, listed_mono_s = [victim], float("-inf")
     while victim.alive() and not over.is_set() and (left_s := end - time.monotonic()) > 0:
-        if whole_tree and time.monotonic() - listed_mono_s > TREE_LOOK_S:
+        if whole_tree and time.monotonic() - listed_mono_s > TREE_REFRESH_S:
             members, listed_mono_s = tree(victim), time.monotonic()
         try:
             for member in members:
@@ -80,7 +80,7 @@ def slow(
 
 @contextlib.contextmanager
 def slowed(victim: ProcessId, share: float, *, whole_tree: bool = True) -> Iterator[None]:
-    """Slow inside the block."""
+    """Keep the process slowed inside the block."""
     ended = threading.Event()
     thread = threading.Thread(
         target=slow,

@@ -1,80 +1,74 @@
-"""What was injected into a run, on disk: each fault strikes once, whoever is restarted."""
+"""The faults that were injected into a run, on disk, so that a restart does not repeat them."""
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
 
 FILE = "chaos.json"
 
 
-class Memory:
-    """`chaos.json` of a run folder, or another file like it.
+class _Content(msgspec.Struct):
+    started_wall_s: float | None
+    injected: dict[str, dict[str, Any]] = msgspec.field(name="struck")
+    held: dict[str, dict[str, Any]]
 
-    A fault is noted before it is injected: one that kills its own injector does not come twice.
-    What is held (stopped processes, an address that was turned aside) is noted as well, so that
-    the next injector can let go of it.
+
+class InjectionLog:
+    """Records each fault before it is injected, because the fault may kill its own injector.
+
+    It also records what a lasting fault holds, such as stopped processes or a redirected address,
+    so that the next injector can undo it. Methods that write are durable and raise OSError.
     """
 
     def __init__(self, folder: RunFolder, file: str = FILE) -> None:
-        self._path: Path = folder.path / file
-        self._started_wall_s: float | None = None
-        self._struck: dict[str, dict[str, Any]] = {}
-        self._held: dict[str, dict[str, Any]] = {}
+        self._path = folder.path / file
         try:
-            data = json.loads(self._path.read_bytes())
-            self._started_wall_s = data["started_wall_s"]
-            self._struck, self._held = data["struck"], data["held"]
+            self._content = msgspec.json.decode(self._path.read_bytes(), type=_Content)
         except FileNotFoundError:
-            return
-        except (ValueError, KeyError, TypeError) as e:
+            self._content = _Content(None, {}, {})
+        except msgspec.DecodeError as e:
             raise ValueError(
-                f"{self._path} cannot be read ({e}): which faults were injected is unknown; "
-                "remove it to have them all again"
+                f"{self._path} cannot be read ({e}), so it is unknown which faults were injected; "
+                "remove it to inject all of them again"
             ) from e
 
     def run_started(self, wall_s: float) -> None:
-        """A run from step 0 in this folder knows nothing of an earlier one."""
-        if wall_s != self._started_wall_s:
-            if self._started_wall_s is not None:
-                self._struck = {}
-            self._started_wall_s = wall_s
+        """Forget the faults of an earlier run in the same folder."""
+        if wall_s != self._content.started_wall_s:
+            if self._content.started_wall_s is not None:
+                self._content.injected = {}
+            self._content.started_wall_s = wall_s
             self._write()
 
-    def struck(self, key: str) -> bool:
-        return key in self._struck
+    def __contains__(self, key: str) -> bool:
+        return key in self._content.injected
 
-    def note(self, key: str, **what: Any) -> None:
-        """Durable when this returns. Raises OSError."""
-        self._struck[key] = what
+    def add(self, key: str, **details: Any) -> None:
+        """Record a fault that is about to be injected, or that missed its target."""
+        self._content.injected[key] = details
         self._write()
 
-    def hold(self, key: str, **what: Any) -> None:
-        self._held[key] = what
+    def hold(self, key: str, **details: Any) -> None:
+        self._content.held[key] = details
         self._write()
 
-    def let_go(self, key: str) -> None:
-        if self._held.pop(key, None) is not None:
+    def lifted(self, key: str) -> None:
+        if self._content.held.pop(key, None) is not None:
             self._write()
 
     @property
     def held(self) -> dict[str, dict[str, Any]]:
-        return dict(self._held)
+        return dict(self._content.held)
 
-    def forget(self) -> None:
-        """Remove the file."""
+    def remove(self) -> None:
         self._path.unlink(missing_ok=True)
 
     def _write(self) -> None:
-        data = {
-            "started_wall_s": self._started_wall_s,
-            "struck": self._struck,
-            "held": self._held,
-        }
-        write_atomic(self._path, json.dumps(data, indent=1).encode())
+        write_atomic(self._path, msgspec.json.format(msgspec.json.encode(self._content), indent=1))
 
 
 def to_json(processes: list[ProcessId]) -> list[list[float]]:

@@ -1,7 +1,8 @@
-"""Follows the events of a run and injects what is due."""
+"""Follows the events of a run and injects the faults that are due."""
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -10,8 +11,8 @@ from functools import partial
 from typing import Any
 
 from torchtitan_rl_ft.chaos import faults
-from torchtitan_rl_ft.chaos.holds import Holds, Look, NotPossible
-from torchtitan_rl_ft.chaos.memory import Memory
+from torchtitan_rl_ft.chaos.holds import Holds, NotPossible, Poll
+from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
 from torchtitan_rl_ft.chaos.schedule import Due, Schedule
 from torchtitan_rl_ft.chaos.targets import Targets, Victim
@@ -20,42 +21,42 @@ from torchtitan_rl_ft.events.log import EventSink, Kind, read_event
 from torchtitan_rl_ft.run_folder import RunFolder
 
 POLL_S = 0.02
-"""Between two looks at events.jsonl: how late a fault may come."""
+"""The interval between reads of events.jsonl, which bounds how late a fault is injected."""
 
 TARGET_WAIT_S = 60.0
-"""How long a fault waits for a victim that is not there."""
+"""How long a fault waits for its target to exist."""
 
 TARGET_POLL_S = 0.5
 
-HOLD_LOOK_S = 0.05
-"""Between two looks at what is held: whether it is over, or a full disk has room again."""
+HOLD_POLL_S = 0.05
+"""The interval between polls of a lasting fault."""
 
 
 class Injector:
-    """Injects each fault of a plan once. What it holds at its end is let go."""
+    """Injects each fault of a plan once, and lifts the lasting ones when it ends."""
 
     def __init__(
         self,
         folder: RunFolder,
         schedule: Schedule,
         targets: Targets,
-        memory: Memory,
+        log: InjectionLog,
         events: EventSink,
         holds: Holds | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._folder, self._schedule, self._targets = folder, schedule, targets
-        self._memory, self._events, self._clock = memory, events, clock
+        self._log, self._events, self._clock = log, events, clock
         self._holds = holds or Holds(folder)
         self._tail = JsonlTail(folder.events, may_begin_anew=True, parse=read_event)
         self._ended = threading.Event()
         self._holding: list[threading.Thread] = []
         self._writing = threading.Lock()
-        self._looked_mono_s: dict[str, float] = {}  # for a victim, in vain
+        self._searched_mono_s: dict[str, float] = {}  # the last failed search for a target
 
     def run(self, stop: threading.Event, over: Callable[[], bool] | None = None) -> None:
-        """Until `stop` is set, or `over`. Raises OSError (the run folder cannot be written)."""
-        self._let_go_of_earlier()
+        """Run until `stop` is set or `over` returns True. Raises OSError."""
+        self.lift_abandoned(self._log)
         try:
             while not stop.wait(POLL_S) and not (over is not None and over()):
                 self.tick()
@@ -65,52 +66,52 @@ class Injector:
                 thread.join()
 
     def catch_up(self) -> None:
-        """What has happened so far makes nothing due; it tells who is there."""
+        """Read the existing events to learn about processes, without making any fault due."""
         for line in self._tail.read():
             self._schedule.passed(line)
             self._targets.see(line)
 
     def done(self) -> bool:
-        """Every fault was injected, or missed its victim, and nothing is held any more."""
-        keys = self._schedule.keys()
-        return all(map(self._memory.struck, keys)) and not any(t.is_alive() for t in self._holding)
+        """Whether every fault was injected or skipped, and none still lasts."""
+        injected = all(key in self._log for key in self._schedule.known())
+        return injected and not any(thread.is_alive() for thread in self._holding)
 
     def tick(self) -> None:
-        """One look: what happened, and what is due by it."""
+        """Read new events and inject what is due."""
         lines = self._tail.read()
         starts = [x for x in lines if x.get("kind") == Kind.RUN and x.get("phase") == "start"]
         if starts:
             with self._writing:
-                self._memory.run_started(starts[-1]["wall_s"])
+                self._log.run_started(starts[-1]["wall_s"])
         for line in lines:
             self._schedule.see(line)
             self._targets.see(line)
         for due in self._schedule.due(self._clock()):
             if not self._holds.writable.is_set():
-                return  # what is injected is written down first
-            if not self._memory.struck(due.key):
-                self._strike(due)
+                return  # a fault must be logged before it is injected
+            if due.key not in self._log:
+                self._inject(due)
 
     # One fault --------------------------------------------------------------------------
 
-    def _strike(self, due: Due) -> None:
+    def _inject(self, due: Due) -> None:
         now = self._clock()
-        if now - self._looked_mono_s.get(due.key, float("-inf")) < TARGET_POLL_S:
+        if now - self._searched_mono_s.get(due.key, -math.inf) < TARGET_POLL_S:
             return
         victim = self._targets.resolve(due.fault.target, due.key)
         if victim is None:
-            self._looked_mono_s[due.key] = now
+            self._searched_mono_s[due.key] = now
             if now - due.planned_mono_s > TARGET_WAIT_S:
-                self._miss(due, f"no living {due.fault.target} within {TARGET_WAIT_S:g} s")
+                self._skip(due, f"no live {due.fault.target} within {TARGET_WAIT_S:g} s")
             return
         try:
             inject = self._prepare(due.key, due.fault, victim)
         except NotPossible as e:
-            self._miss(due, str(e))
+            self._skip(due, str(e))
             return
         with self._writing:
-            self._memory.note(due.key, target=victim.name, pid=victim.id.pid)
-        # Before the deed: it may end this process, and its effects come after it in the file.
+            self._log.add(due.key, target=victim.name, pid=victim.id.pid)
+        # Emit first: the fault may kill this process, and its effects must follow it in the log.
         self._events.emit(
             Kind.CHAOS,
             phase="inject",
@@ -125,64 +126,53 @@ class Injector:
         )
         inject()
 
-    def _miss(self, due: Due, why: str) -> None:
+    def _skip(self, due: Due, why: str) -> None:
         with self._writing:
-            self._memory.note(due.key, missed=why)
+            self._log.add(due.key, missed=why)
         self._events.emit(Kind.WARN, cause=f"not injected: {due.fault.line}: {why}")
 
-    def _prepare(self, key: str, fault: Fault, victim: Victim) -> Callable[[], None]:
-        """What does it. Raises NotPossible."""
+    def _prepare(self, key: str, fault: Fault, victim: Victim) -> Callable[[], object]:
+        """A function that injects the fault. Raises NotPossible."""
         if fault.kind is FaultKind.KILL:
-            return lambda: self._kill(victim)
+            return lambda: faults.kill(victim.id, whole_tree=victim.whole_tree)
         held = self._holds.make(fault, victim, partial(self._note_held, key, victim.name))
         return lambda: self._hold(key, victim, fault, held)
-
-    def _kill(self, victim: Victim) -> None:
-        faults.kill(victim.id, whole_tree=victim.whole_tree)
 
     # Faults that last -------------------------------------------------------------------
 
     def _hold(
-        self, key: str, victim: Victim, fault: Fault, held: AbstractContextManager[Look]
+        self, key: str, victim: Victim, fault: Fault, held: AbstractContextManager[Poll]
     ) -> None:
-        """Enter `held` now, leave it after the fault's time, or with this process."""
-        look = held.__enter__()
-        thread = threading.Thread(
-            target=self._leave, args=(key, victim, fault, held, look), daemon=True
-        )
+        """Enter `held` now. A thread leaves it after the fault's duration, or when `run` ends."""
+        poll = held.__enter__()
+        end = time.monotonic() + (math.inf if fault.duration_s is None else fault.duration_s)
+
+        def lift_later() -> None:
+            try:
+                while not poll() and (left_s := end - time.monotonic()) > 0:
+                    if self._ended.wait(min(HOLD_POLL_S, left_s)):
+                        break
+            finally:
+                held.__exit__(None, None, None)
+            self._lifted(self._log, key, victim.name, fault.line)
+
+        thread = threading.Thread(target=lift_later, daemon=True)
         self._holding.append(thread)
         thread.start()
 
-    def _leave(
-        self,
-        key: str,
-        victim: Victim,
-        fault: Fault,
-        held: AbstractContextManager[Look],
-        look: Look,
-    ) -> None:
-        lasts_s = float("inf") if fault.duration_s is None else fault.duration_s
-        end = time.monotonic() + lasts_s
-        try:
-            while not look() and (left_s := end - time.monotonic()) > 0:
-                if self._ended.wait(min(HOLD_LOOK_S, left_s)):
-                    break
-        finally:
-            held.__exit__(None, None, None)
-        self._lifted(key, victim.name, fault.line)
+    def lift_abandoned(self, log: InjectionLog) -> None:
+        """Lift the faults that the killed writer of `log` left in place."""
+        for held in log.held.values():  # all before any write, since one may fill the disk
+            self._holds.undo(held)
+        for key, held in log.held.items():
+            self._lifted(log, key, held["name"], key)
 
-    def _lifted(self, key: str, name: str, line: str) -> None:
+    def _lifted(self, log: InjectionLog, key: str, name: str, line: str) -> None:
         self._holds.writable.wait()
         with self._writing:
-            self._memory.let_go(key)
+            log.lifted(key)
         self._events.emit(Kind.CHAOS, phase="lift", cause=line, subject=name)
 
     def _note_held(self, key: str, name: str, **what: Any) -> None:
         with self._writing:
-            self._memory.hold(key, name=name, **what)
-
-    def _let_go_of_earlier(self) -> None:
-        """Of an injector that was killed."""
-        for key, held in self._memory.held.items():
-            self._holds.undo(held)
-            self._lifted(key, held["name"], key)
+            self._log.hold(key, name=name, **what)

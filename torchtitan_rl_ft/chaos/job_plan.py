@@ -1,5 +1,4 @@
-"""What a job's `[chaos]` section asks for: which faults, whether the job can suffer them, and what
-it has to be started with for them."""
+"""The faults in a job's `[chaos]` section, and checks that they are possible in that job."""
 
 from __future__ import annotations
 
@@ -8,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft.chaos import disk
-from torchtitan_rl_ft.chaos.draws import drawn
 from torchtitan_rl_ft.chaos.plan import (
     SOURCE_OF,
     Fault,
@@ -17,9 +15,9 @@ from torchtitan_rl_ft.chaos.plan import (
     When,
     kind_of,
     parse,
-    parse_deed,
+    parse_action,
 )
-from torchtitan_rl_ft.chaos.schedule import Planned, keyed
+from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -29,12 +27,12 @@ LEFT_OUT = {
     DebugMode.TRAIN_ONLY: ("engine", "serving", "gateway", "relay", "source"),
     DebugMode.ROLLOUT_ONLY: ("trainer", "standby", "lighthouse", "source"),
 }
-"""Roles that a debug mode does without."""
+"""The kinds of process that each debug mode does not start."""
 
 
 @dataclass(frozen=True)
 class JobPlan:
-    """The faults of a section. `drawn_from`: those without a moment, drawn by `chaos.mtbf_s`."""
+    """`faults` have a moment. `drawn_from` are the actions that `chaos.mtbf_s` draws at random."""
 
     faults: list[Fault]
     drawn_from: list[Fault]
@@ -45,39 +43,33 @@ class JobPlan:
         faults = [parse(line) for line in section.faults]
         if section.replay:
             faults += [f.fault(section.replay_by) for f in load(Path(section.replay))]
-        return cls(faults, [parse_deed(line) for line in section.mtbf_faults])
+        return cls(faults, [parse_action(line) for line in section.mtbf_faults])
 
-    def planned(self) -> list[Planned]:
-        return keyed(self.faults)
-
-    def drawn(self, section: ChaosSection) -> Iterator[Planned]:
+    def schedule(self, section: ChaosSection, started_mono_s: float) -> Schedule:
+        random_faults = None
         if section.mtbf_s > 0 and self.drawn_from:
-            yield from drawn(self.drawn_from, section.mtbf_s, section.seed)
+            random_faults = drawn(self.drawn_from, section.mtbf_s, section.seed)
+        return Schedule(keyed(self.faults), started_mono_s, random_faults)
 
-    def engines_behind_proxy(self) -> bool:
-        """Whether engines have to be started behind proxies."""
+    def needs_engine_proxies(self) -> bool:
         return any(
-            f.kind is FaultKind.BLACKHOLE and kind_of(f.target) == "engine" for f in self._all()
+            f.kind is FaultKind.BLACKHOLE and kind_of(f.target) == "engine"
+            for f in self.faults + self.drawn_from
         )
 
-    def failing_sums(self) -> bool:
-        """Whether trainers have to be started with process groups that can fail."""
-        return any(f.kind is FaultKind.FAIL for f in self._all())
-
-    def _all(self) -> list[Fault]:
-        return [*self.faults, *self.drawn_from]
+    def needs_failing_all_reduce(self) -> bool:
+        return any(f.kind is FaultKind.FAIL for f in self.faults + self.drawn_from)
 
 
 def problems(resolved: Resolved) -> list[str]:
-    """What is wrong with the faults that a job asks for, one line each: words that are not
-    understood, victims and moments that this job does not have, a trace that cannot be read."""
+    """One message for each wrong line, impossible target or moment, and unreadable trace."""
     section = resolved.sections.chaos
     found = []
-    for key, read in (("faults", parse), ("mtbf_faults", parse_deed)):
+    for key, read in (("faults", parse), ("mtbf_faults", parse_action)):
         origin = resolved.origins.get(f"chaos.{key}", "default")
         for i, line in enumerate(getattr(section, key)):
             try:
-                problem = misfit(read(line), resolved)
+                problem = why_impossible(read(line), resolved)
             except FaultInvalid as e:
                 problem = str(e)
             if problem is not None:
@@ -91,7 +83,7 @@ def _trace_problems(resolved: Resolved) -> Iterator[str]:
         return
     where = resolved.where("chaos.replay")
     if Path(section.replay).resolve().is_relative_to(resolved.run_folder.path):
-        yield f"{where}: a run cannot repeat its own faults: record them in a file elsewhere"
+        yield f"{where}: a run cannot replay its own faults: record them outside the run folder"
         return
     try:
         faults = JobPlan.of(ChaosSection(replay=section.replay, replay_by=section.replay_by)).faults
@@ -99,12 +91,12 @@ def _trace_problems(resolved: Resolved) -> Iterator[str]:
         yield f"{where}: {e}"
         return
     for fault in faults:
-        if (problem := misfit(fault, resolved)) is not None:
+        if (problem := why_impossible(fault, resolved)) is not None:
             yield f"{where}: {fault.line!r}: {problem}"
 
 
-def misfit(fault: Fault, resolved: Resolved) -> str | None:
-    """Why the job can never suffer this fault, or None."""
+def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
+    """Why this fault can never be injected into the job, or None."""
     kind, steps = kind_of(fault.target), resolved.get("training.steps")
     mode = debug_mode(resolved.sections.rollout)
     if kind in LEFT_OUT.get(mode, ()):
@@ -114,12 +106,12 @@ def misfit(fault: Fault, resolved: Resolved) -> str | None:
     if fault.moment.when in (When.STEP, When.ROLLOUT) and fault.moment.number > steps:
         return f"training.steps = {steps}, so {fault.moment.when} {fault.moment.number} never comes"
     if fault.kind is FaultKind.FAIL and not resolved.sections.fault_tolerance.enable:
-        return "this job sums over no groups (fault_tolerance.enable = false)"
+        return "this job has no all-reduce across groups (fault_tolerance.enable = false)"
     return disk.too_large(disk.of(fault.target, resolved)) if fault.kind is FaultKind.FILL else None
 
 
 def numbered(resolved: Resolved) -> list[str]:
-    """Names of the processes of which a job has several; engines: those that take requests."""
+    """The names of the job's numbered processes, without standby and external engines."""
     rollout = resolved.sections.rollout
     sizes = _sizes(resolved)
     sizes["engine"] = sum(g.engines for g in rollout.groups) or rollout.engines
@@ -165,5 +157,5 @@ def _absent(kind: str, target: str, resolved: Resolved) -> str | None:
 def _no_rank(source: str, resolved: Resolved) -> str | None:
     rank, ranks = source.partition(".")[2], resolved.sections.fault_tolerance.ranks_per_group
     if rank and int(rank) >= ranks:
-        return f"its groups have {ranks} ranks (from rank 0), so there is no {source}"
+        return f"each replica group has {ranks} ranks (from rank 0), so there is no {source}"
     return None

@@ -1,7 +1,7 @@
-"""The language of faults: one line says what is done to whom, and when.
+"""The syntax of a fault plan. Each line has an action on a target, and a moment.
 
-FAULT  = DEED MOMENT
-DEED   = "kill" TARGET
+FAULT  = ACTION MOMENT
+ACTION = "kill" TARGET
        | ("stop" | "blackhole") TARGET ["for" SECONDS "s"]
        | "slow" TARGET SHARE "%" "for" SECONDS "s"
        | "fail" TARGET "all-reduce" ["for" SECONDS "s"]
@@ -21,6 +21,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from typing import Literal
 
 from torchtitan_rl_ft.config.errors import near_miss
 
@@ -31,24 +32,24 @@ SOURCE_OF = "source of "
 ANY = tuple(f"any {kind}" for kind in NUMBERED)
 PARTS = ("server", "scheduler", "detokenizer")
 LOOKED_UP = ("serving", "rollout", "inspector")
-"""Roles whose address clients look up anew, so that a proxy can take their place."""
+"""Clients look these roles up before each request, so a proxy can take their place."""
 
 
 class FaultKind(StrEnum):
     KILL = "kill"  # SIGKILL; engines and trainers with all their processes
-    STOP = "stop"  # SIGSTOP, for a time or for good
+    STOP = "stop"  # SIGSTOP, for a time or until the job ends
     SLOW = "slow"  # SIGSTOP and SIGCONT in turns
-    BLACKHOLE = "blackhole"  # connections to it are accepted, nothing comes through
-    FAIL = "fail"  # its part in a sum over the groups fails
+    BLACKHOLE = "blackhole"  # connections to it are accepted, but no data passes
+    FAIL = "fail"  # its all-reduce across the replica groups fails
     FILL = "fill"  # the disk that it writes to is full
 
 
 class When(StrEnum):
     STEP = "step"  # after the commit of the step
     ROLLOUT = "rollout"  # when the batch of the step is being rolled out
-    PHASE = "phase"  # an event of that kind, phase or new state
+    PHASE = "phase"  # at an event with that kind, phase or new state
     AFTER = "after"  # seconds after the start of the job
-    TRAINING = "training"  # seconds after the first commit, in which the job was up
+    TRAINING = "training"  # seconds after the first commit, not counting downtime
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,7 @@ class Moment:
     phase: str = ""
     of: str = ""  # only events of, or about, this process
     after_s: float = 0.0
-    plus_s: float = 0.0  # so long after what is named
+    plus_s: float = 0.0  # a delay after the moment
 
 
 NOW = Moment(When.AFTER)
@@ -66,8 +67,8 @@ NOW = Moment(When.AFTER)
 
 @dataclass(frozen=True)
 class Fault:
-    """One line of the plan. `duration_s` None: for good (kill), once (fail), or until the job
-    ends."""
+    """One line of the plan. Without `duration_s`, `fail` affects one all-reduce, and `stop` and
+    `blackhole` last until the job ends."""
 
     line: str
     kind: FaultKind
@@ -76,65 +77,56 @@ class Fault:
     share: float = 0.0  # of the time that a slowed process is stopped
     duration_s: float | None = None
 
-    def deed(self, target: str | None = None) -> str:
-        """The line without its moment, for another target where one is given."""
-        whom = target or self.target
+    def action(self, target: str | None = None) -> str:
+        """The line without its moment, optionally with another target."""
+        name = target or self.target
         words = {
-            FaultKind.FAIL: f"fail {whom} all-reduce",
-            FaultKind.FILL: f"fill disk of {whom}",
-            FaultKind.SLOW: f"slow {whom} {100 * self.share:g} %",
-        }.get(self.kind, f"{self.kind} {whom}")
+            FaultKind.FAIL: f"fail {name} all-reduce",
+            FaultKind.FILL: f"fill disk of {name}",
+            FaultKind.SLOW: f"slow {name} {100 * self.share:g} %",
+        }.get(self.kind, f"{self.kind} {name}")
         return words if self.duration_s is None else f"{words} for {self.duration_s:g} s"
 
 
 class FaultInvalid(ValueError):
-    """The line cannot be understood; the message says where and how to mend it."""
+    """The line does not parse. The message names the wrong word and gives an example."""
 
 
 def parse(line: str) -> Fault:
-    """A deed and its moment. Raises FaultInvalid."""
-    return _Line(line).fault()
+    """Parse an action and its moment. Raises FaultInvalid."""
+    return _Parser(line, EXAMPLE).fault(moment="required")
 
 
-def parse_deed(line: str) -> Fault:
-    """A deed alone: its moment is `NOW`. Raises FaultInvalid."""
-    return _Line(line, "kill any trainer").deed()
+def parse_action(line: str) -> Fault:
+    """Parse an action alone; its moment is `NOW`. Raises FaultInvalid."""
+    return _Parser(line, "kill any trainer").fault(moment="forbidden")
 
 
 def parse_command(line: str) -> Fault:
-    """A deed, now or at the moment that is named. Raises FaultInvalid."""
-    return _Line(line, "kill engine-1").command()
+    """Parse an action with an optional moment. Raises FaultInvalid."""
+    return _Parser(line, "kill engine-1").fault(moment="optional")
 
 
-class _Line:
-    """The words of a line, taken from the left."""
+class _Parser:
+    """Consumes the words of one line from left to right."""
 
-    def __init__(self, line: str, example: str = EXAMPLE) -> None:
+    def __init__(self, line: str, example: str) -> None:
         self._line, self._example = line, example
-        # "50%" and "3s" are written by people without a blank.
+        # Accept "50%" and "3s" without a space.
         spaced = re.sub(r"(?<=\d)(%|s\b)", r" \1", line)
         self._words = spaced.split()
 
-    def fault(self) -> Fault:
-        return self._with_moment(self._deed())
-
-    def _with_moment(self, deed: Fault) -> Fault:
-        found = replace(deed, moment=self._moment())
+    def fault(self, *, moment: Literal["required", "optional", "forbidden"]) -> Fault:
+        fault = self._action()
+        if moment == "forbidden" and self._words:
+            raise self._error(f"expected no moment, found {' '.join(self._words)!r}")
+        if moment == "required" or self._words:
+            fault = replace(fault, moment=self._moment())
         if self._words:
             raise self._error(f"nothing may follow the moment, found {self._words[0]!r}")
-        return found
+        return fault
 
-    def deed(self) -> Fault:
-        found = self._deed()
-        if self._words:
-            raise self._error(f"no moment belongs here, found {' '.join(self._words)!r}")
-        return found
-
-    def command(self) -> Fault:
-        found = self._deed()
-        return self._with_moment(found) if self._words else found
-
-    def _deed(self) -> Fault:
+    def _action(self) -> Fault:
         kind = FaultKind(self._one_of(list(FaultKind), "a kind of fault"))
         if kind is FaultKind.FILL:
             self._take("disk")
@@ -159,32 +151,36 @@ class _Line:
                 f"trainer-G, standby-N, relay-N, engine-N, {', '.join(ANY)}, source of trainer-G)"
             )
         if dot and (not base.startswith("engine-") or part not in PARTS):
-            raise self._error(f"only engines have parts, and {word!r} names none of {PARTS}")
+            raise self._error(
+                f"only engines have parts, and {word!r} is not one ({', '.join(PARTS)})"
+            )
         if kind is FaultKind.BLACKHOLE and (dot or not _has_port(base)):
             raise self._error(
-                f"no client finds {word!r} anew: engines, standbys and {', '.join(LOOKED_UP)} only"
+                f"blackhole cannot target {word!r}, only engines, standbys, {', '.join(LOOKED_UP)}"
             )
         if kind is FaultKind.FAIL and kind_of(word) != "trainer":
-            raise self._error(f"{word!r} takes part in no sum over the groups: trainers only")
+            raise self._error(f"only trainers all-reduce, not {word!r}")
         return word
 
     def _source(self, kind: FaultKind) -> str:
         if kind not in (FaultKind.KILL, FaultKind.STOP, FaultKind.SLOW):
-            raise self._error(f"a source can be killed, stopped and slowed, not: {kind}")
+            raise self._error(f"{kind} cannot target a source; kill, stop and slow can")
         self._take("of")
         word = self._next("a trainer")
         if word == "any":
             self._take("trainer")
             word = "any trainer"
         elif not re.fullmatch(r"trainer-\d+(\.\d+)?", word):
-            raise self._error(f"trainers have sources, like trainer-1 or trainer-1.0, not {word!r}")
+            raise self._error(
+                f"expected a trainer such as trainer-1 or trainer-1.0, found {word!r}"
+            )
         return SOURCE_OF + word
 
     def _share(self) -> float:
         share = self._number("the share of time that it is stopped, like 50 %")
         self._take("%")
         if not 0 < share < 100:
-            raise self._error(f"a share is above 0 % and below 100 %, found {share:g} %")
+            raise self._error(f"the share must be between 0 % and 100 %, found {share:g} %")
         return share / 100
 
     def _duration(self, kind: FaultKind) -> float | None:
@@ -209,7 +205,7 @@ class _Line:
             return Moment(when, phase=phase, of=of, plus_s=self._plus())
         word = self._next("a number")
         if not word.isdigit() or int(word) < 1:
-            raise self._error(f"{when} is followed by a number from 1, found {word!r}")
+            raise self._error(f"{when} needs a number of at least 1, found {word!r}")
         return Moment(when, number=int(word), plus_s=self._plus())
 
     def _after(self) -> Moment:
@@ -230,7 +226,7 @@ class _Line:
         seconds = self._number("a number of seconds, like 3 s")
         self._take("s")
         if seconds <= 0:
-            raise self._error(f"a time is above 0 s, found {seconds:g} s")
+            raise self._error(f"a time must be above 0 s, found {seconds:g} s")
         return seconds
 
     # Words ------------------------------------------------------------------------------
@@ -259,11 +255,11 @@ class _Line:
         return float(word)
 
     def _error(self, message: str) -> FaultInvalid:
-        return FaultInvalid(f"{message}; a line reads like {self._example!r} (docs/faults.md)")
+        return FaultInvalid(f"{message}; example: {self._example!r} (docs/faults.md)")
 
 
 def kind_of(target: str) -> str:
-    """`engine` of `engine-1.server` and of `any engine`; a role's own name."""
+    """The kind of process: "engine" for `engine-1.server` and `any engine`, or a role's name."""
     if target.startswith(SOURCE_OF):
         return "source"
     return target.removeprefix("any ").partition(".")[0].partition("-")[0]

@@ -1,5 +1,7 @@
-"""A TCP proxy that can go dead: connections stay open and are accepted, nothing is forwarded, and
-nothing is reset. What a network that drops packets, or a machine without power, looks like."""
+"""A TCP proxy that can turn into a black hole, like a network that drops packets.
+
+Connections are then still accepted and stay open, but nothing is forwarded or reset.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,10 @@ START_TIMEOUT_S = 10.0
 
 
 class TcpProxy:
-    """Forwards `url` to `upstream`. All that comes in while it is a black hole is held back, and
-    goes on its way when that is lifted. Lives in one event loop; see ProxyThread for callers
-    without one."""
+    """Forwards `url` to the upstream. Data that a black hole holds back is delivered by `lift`.
+
+    Runs in one event loop; other callers use ProxyThread.
+    """
 
     def __init__(
         self, upstream_host: str, upstream_port: int, on_held: Callable[[], None] = lambda: None
@@ -49,7 +52,7 @@ class TcpProxy:
         self._open.set()
 
     async def close(self) -> None:
-        """End all connections too."""
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
         for connection in list(self._connections):
@@ -78,7 +81,7 @@ class TcpProxy:
         try:
             up_reader, up_writer = await asyncio.open_connection(*self._upstream)
         except OSError:
-            # Nobody listens there: the client finds its connection closed.
+            # The upstream is down, so the client sees a closed connection.
             return
         try:
             there = asyncio.create_task(self._pump(reader, up_writer))
@@ -92,20 +95,19 @@ class TcpProxy:
             up_writer.close()
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Until the end of one direction, which is passed on as such (and when it was cut)."""
+        """Copy one direction until it ends or is cut, then forward the end of the stream."""
         with contextlib.suppress(ConnectionError):
             while data := await reader.read(CHUNK_BYTES):
                 await self._pass()
                 writer.write(data)
                 await writer.drain()
-        await self._open.wait()  # an end is news too
+        await self._open.wait()  # a black hole holds back the end of a stream too
         with contextlib.suppress(OSError):
             writer.write_eof()
 
 
 class ProxyThread:
-    """A TcpProxy with an event loop of its own, for blocking callers and those in another loop. A
-    context manager. Methods may be called from any thread."""
+    """A TcpProxy on its own thread, usable as a context manager. Methods are thread-safe."""
 
     proxy_class = TcpProxy
 
@@ -130,7 +132,7 @@ class ProxyThread:
 
     @property
     def accepted(self) -> int:
-        """Connections so far."""
+        """The number of connections so far."""
         return self._proxy.accepted
 
     def blackhole(self) -> None:

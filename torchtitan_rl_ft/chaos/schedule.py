@@ -1,19 +1,22 @@
-"""Which faults are due: a fold over the lines of events.jsonl. Pure."""
+"""Decides from the lines of events.jsonl which faults are due. Does no I/O."""
 
 from __future__ import annotations
 
+import itertools
+import random
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.chaos.plan import Fault, Moment, When
-from torchtitan_rl_ft.chaos.training_clock import LIFE_STARTS, TrainingClock
+from torchtitan_rl_ft.chaos.plan import Fault, Moment, When, parse
+from torchtitan_rl_ft.chaos.training_clock import SEGMENT_STARTS, TrainingClock
 from torchtitan_rl_ft.events.log import Kind
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A fault of the plan. `key` names it over restarts."""
+    """A fault of the plan. `key` identifies it across restarts."""
 
     key: str
     fault: Fault
@@ -21,7 +24,7 @@ class Planned:
 
 @dataclass(frozen=True)
 class Due:
-    """A fault whose moment has come at `planned_mono_s`."""
+    """A fault that has been due since `planned_mono_s`."""
 
     key: str
     fault: Fault
@@ -29,19 +32,32 @@ class Due:
 
 
 def keyed(faults: Sequence[Fault]) -> list[Planned]:
-    """Equal lines are told apart by their count, so that others may be added or moved."""
-    seen: dict[str, int] = {}
+    """Key each fault by its text and occurrence, so that adding or moving lines changes no key."""
+    seen: Counter[str] = Counter()
     planned = []
     for fault in faults:
         words = " ".join(fault.line.split())
-        seen[words] = seen.get(words, 0) + 1
+        seen[words] += 1
         planned.append(Planned(f"{words} #{seen[words]}", fault))
     return planned
 
 
+def drawn(actions: Sequence[Fault], mtbf_s: float, seed: int) -> Iterator[Planned]:
+    """An endless Poisson process of faults in training time, with actions chosen uniformly.
+
+    The faults depend only on the seed, not on what happens in the job.
+    """
+    rng = random.Random(f"mtbf {seed}")
+    after_s = 0.0
+    for number in itertools.count(1):
+        # Round to milliseconds, so that the line states the exact time.
+        after_s = round(after_s + max(0.001, rng.expovariate(1 / mtbf_s)), 3)
+        fault = parse(f"{rng.choice(actions).action()} after {after_s:.3f} s of training")
+        yield Planned(f"drawn {number}: {fault.line}", fault)
+
+
 class Schedule:
-    """Only what happens in the present life of the run (since its start, or its last resume)
-    makes a fault due."""
+    """Only events since the run last started or resumed make a fault due."""
 
     def __init__(
         self,
@@ -49,37 +65,38 @@ class Schedule:
         started_mono_s: float,
         drawn: Iterator[Planned] | None = None,
     ) -> None:
-        """`started_mono_s`: when the life began, for a run without a supervisor. `drawn`: more of
-        them, by time of training, in order and perhaps without end."""
+        """`started_mono_s` is the start time if no supervisor reports one. `drawn` yields further
+        faults in order of training time, and may be endless."""
         self._planned, self._started_mono_s = list(planned), started_mono_s
         self._drawn = drawn or iter(())
         self._next_drawn = next(self._drawn, None)
         self._clock = TrainingClock()
-        self._came: dict[str, float] = {}
+        self._triggered: dict[str, float] = {}
         self._sealed = self._step = 0
 
     def see(self, line: Mapping[str, Any]) -> None:
-        """The next line of events.jsonl."""
+        """Take the next line of events.jsonl."""
         self._clock.see(line)
         mono_s = float(line.get("mono_s", 0.0))
         kind = line.get("kind")
-        if kind == Kind.RUN and line.get("phase") in LIFE_STARTS:
-            self._came.clear()
+        if kind == Kind.RUN and line.get("phase") in SEGMENT_STARTS:
+            self._triggered.clear()
             self._started_mono_s = mono_s
         if kind == Kind.CHAOS:
             return
         for p in self._planned:
-            if p.key not in self._came and self._comes(p.fault.moment, line):
-                self._came[p.key] = mono_s
+            if p.key not in self._triggered and self._triggers(p.fault.moment, line):
+                self._triggered[p.key] = mono_s
         if kind == Kind.SEAL:
             self._sealed = int(line.get("step") or self._sealed)
 
-    def keys(self) -> list[str]:
-        """Of all that are known; what is drawn is known when it is due."""
+    def known(self) -> list[str]:
+        """The keys of all known faults. A drawn fault is known once it is due."""
         return [p.key for p in self._planned]
 
     def passed(self, line: Mapping[str, Any]) -> None:
-        """A line of before this schedule was made: where the run stands, nothing is due by it."""
+        """Take a line from before this schedule existed. It updates the run's position but makes no
+        fault due."""
         self._clock.see(line)
         if line.get("kind") == Kind.SEAL:
             self._sealed = int(line.get("step") or self._sealed)
@@ -87,7 +104,7 @@ class Schedule:
             self._step = int(line.get("step") or 0)
 
     def too_late(self, now_mono_s: float) -> list[Fault]:
-        """Faults whose moment came before this schedule was made."""
+        """The faults whose moment came before this schedule existed."""
         found = []
         for fault in (p.fault for p in self._planned):
             moment = fault.moment
@@ -102,7 +119,7 @@ class Schedule:
         return found
 
     def due(self, now_mono_s: float) -> list[Due]:
-        """Faults whose moment has come, in the order of the plan, also those given before."""
+        """All faults whose moment has come, in plan order, including those returned before."""
         self._draw(now_mono_s)
         found = []
         for p in self._planned:
@@ -127,15 +144,15 @@ class Schedule:
             return self._started_mono_s + moment.after_s
         if moment.when is When.TRAINING:
             return self._clock.mono_s(moment.after_s)
-        came = self._came.get(planned.key)
-        return came + moment.plus_s if came is not None else None
+        triggered = self._triggered.get(planned.key)
+        return triggered + moment.plus_s if triggered is not None else None
 
-    def _comes(self, moment: Moment, line: Mapping[str, Any]) -> bool:
+    def _triggers(self, moment: Moment, line: Mapping[str, Any]) -> bool:
         kind = line.get("kind")
         if moment.when is When.STEP:
             return kind == Kind.COMMIT and int(line.get("step") or 0) >= moment.number
         if moment.when is When.ROLLOUT:
-            # Prompts of a batch are drawn, or answered, from the seal of the batch before it on.
+            # The rollout of a batch starts once the previous batch is sealed.
             return kind in (Kind.ISSUE, Kind.ACCEPT) and self._sealed + 1 >= moment.number
         if moment.when is When.PHASE:
             data = line.get("data", {})

@@ -1,4 +1,4 @@
-"""The time that a run has trained for: what drawn and recorded faults are counted by. Pure."""
+"""The training time of a run, by which random and recorded faults are scheduled."""
 
 from __future__ import annotations
 
@@ -7,40 +7,39 @@ from typing import Any
 
 from torchtitan_rl_ft.events.log import Kind
 
-LIFE_STARTS = frozenset({"start", "resume", "reattach"})
+SEGMENT_STARTS = frozenset({"start", "resume", "reattach"})
 
 
 class TrainingClock:
-    """Seconds since the first commit of a run, without those between the end of one life of its
-    job and the start of the next: a fold over the lines of events.jsonl."""
+    """Counts seconds since the run's first commit, without the downtime between run segments."""
 
     def __init__(self) -> None:
         self._began_mono_s: float | None = None
-        self._away_s = 0.0
+        self._downtime_s = 0.0
         self._last_mono_s = 0.0
 
     def see(self, line: Mapping[str, Any]) -> None:
-        """The next line of events.jsonl."""
+        """Take the next line of events.jsonl."""
         mono_s = float(line.get("mono_s", 0.0))
-        if line.get("kind") == Kind.RUN and line.get("phase") in LIFE_STARTS:
+        if line.get("kind") == Kind.RUN and line.get("phase") in SEGMENT_STARTS:
             if line["phase"] == "start":
-                self._began_mono_s, self._away_s = None, 0.0
+                self._began_mono_s, self._downtime_s = None, 0.0
             elif self._began_mono_s is not None:
-                # Also where the machine was started anew, and the monotonic clock with it.
-                self._away_s += mono_s - self._last_mono_s
+                # This also holds after a reboot, which resets the monotonic clock.
+                self._downtime_s += mono_s - self._last_mono_s
             self._last_mono_s = mono_s
         elif line.get("kind") == Kind.COMMIT and self._began_mono_s is None:
             self._began_mono_s = mono_s
         self._last_mono_s = max(self._last_mono_s, mono_s)
 
     def training_s(self, mono_s: float) -> float | None:
-        """What it shows at `mono_s` of the present life; None before the first commit."""
+        """The training time at `mono_s` of the current run segment; None before any commit."""
         if self._began_mono_s is None:
             return None
-        return mono_s - self._began_mono_s - self._away_s
+        return mono_s - self._began_mono_s - self._downtime_s
 
     def mono_s(self, training_s: float) -> float | None:
-        """When it shows `training_s`, if the present life lasts."""
+        """The inverse of `training_s`, if the current run segment lasts that long."""
         if self._began_mono_s is None:
             return None
-        return self._began_mono_s + self._away_s + training_s
+        return self._began_mono_s + self._downtime_s + training_s

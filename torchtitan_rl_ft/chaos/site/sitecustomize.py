@@ -1,7 +1,7 @@
-"""Waits for torchft's process groups to be imported, and lets sums over the groups fail on demand.
+"""Applies `failing_reduce.wrap` to torchft's process groups when they are imported.
 
-Runs in each Python process of the job, also in those that have another environment, so it needs
-the standard library alone; a trainer, which imports torchft, has this package.
+This runs in every Python process of the job, even in other environments, so it imports only the
+standard library until torchft is loaded.
 """
 
 import importlib.abc
@@ -15,12 +15,12 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 
 
 class Finder(importlib.abc.MetaPathFinder):
-    """Finds the module where all others would, with a loader that wraps what it has loaded."""
+    """Finds the module as usual, and extends its loader to patch it."""
 
     def find_spec(self, name, path, target=None):
         if name != TARGET:
             return None
-        sys.meta_path.remove(self)  # once; and the others are asked
+        sys.meta_path.remove(self)  # so that the regular finders answer the next line
         spec = importlib.util.find_spec(name)
         if spec is not None and spec.loader is not None:
             load = spec.loader.exec_module
@@ -36,7 +36,7 @@ class Finder(importlib.abc.MetaPathFinder):
 
 
 def run_next():
-    """The `sitecustomize` that would have run without this one."""
+    """Run the `sitecustomize` that this one shadows."""
     others = [p for p in sys.path if os.path.abspath(p or ".") != HERE]
     spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
