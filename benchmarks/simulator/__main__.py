@@ -1,12 +1,12 @@
-"""What faults cost at scales nobody here can rent, simulated with this project's own decisions.
+"""Simulates the cost of faults at large scale, using this project's own recovery logic.
 
     python -m benchmarks.simulator [--verify] [--out DIR] [--seeds 12] [--live FILE]
 
-Prints the published figures beside what the simulator says of them, ETTR from 128 to 100,000 GPUs
-for four strategies, and the simulator beside the saved live runs. Writes simulator.json and
-simulator.png to DIR (benchmarks/results). --verify: exit code 1 when a target is missed, or no live
-runs are there; not for targets that contradict other published figures ("apart"), which are named
-as not reproduced. Less than 2 minutes on 2 cores.
+Prints three tables: simulated against published figures, ETTR of four strategies from 128 to
+100,000 GPUs, and simulated against saved live runs. Writes simulator.json and simulator.png to DIR
+(benchmarks/results). --verify exits with 1 if a target is missed or no live run is saved. A target
+that contradicts other published figures is reported as "conflict" and does not fail --verify.
+Takes less than 2 minutes on 2 cores.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def main() -> int:
     parser.add_argument("--live", type=Path, default=RESULTS / "ettr_live.json")
     args = parser.parse_args()
     if args.seeds < 2:
-        parser.error("--seeds: a confidence interval needs 2 repeats at least")
+        parser.error("--seeds: a confidence interval needs at least 2 repeats")
     args.out.mkdir(parents=True, exist_ok=True)
     began_s, console = time.monotonic(), Console(width=None if sys.stdout.isatty() else 170)
     seeds = range(args.seeds)
@@ -67,7 +67,7 @@ def main() -> int:
 
 
 def scale_cells() -> list[tuple[int, str, float]]:
-    """(GPUs, rate, how often engines fail against trainers)."""
+    """(GPUs, failure rate, failure rate of engines relative to trainers)."""
     cells = [(gpus, rate, 1.0) for rate in p.RATES for gpus in p.SCALES_GPUS]
     return cells + [(gpus, "3.8", p.INFERENCE_RATE_SHARE) for gpus in p.SCALES_GPUS[-3:]]
 
@@ -75,12 +75,12 @@ def scale_cells() -> list[tuple[int, str, float]]:
 def all_missed(targets: Sequence[Target], comparisons: Sequence[Comparison]) -> list[str]:
     missed = [t.name for t in targets if t.verdict is Verdict.MISSED]
     if not comparisons:
-        missed.append("live: no saved runs to be validated against")
+        missed.append("live: no saved runs to validate against")
     return missed + [f"live {c.arm}, {c.definition}" for c in comparisons if not c.met]
 
 
 def sweep_step_s(targets: Sequence[Target]) -> float:
-    """That at which the ETTR of the sweep fits best."""
+    """The step time at which the ETTR of the sweep fits best."""
     return next(t.step_s for t in targets if t.name.startswith("sweep 2 %: ETTR") and t.step_s)
 
 
@@ -104,10 +104,10 @@ def validate(console: Console, live: Path) -> list[Comparison]:
     try:
         comparisons = validation.compare(validation.load_arms(live))
     except FileNotFoundError:
-        console.print(f"no live results to validate against: {live} is not there yet")
+        console.print(f"no live results to validate against: {live} does not exist")
         return []
     except LiveResultsInvalid as e:
-        raise SystemExit(f"live results: {e}; benchmarks/ettr_live.py writes them anew") from e
+        raise SystemExit(f"live results: {e}; run benchmarks/ettr_live.py again") from e
     report.print_validation(console, comparisons)
     return comparisons
 

@@ -1,4 +1,4 @@
-"""The machines of a job and what one step of it takes."""
+"""The machines of a job, and the time that one step takes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ ENDLESS_STEPS = 10**9
 
 @dataclass(frozen=True)
 class Cluster:
-    """Equal roles: as many machines train as roll out, an engine is one machine.
+    """The machines of a job. An engine is one machine.
 
-    `one_host`: all slots share cores that are always busy; those that are left get what the lost
-    ones used, and a step is as much work as before."""
+    With `one_host`, all slots share saturated cores. The surviving slots then get the cores of the
+    lost ones, so a step takes as long as before.
+    """
 
     trainer_machines: int
     engines: int
@@ -28,12 +29,12 @@ class Cluster:
 
     @property
     def trainer_share(self) -> float:
-        """Of all slots; a slot is a machine."""
+        """The trainers' share of all machines."""
         return self.trainer_machines / (self.trainer_machines + self.engines)
 
     @classmethod
     def of_gpus(cls, gpus: int, *, group_machines: int | None = None) -> Cluster:
-        """`group_machines`: trainers in replica groups of about so many machines; None: one."""
+        """Half of the machines train, in replica groups of about `group_machines` (None: one)."""
         half = gpus // p.GPUS_PER_MACHINE // 2
         groups = 1 if group_machines is None else max(1, round(half / group_machines))
         return cls(half, half, groups)
@@ -41,8 +42,9 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Workload:
-    """`rollout_s`: to roll one batch out with all engines; `train_s`: to train it with all
-    groups. A save blocks training for `save_blocking_s` and is durable `save_async_s` later."""
+    """`rollout_s` is the time to roll out a batch with all engines, and `train_s` the time to train
+    it with all groups. A save blocks training for `save_blocking_s` and is durable `save_async_s`
+    later."""
 
     mode: Mode
     rollout_s: float
@@ -66,10 +68,12 @@ class Workload:
 
     @classmethod
     def of_step(cls, mode: Mode, step_s: float, steps: int = ENDLESS_STEPS) -> Workload:
-        """Whose step takes `step_s` without faults and saves, with equal work of both roles.
+        """A workload whose step takes `step_s` without faults and saves, with equal work for both
+        roles.
 
-        async: rollout (and the sync it waits for) beside training. semi_async: half of a batch is
-        rolled out before its training starts. sync: one after the other."""
+        async: rollout and weight sync overlap training. semi_async: half of a batch is rolled out
+        before its training starts. sync: rollout and training alternate.
+        """
         fresh = {"sync": 1.0, "semi_async": p.SEMI_SYNC_FRACTION, "async": 0.0}[mode]
         # step_s = sync_s + fresh * work_s + work_s, and in async the sync is beside training.
         sync_s = p.WEIGHT_SYNC_S
@@ -81,8 +85,10 @@ class Workload:
 
 @cache
 def slowdown(groups: int, lost: int, machines: int) -> float:
-    """Time of a step's training by `groups - lost` of `groups` replica groups against that by all,
-    as our own split of the batch has it: the group with most tokens is waited for."""
+    """The factor by which training slows down when `lost` of `groups` replica groups are gone.
+
+    Uses the project's split of a batch; the group with the most tokens sets the time.
+    """
     samples = max(p.PROMPTS_PER_STEP * p.SAMPLES_PER_PROMPT, p.SAMPLES_PER_PROMPT * machines)
     rng = np.random.default_rng(0)
     lengths = (1_000 * rng.lognormal(0.0, p.LENGTH_SIGMA, samples)).astype(np.int64)

@@ -1,4 +1,4 @@
-"""How long a fault goes unnoticed: our own detectors, asked as time passes, and those of others."""
+"""Detection times of faults: from running this project's detectors, and from published tables."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from torchtitan_rl_ft.engines.verdict import Health, Observation
 from torchtitan_rl_ft.host import phase_limits
 from torchtitan_rl_ft.host.phase_file import PhaseRecord
 
-LOOK_S = 1.0
-"""Between two looks of the watcher of ranks."""
+POLL_S = 1.0
+"""The polling interval of the hang detector."""
 
 
 def engine_s(limits: verdict.Limits, *, reachable: bool) -> float:
-    """From the last token of an engine that has served for long until it is found dead. It hangs
-    (`reachable`: probes are taken and never answered), or refuses them at once."""
+    """The time from a long-running engine's last token until it is declared dead.
+
+    If `reachable`, it accepts probes and never answers. Otherwise it refuses them at once.
+    """
     now_s = checked_s = 0.0
     while True:
         seen = Observation(
@@ -42,7 +44,7 @@ def engine_s(limits: verdict.Limits, *, reachable: bool) -> float:
 
 
 def trainer_s(limits: phase_limits.Limits, symptom: Symptom) -> float:
-    """From a trainer's fault until the supervisor ends its process."""
+    """The time from a trainer's fault until the supervisor ends its process."""
     if symptom is Symptom.EXIT:
         return 0.0  # an exit is noticed at once
     record = PhaseRecord(
@@ -50,14 +52,14 @@ def trainer_s(limits: phase_limits.Limits, symptom: Symptom) -> float:
     )
     observed, now_s = phase_limits.Observed(record), 0.0
     while phase_limits.judge(observed, limits) is None:
-        now_s += LOOK_S
-        if symptom is Symptom.STUCK:  # its side thread goes on
+        now_s += POLL_S
+        if symptom is Symptom.STUCK:  # its heartbeat thread keeps running
             record = replace(record, beats=record.beats + 1)
-        observed = observed.seen(record, LOOK_S)
+        observed = observed.seen(record, POLL_S)
     return now_s
 
 
 def inspected_s(cause: Cause) -> float:
-    """By ByteRobust's inspections. An exit is noticed at once, as by us (assumption: its table has
-    intervals of inspections alone)."""
+    """The detection time of ByteRobust's inspections. Its table does not cover process exits, which
+    are assumed to be noticed at once."""
     return 0.0 if cause.symptom is Symptom.EXIT else INSPECTION_S[cause.inspector]

@@ -1,4 +1,4 @@
-"""Repeats of a figure, their mean and its confidence interval."""
+"""The mean of repeated runs, with its confidence interval."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _T95 += (2.201, 2.179, 2.160, 2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086)
 
 @dataclass(frozen=True)
 class Estimate:
-    """`half_width`: of the mean's 95 % confidence interval. `spread`: of a single repeat, its
-    standard deviation."""
+    """`half_width` is half the 95 % confidence interval of the mean. `spread` is the standard
+    deviation of a single run."""
 
     mean: float
     half_width: float

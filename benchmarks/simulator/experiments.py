@@ -1,4 +1,4 @@
-"""The runs behind the tables: stress, sweep, scale. Every seed of a comparison has one trace."""
+"""The stress, sweep and scale experiments. For each seed, all strategies get the same faults."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from benchmarks.simulator.strategies.slime_like import SlimeLike
 from torchtitan_rl_ft.rollout.schedule import Mode
 
 MODE: Mode = "semi_async"
-"""That of the shipped configuration of RobustRL's workload (one of its three)."""
+"""The mode of the shipped configuration; one of the three that RobustRL measures."""
 
 Make = Callable[[], Strategy]
 
@@ -39,7 +39,7 @@ def simulate(
 
 @dataclass(frozen=True)
 class Pair:
-    """Of one trace: the baseline and ours."""
+    """The results of the baseline and of this project on one fault trace."""
 
     base: Result
     ours: Result
@@ -106,7 +106,7 @@ FAULTS_WANTED, SHORTEST_DAYS, LONGEST_DAYS = 60, 0.5, 20.0
 def at_scale(
     gpus: int, rate: str, engine_rate_share: float, step_s: float, seeds: Sequence[int]
 ) -> list[ScaleRow]:
-    """Machines that fail as Poisson processes, for as long as brings about `FAULTS_WANTED`."""
+    """Machines fail as Poisson processes, for long enough to give about `FAULTS_WANTED` faults."""
     machines = gpus // p.GPUS_PER_MACHINE
     per_day = machines * p.RATES[rate] * (1 + engine_rate_share) / 2
     days = min(max(FAULTS_WANTED / per_day, SHORTEST_DAYS), LONGEST_DAYS)
@@ -150,7 +150,10 @@ def without_faults(step_s: float, days: float = 1.0) -> Result:
 def expected_ettr(
     *, failures_per_day: float, restart_s: float, interval_s: float, save_s: float
 ) -> float:
-    """E[ETTR] = (1 - N r (u0 + dt / 2)) / (1 + w / dt) of checkpoint and restart: N r failures a
-    day, u0 a restart, dt between checkpoints, w a checkpoint (arXiv 2410.21680, second-hand)."""
+    """The closed form for checkpoint and restart (arXiv 2410.21680, second-hand).
+
+    E[ETTR] = (1 - N r (u0 + dt / 2)) / (1 + w / dt), with N r failures a day, restart time u0,
+    checkpoint interval dt and checkpoint time w.
+    """
     lost = failures_per_day * (restart_s + interval_s / 2) / p.DAY_S
     return (1 - lost) / (1 + save_s / interval_s)

@@ -1,4 +1,4 @@
-"""Which faults a job meets: drawn, injected by step, or those of a recorded run."""
+"""Fault traces: random machine failures, and faults injected by step."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ Role = Literal["trainer", "engine", "rollout"]
 
 @dataclass(frozen=True)
 class Fault:
-    """A machine, or a process, that fails: `at_s` after the start, or `offset_s` after the job
-    has first committed `after_step` steps."""
+    """A machine or process that fails `at_s` after the start, or `offset_s` after the first commit
+    of step `after_step`."""
 
     role: Role
     index: int = 0
@@ -49,8 +49,8 @@ def poisson(
     engine_rate_share: float,
     horizon_s: float,
 ) -> tuple[Fault, ...]:
-    """Machines fail independently, `rate_per_day` each; by a cause of the published shares.
-    `engine_rate_share`: the rate of an engine's machine against a trainer's."""
+    """Each machine fails independently at `rate_per_day`, with causes in the published proportions.
+    The rate of an engine's machine is multiplied by `engine_rate_share`."""
     counts = np.array([c.count for c in CAUSES], dtype=float)
     shares = counts / counts.sum()
     found: list[Fault] = []
@@ -61,7 +61,7 @@ def poisson(
     for role, machines, units, factor in roles:
         mean = machines * rate_per_day * factor * horizon_s / DAY_S
         times_s = rng.random(rng.poisson(mean)) * horizon_s
-        # As many draws whatever `units`: jobs in one group or in many meet the same faults.
+        # The number of draws does not depend on `units`, so any grouping gets the same faults.
         units_hit = (rng.random(len(times_s)) * units).astype(int)
         causes = rng.choice(len(CAUSES), size=len(times_s), p=shares)
         for at_s, unit, cause in zip(times_s, units_hit, causes, strict=True):

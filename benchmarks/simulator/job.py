@@ -1,28 +1,25 @@
-"""One simulated job: its pipeline in time, the faults that meet it, a strategy that answers."""
+"""One simulated job: its pipeline over time, its faults, and the strategy that handles them."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import simpy
 
 from benchmarks.simulator.cluster import Cluster, Workload
 from benchmarks.simulator.failures import Fault
 from benchmarks.simulator.history import History
-from benchmarks.simulator.strategies.base import Strategy
+from benchmarks.simulator.strategies.base import Steps, Strategy
 from benchmarks.simulator.training import Account, Pipeline, Trainer, strict_s
-
-Steps = Generator[simpy.Event, Any, None]
 
 
 @dataclass(frozen=True)
 class Result:
-    """`strict` and `paper`: the two ETTRs; `credit`: see `Account`. `outages_s`: of each fault of a
-    trainer, from the fault until trainers were back."""
+    """`strict` and `paper` are the two ETTR definitions; for `credit` see `Account`. `outages_s`
+    has the time from each trainer fault until trainers were back."""
 
     wall_s: float
     steps: int
@@ -36,7 +33,7 @@ class Result:
 
 
 class Job:
-    """What strategies act on. All times are seconds of the simulation."""
+    """The job that a strategy acts on. All times are simulated seconds."""
 
     def __init__(
         self,
@@ -51,7 +48,7 @@ class Job:
         self.horizon_s = horizon_s
         self.history = History(cluster.trainer_groups)
         self.pipeline = Pipeline(work, cluster, strategy.save_every)
-        self.epoch = 0  # of the job as a whole: what began in an earlier one is over
+        self.epoch = 0  # counts restarts; a recovery from an earlier epoch is abandoned
         self.job_restarts = 0
         self._outages_s: list[float] = []
         self._faults_met = 0
@@ -89,7 +86,7 @@ class Job:
             yield from self._skip()
             left_s = min(self.pipeline.next_change_s(), self.horizon_s - self.env.now)
             if left_s == math.inf and not math.isfinite(self.env.peek()):
-                raise RuntimeError(f"nothing happens any more at {self.env.now:g} s")
+                raise RuntimeError(f"the simulation is stuck at {self.env.now:g} s")
             try:
                 if left_s == math.inf:
                     yield self.env.event()
@@ -100,7 +97,7 @@ class Job:
             self.catch_up()
 
     def catch_up(self) -> None:
-        """The pipeline is brought to this moment."""
+        """Advance the pipeline to the current time."""
         passed_s = self.env.now - self._passed_s
         self._passed_s = self.env.now
         if self.pipeline.advance(passed_s):
@@ -116,7 +113,7 @@ class Job:
             event.succeed()
 
     def _skip(self) -> Steps:
-        """Steps in which nothing fails are one event, once they repeat themselves."""
+        """Once fault-free steps repeat periodically, pass many of them in one event."""
         pipeline = self.pipeline
         if pipeline.trainer is not Trainer.TRAINING or pipeline.left_s < pipeline.work.train_s:
             return
@@ -127,7 +124,7 @@ class Job:
             return
         steps = pipeline.committed - before[0]
         each = pipeline.account.minus(before[1])
-        # What is scheduled now is not ours: a fault, a recovery.
+        # Skip no further than the next scheduled event, which is a fault or a recovery.
         until_s = min(self.env.peek(), self.horizon_s) - self.env.now
         goal = min([self.work.steps - 3, *(s - 1 for s in self._awaited)])
         times = min(until_s / each.wall_s, (goal - pipeline.committed) / steps)
@@ -175,13 +172,13 @@ class Job:
     # What strategies do -------------------------------------------------------------------
 
     def new_epoch(self) -> int:
-        """Whatever is under way is over."""
+        """Abandon all recoveries in progress."""
         self.epoch += 1
         return self.epoch
 
     @contextmanager
     def changing(self) -> Iterator[Pipeline]:
-        """The pipeline, at this moment; what it does next is planned anew afterwards."""
+        """Yield the up-to-date pipeline for a change, then reschedule its next event."""
         self.catch_up()
         self._seen.clear()
         yield self.pipeline
@@ -189,8 +186,8 @@ class Job:
             self._main.interrupt()
 
     def lose_group(self, group: int, *, noticed: bool) -> bool:
-        """Whether other groups are left. They give the step up at once, or hang until it is
-        noticed."""
+        """Lose a replica group; returns whether others are left. They abandon the step at once if
+        the fault is `noticed`, and hang otherwise."""
         with self.changing() as pipeline:
             if self.history.is_alive(group):
                 self.history.lose(group, self.env.now)
@@ -204,8 +201,8 @@ class Job:
                 pipeline.lose_trainers(Trainer.RESTARTING if noticed else Trainer.UNNOTICED)
         return left
 
-    def go_on_without(self) -> None:
-        """The groups that are left have noticed."""
+    def continue_without(self) -> None:
+        """The remaining groups have noticed the loss and continue."""
         with self.changing() as pipeline:
             if not pipeline.job_down and self.history.alive > 0:
                 pipeline.trainers_back(self.history.step)
@@ -246,7 +243,7 @@ class Job:
             pipeline.engines_up = min(pipeline.engines_up + engines, self.cluster.engines)
 
     def pause(self) -> None:
-        """No role can go on, none has lost anything."""
+        """Block all roles without losing any work."""
         with self.changing() as pipeline:
             pipeline.lose_job(Trainer.RESTARTING)
 

@@ -1,4 +1,4 @@
-"""Every number of the simulator, with where it is published. Seconds unless the name says more.
+"""The parameters of the simulator and their sources. Times are in seconds.
 
 Sources, as the comments name them:
 
@@ -9,7 +9,7 @@ Sources, as the comments name them:
              arXiv 2410.21680
 [FT-HSDP]    arXiv 2602.00277, abstract
 second-hand  the figure was read in a text about the source, or off one of its plots
-assumption   nobody publishes it; said where it matters
+assumption   no source publishes it
 calibration  solved for by `targets.py`, printed in every report
 """
 
@@ -70,7 +70,7 @@ SLIME_PROBE_S = 600.0  # slime's defaults of interval, timeout and first wait, s
 
 
 class Inspector(StrEnum):
-    """[ByteRobust] what notices a fault, table of detection intervals."""
+    """[ByteRobust] The check that detects a fault, from its table of detection intervals."""
 
     GPU = "gpu"
     NETWORK = "network"
@@ -87,17 +87,17 @@ INSPECTION_S = {
 
 
 class Symptom(StrEnum):
-    """What is seen of a fault from outside the process."""
+    """How a fault looks from outside the process."""
 
     EXIT = "exit"  # the process ends
-    SILENT = "silent"  # nothing of the machine is heard any more
-    STUCK = "stuck"  # it lives, and does not come forward
+    SILENT = "silent"  # the machine stops responding
+    STUCK = "stuck"  # the process runs but makes no progress
 
 
 @dataclass(frozen=True)
 class Cause:
-    """`count`: interruptions in 54 days on 16,384 GPUs. The other two columns are ours: which of
-    [ByteRobust]'s inspections sees it, and how the process looks (assumption)."""
+    """`count` is the number of interruptions in 54 days on 16,384 GPUs. `inspector` and `symptom`
+    are assumptions."""
 
     name: str
     count: int

@@ -29,10 +29,10 @@ def print_targets(console: Console, targets: Sequence[Target]) -> None:
         table.add_row(*target_cells(t))
     console.print(table)
     for name, reason in reasons(targets).items():
-        console.print(f"apart: {name}: {reason}", soft_wrap=True, highlight=False)
+        console.print(f"conflict: {name}: {reason}", soft_wrap=True, highlight=False)
 
 
-TARGETS_HEAD = ("", "figure", "predicted", "one run", "target", "at a step of", "source")
+TARGETS_HEAD = ("", "figure", "predicted", "std of one run", "target", "step time", "source")
 
 
 def wanted(t: Target) -> str:
@@ -47,40 +47,42 @@ def target_cells(t: Target) -> tuple[str, ...]:
     return (str(t.verdict), t.name, t.predicted.text(digits=digits), spread, goal, step, t.source)
 
 
-APART_NOTE = "contradicts other published figures; does not fail --verify"
+CONFLICT_NOTE = "contradicts other published figures; does not fail --verify"
 
 
 def reasons(targets: Sequence[Target]) -> dict[str, str]:
-    """Each once, by the figures that it is told of."""
+    """Each distinct reason for a conflict, keyed by the names of its targets."""
     names: dict[str, list[str]] = {}
     for t in targets:
-        if t.verdict is Verdict.APART:
+        if t.verdict is Verdict.CONFLICT:
             names.setdefault(t.reason, []).append(t.name)
     return {"; ".join(of): reason for reason, of in names.items()}
 
 
 def print_verdict(console: Console, targets: Sequence[Target], missed: Sequence[str]) -> None:
-    """`missed`: what fails --verify."""
-    apart = [t.name for t in targets if t.verdict is Verdict.APART]
-    for told in (
+    """`missed` names the targets that fail --verify."""
+    conflict = [t.name for t in targets if t.verdict is Verdict.CONFLICT]
+    for line in (
         f"missed, fails --verify: {', '.join(missed) or 'none'}",
-        f"not reproduced, does not fail --verify: {', '.join(apart) or 'none'}",
+        f"not reproduced, does not fail --verify: {', '.join(conflict) or 'none'}",
         FITTED,
     ):
-        console.print(told, soft_wrap=True, highlight=False)
+        console.print(line, soft_wrap=True, highlight=False)
 
 
 FITTED = (
-    "fitted to the figures they are compared with: step times, the failure rate at 100K GPUs, what "
-    "a second is worth; restart times are given, their ratio is no prediction (docs/simulator.md)"
+    "fitted to the published figures: the step times, the failure rate at 100K GPUs, and which "
+    "seconds count as effective. Restart times are inputs, so their ratio is not a prediction "
+    "(docs/simulator.md)"
 )
 
 
-def print_scales(console: Console, rows: Sequence[ScaleRow], step_s: float, calm: Result) -> None:
-    """`calm`: without faults."""
+def print_scales(
+    console: Console, rows: Sequence[ScaleRow], step_s: float, no_faults: Result
+) -> None:
     console.print(
         f"{SCALES_TITLE}; steps of {step_s:g} s; "
-        f"without faults {100 * calm.strict:.1f} / {100 * calm.paper:.1f}",
+        f"without faults {100 * no_faults.strict:.1f} / {100 * no_faults.paper:.1f}",
         soft_wrap=True,
     )
     head, cells = scale_cells(rows)
@@ -92,12 +94,12 @@ def print_scales(console: Console, rows: Sequence[ScaleRow], step_s: float, calm
 
 SCALES_TITLE = (
     "ETTR in %, strict / paper (± 95 % of both), every step is saved; rate: failures per 1,000 "
-    "machines and day"
+    "machine-days"
 )
 
 
 def scale_cells(rows: Sequence[ScaleRow]) -> tuple[list[str], list[list[str]]]:
-    """Head and rows: strategies beside one another."""
+    """The header and rows of a table with one column per strategy."""
     names = list(dict.fromkeys(r.strategy for r in rows))
     found: dict[tuple[int, str, float], dict[str, str]] = {}
     for r in rows:
@@ -106,9 +108,9 @@ def scale_cells(rows: Sequence[ScaleRow]) -> tuple[list[str], list[list[str]]]:
         found.setdefault((r.gpus, r.rate, r.engine_rate_share), {})[r.strategy] = text
     cells = []
     for (gpus, rate, share), by_name in found.items():
-        often = "as trainers" if share == 1 else f"1 : {1 / share:.0f}"
+        often = "1 : 1" if share == 1 else f"1 : {1 / share:.0f}"
         cells.append([f"{gpus:,}", rate, often, *(by_name.get(n, "") for n in names)])
-    return ["GPUs", "rate", "engines fail", *names], cells
+    return ["GPUs", "rate", "engine : trainer failures", *names], cells
 
 
 def print_validation(console: Console, comparisons: Sequence[Comparison]) -> None:
@@ -134,7 +136,7 @@ def to_json(
     about: dict[str, Any],
 ) -> str:
     head, cells = scale_cells(scales)
-    apart = [("apart", n, "", "", "", "", reason) for n, reason in reasons(targets).items()]
+    conflict = [("conflict", n, "", "", "", "", reason) for n, reason in reasons(targets).items()]
     data = {
         "benchmark": "simulator",
         "aims": {
@@ -143,7 +145,7 @@ def to_json(
                 "aim": t.target,
                 "wanted": wanted(t),
                 "met": t.verdict is Verdict.MET,
-                "note": APART_NOTE if t.verdict is Verdict.APART else "",
+                "note": CONFLICT_NOTE if t.verdict is Verdict.CONFLICT else "",
             }
             for t in targets
         }
@@ -152,7 +154,7 @@ def to_json(
             {
                 "title": "Published figures",
                 "head": TARGETS_HEAD,
-                "rows": [*map(target_cells, targets), *apart],
+                "rows": [*map(target_cells, targets), *conflict],
             },
             {"title": SCALES_TITLE, "head": head, "rows": cells},
         ],
@@ -172,7 +174,13 @@ def _live_aim(comparisons: Sequence[Comparison]) -> dict[str, Any]:
         return {}
     worst = max(abs(c.points) for c in comparisons)
     met = all(c.met for c in comparisons)
-    return {"live runs: most points off": {"value": worst, "aim": TOLERANCE_POINTS, "met": met}}
+    return {
+        "live runs: largest ETTR error, points": {
+            "value": worst,
+            "aim": TOLERANCE_POINTS,
+            "met": met,
+        }
+    }
 
 
 def _finite(value: Any) -> Any:
@@ -224,4 +232,4 @@ def _plot_rate(axis: Axes, rate: str, rows: Sequence[ScaleRow]) -> None:
         axis.errorbar(gpus, paper, [100 * r.paper.half_width for r in mine], marker="o", label=name)
     axis.set_xscale("log")
     axis.set_xlabel("GPUs")
-    axis.set_title(f"{rate} failures per 1,000 machines and day", fontsize="medium")
+    axis.set_title(f"{rate} failures per 1,000 machine-days", fontsize="medium")

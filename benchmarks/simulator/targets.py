@@ -1,8 +1,8 @@
-"""What is published, against what the simulator says: one table, and what cannot be met together.
+"""Compares the simulator with published figures.
 
-The one free quantity is the time of a step, which nobody publishes. Each figure that depends on it
-is compared at the step time that fits it best (calibration), so a figure with several numbers is a
-test, and step times that differ show which figures contradict each other.
+The one free parameter is the step time, which no source publishes. Each figure is compared at the
+step time that fits it best. A figure with several numbers is then a real test, and different best
+step times show which figures contradict each other.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TIME_POINTS, ETTR_POINTS = 3.0, 3.0
 """Tolerances: about the spread of a single run over the fault times (printed beside them); how
 often the published runs were repeated is not stated."""
 
-SCALE_POINTS = 5.0  # of figures of another system, whose failure rate is not stated
+SCALE_POINTS = 5.0  # for FT-HSDP, which does not state its failure rate
 RATIO = 0.1  # 1.5 to 1.7
 FORMULA_POINTS = 1.0
 
@@ -44,8 +44,8 @@ FORMULA_POINTS = 1.0
 class Verdict(StrEnum):
     MET = "met"
     MISSED = "MISSED"
-    APART = "apart"
-    """No step time meets it: it contradicts other published figures. The reason is printed."""
+    CONFLICT = "conflict"
+    """No step time meets the target, because it contradicts other published figures."""
 
 
 @dataclass(frozen=True)
@@ -57,20 +57,20 @@ class Target:
     source: str
     step_s: float | None = None
     at_least: bool = False
-    """The source says "over": more is met too."""
+    """The source says "over", so a higher value also meets the target."""
     reason: str = ""
-    """Why a miss is a contradiction in the figures, shown by the simulator; empty: it is not."""
+    """If set, explains why a miss is a contradiction between published figures."""
 
     @property
     def verdict(self) -> Verdict:
         off = self.predicted.mean - self.target
         if abs(off) <= self.tolerance or (self.at_least and off > 0):
             return Verdict.MET
-        return Verdict.APART if self.reason else Verdict.MISSED
+        return Verdict.CONFLICT if self.reason else Verdict.MISSED
 
 
 Figures = dict[float, dict[int, list[Pair]]]
-"""Of a sweep: by step time and number of faults."""
+"""The results of a sweep, by step time and number of faults."""
 
 
 def all_targets(seeds: Sequence[int]) -> list[Target]:
@@ -127,7 +127,7 @@ def time_sweep(sweep: Figures, seeds: Sequence[int]) -> list[Target]:
     found = {s: _estimates(by, lambda pair: pair.time_percent) for s, by in sweep.items()}
     step_s = best_step_s({s: abs(a.mean - few) + abs(b.mean - many) for s, (a, b) in found.items()})
     low, high = found[step_s]
-    reason = _why_time_is_apart(sweep, found, seeds)
+    reason = _why_time_conflicts(sweep, found, seeds)
     return [
         Target("sweep 2 %: time, %", low, few, TIME_POINTS, SWEEP, step_s, reason=reason),
         Target("sweep 10 %: time, %", high, many, TIME_POINTS, SWEEP, step_s, reason=reason),
@@ -144,11 +144,11 @@ def _estimates(
     )
 
 
-def _why_time_is_apart(
+def _why_time_conflicts(
     sweep: Figures, found: dict[float, tuple[Estimate, Estimate]], seeds: Sequence[int]
 ) -> str:
-    """Faults at uniform times cost a baseline that saves every 5 steps 2 steps more than one that
-    saves each step. What it would be without them is simulated as well."""
+    """Explain the miss, if the redone steps of a baseline that saves every 5 steps account for it.
+    To check that, also simulate a baseline that saves every step."""
     least_s = max(found, key=lambda s: found[s][1].mean)
     least = found[least_s][1]
 
@@ -173,18 +173,18 @@ def _why_time_is_apart(
         return ""
     without = ", ".join(f"{each:.1f} % at {s:g} s a step" for s, each in saves_each.items())
     return (
-        f"of all step times from {STEPS_S[0]:g} to {STEPS_S[-1]:g} s the least at 10 % is "
-        f"{least.mean:.1f} % (one run: ± {least.spread:.1f}) at {least_s:g} s ({others}, at "
-        f"{p.HOURS_STEP_S:g} s). Faults at uniform times cost a baseline that saves every 5 steps "
-        "2 steps of redoing more on average than one that saves every step, and its rollouts. The "
-        "published time has room for about the restarts alone: a baseline that saves every step "
-        f"too gives {without}"
+        f"with faults in 10 % of the steps, the smallest change in time for step times from "
+        f"{STEPS_S[0]:g} to {STEPS_S[-1]:g} s is {least.mean:.1f} % (one run: "
+        f"± {least.spread:.1f}) at {least_s:g} s ({others}, at {p.HOURS_STEP_S:g} s). A baseline "
+        "that saves every 5 steps redoes on average 2 more steps per fault, with their rollouts, "
+        "than one that saves every step. The published figure leaves room only for the restarts: "
+        f"a baseline that saves every step gives {without}"
     )
 
 
 def restarts_alone_fit(least: float, saves_each: Sequence[float]) -> bool:
-    """Whether the published time at 10 % is a contradiction and no fault of the simulator: more is
-    saved at any step time, and what a baseline that saves each step would cost is about it."""
+    """Whether the published time at 10 % is a contradiction rather than a simulator error: every
+    step time saves more, and a baseline that saves every step comes close to it."""
     few, many = min(saves_each), max(saves_each)
     published = TIME_PUBLISHED[1]
     return least < published - TIME_POINTS and few - TIME_POINTS <= published <= many + TIME_POINTS
@@ -206,7 +206,7 @@ def _saved_each_step(step_s: float, seeds: Sequence[int]) -> list[Pair]:
 
 
 def stress(seeds: Sequence[int]) -> list[Target]:
-    """80 against 60 %: the step time at which the baseline has 60 %; ours there is the test."""
+    """Fit the step time to the baseline's ETTR of 60 %, then test ours against 80 %."""
 
     def both(of: list[Pair]) -> tuple[Estimate, Estimate]:
         base = Estimate.of([100 * pair.base.credit for pair in of])
@@ -222,7 +222,7 @@ def stress(seeds: Sequence[int]) -> list[Target]:
 
 
 def restart_ratios(seeds: Sequence[int]) -> list[Target]:
-    """A check of the simulator's accounts, not of its model: the restart times are parameters."""
+    """Checks the simulator's bookkeeping, not its model: the restart times are inputs."""
     found = []
     for name, times in (("8B", p.RESTART_8B), ("32B", p.RESTART_32B)):
         pairs = stressed(
@@ -243,7 +243,7 @@ def restart_ratios(seeds: Sequence[int]) -> list[Target]:
 
 
 def hours(seeds: Sequence[int], stress_step_s: float) -> list[Target]:
-    """0.8 to 2.1 h saved in 100 steps, at the step time of 80 against 60 % and at its own."""
+    """The 0.8 to 2.1 h saved in 100 steps, at the step time of `stress` and at the implied one."""
 
     def saved_h(of: list[Pair]) -> Estimate:
         return Estimate.of([(x.base.wall_s - x.ours.wall_s) / 3600 for x in of])
@@ -255,9 +255,10 @@ def hours(seeds: Sequence[int], stress_step_s: float) -> list[Target]:
     reason = ""
     if base > 60 + ETTR_POINTS and abs(long.mean - middle) <= half:
         reason = (
-            f"80 against 60 % needs some {stress_step_s:g} s a step, at which {at_60.mean:.1f} h "
-            f"are saved; 0.8 h as 8.4 % and 2.1 h as 17.4 % are steps of {p.HOURS_STEP_S:g} s and "
-            f"more, at which {long.mean:.1f} h are saved and the baseline has {base:.0f} %"
+            f"an ETTR of 80 against 60 % needs steps of about {stress_step_s:g} s, which save "
+            f"{at_60.mean:.1f} h. The published savings (0.8 h = 8.4 %, 2.1 h = 17.4 %) imply "
+            f"steps of at least {p.HOURS_STEP_S:g} s, which save {long.mean:.1f} h but give the "
+            f"baseline an ETTR of {base:.0f} %"
         )
     source = "RobustRL, end-to-end time, 8B"
     return [
@@ -267,7 +268,7 @@ def hours(seeds: Sequence[int], stress_step_s: float) -> list[Target]:
 
 
 def no_fault(sweep: Figures) -> Target:
-    """Saving each step against every 5 steps: nothing, as trainers wait for rollouts anyway."""
+    """Saving every step should cost no more than every 5, since trainers wait for rollouts."""
     step_s = STEPS_S[0]
     found = Estimate.of([pair.time_percent for pair in sweep[step_s][0]])
     return Target("no faults: time, %", found, 0.0, 1.0, SWEEP, step_s)
@@ -305,7 +306,7 @@ def hundred_thousand(seeds: Sequence[int]) -> list[Target]:
 
     rate = min(tried, key=miss)
     long, short = tried[rate]
-    source = f"FT-HSDP, abstract; at {1_000 * rate:g} failures per 1,000 machines and day"
+    source = f"FT-HSDP, abstract; at {1_000 * rate:g} failures per 1,000 machine-days"
     name = "100K GPUs, stalls of {} min: effective, %"
     return [
         Target(name.format(10), long, goals[p.STALL_100K_S], SCALE_POINTS, source),
@@ -328,7 +329,7 @@ def machines_fail(
 
 
 def closed_form(seeds: Sequence[int]) -> Target:
-    """Checkpoint and restart of a job of trainers, against the formula."""
+    """Compare checkpoint and restart with the closed form."""
     step_s, every, days = 300.0, 6, 60.0
     cluster = Cluster.of_gpus(8_192)
     machines = cluster.trainer_machines + cluster.engines

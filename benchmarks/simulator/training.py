@@ -1,7 +1,7 @@
-"""The pipeline of rollout and training as rates between events, and what its time is worth.
+"""The pipeline of rollout and training, and the accounting of its time.
 
-Pure: no clock, no randomness. Between two events rollout and training go on at constant rates, so
-time is passed in pieces as long as the next event allows.
+Rollout and training progress at constant rates between events, so time advances from one event to
+the next. There is no clock and no randomness here.
 """
 
 from __future__ import annotations
@@ -15,30 +15,33 @@ from benchmarks.simulator.cluster import Cluster, Workload, slowdown
 from torchtitan_rl_ft.rollout.schedule import Policy, wanted
 
 EPSILON = 1e-6
-"""Of prompt groups and seconds: two events so close are one."""
+"""Events closer than this, in seconds or prompt groups, are simultaneous."""
 
 
 class Trainer(StrEnum):
-    STARTING = "starting"  # of the whole job, at first
+    STARTING = "starting"  # the first start of the job
     WAITING = "waiting"  # for a batch
     TRAINING = "training"
     SAVING = "saving"  # the blocking part of a checkpoint
-    UNNOTICED = "unnoticed"  # dead, and nobody knows
+    UNNOTICED = "unnoticed"  # dead, but not yet detected
     RESTARTING = "restarting"
 
 
 GONE = frozenset({Trainer.UNNOTICED, Trainer.RESTARTING})
 IDLE = GONE | {Trainer.SAVING}
-"""Trainers do not compute."""
+"""The states in which trainers do not compute."""
 
 
 @dataclass
 class Account:
-    """Seconds. `paper`: as `events/ettr.py` measures it on live runs. `credit`: RobustRL's
-    own words taken literally, for its figures: every compute stage counts, done again or not, and
-    while trainers restart or save, rollouts' share of the machines as long as rollouts live,
-    whether or not the bound on their age lets them generate. `trainer`: by what
-    trainers did; `redo`: training of steps that had been committed before."""
+    """Accumulated seconds.
+
+    `paper_s` is effective time as the paper ETTR of live runs counts it. `credit_s` takes
+    RobustRL's wording literally, for comparison with its figures: every compute stage counts, even
+    a repeated one, and live engines count while trainers restart or save, even if the policy age
+    limit blocks them. `redo_s` is the training of steps that were committed before. `trainer_s`
+    splits the time by trainer state.
+    """
 
     wall_s: float = 0.0
     paper_s: float = 0.0
@@ -69,14 +72,14 @@ class Account:
 
 
 class Pipeline:
-    """Rollout makes prompt groups ahead of training, as far as our own schedule allows (`wanted`);
-    training takes a batch when it is complete; a commit pauses rollout for the weights' sync."""
+    """Rollout produces prompt groups as far ahead as the project's schedule allows. Training takes
+    a batch once it is complete. A commit pauses rollout for the weight sync."""
 
     def __init__(self, work: Workload, cluster: Cluster, save_every: int) -> None:
         self.work, self.cluster, self.save_every = work, cluster, save_every
         self.rules = work.rules
         self.committed = 0
-        self.furthest = 0  # commits at the most, before any was lost
+        self.furthest = 0  # the highest step that was ever committed
         self.produced = 0.0  # prompt groups since the start of history
         self.engines_up = cluster.engines
         self.groups_lost = 0
@@ -108,7 +111,7 @@ class Pipeline:
         return share * self.work.prompts_per_step / self.work.rollout_s
 
     def bound(self) -> float:
-        """Groups that may be made before the next commit."""
+        """The number of prompt groups at which rollout must wait for the next commit."""
         planned = int((self.produced + EPSILON) / self.work.prompts_per_step)
         planned = max(planned, self.committed)
         if self._bound[:2] != (planned, self.committed):
@@ -120,7 +123,7 @@ class Pipeline:
         return self._bound[2]
 
     def next_change_s(self) -> float:
-        """How long everything goes on as it does now."""
+        """The time until the next change of state or rate."""
         changes = [math.inf]
         if self.trainer in (Trainer.STARTING, Trainer.TRAINING, Trainer.SAVING):
             changes.append(self.left_s)
@@ -133,7 +136,7 @@ class Pipeline:
         return min(changes)
 
     def advance(self, seconds: float) -> int:
-        """Pass `seconds`, at most until the next change; how many steps were committed."""
+        """Advance by `seconds`, at most `next_change_s()`. Returns the number of commits."""
         rate = self.rate()
         self._book(seconds, rate > 0)
         self.produced += rate * seconds
@@ -184,7 +187,7 @@ class Pipeline:
     # What faults and recoveries do ---------------------------------------------------------
 
     def lose_attempt(self) -> None:
-        """The step in work is lost; its batch is kept. Other groups go on with it at once."""
+        """Lose the step in progress. The remaining groups retry its batch at once."""
         self._forget_attempt()
         if self.trainer is Trainer.TRAINING:
             self.trainer = Trainer.WAITING
@@ -200,7 +203,7 @@ class Pipeline:
         self.trainer = why
 
     def _forget_attempt(self) -> None:
-        """Training that came to nothing counts nowhere."""
+        """Training that was not committed does not count as effective time."""
         if self.trainer is Trainer.TRAINING:
             self.account.paper_s -= self._attempt_paper_s
             self._attempt_paper_s = 0.0
@@ -211,7 +214,7 @@ class Pipeline:
         self._take_batch()
 
     def job_back(self, step: int, *, rollouts_kept: bool) -> None:
-        """All machines are up again. Rollout goes on from the journal, or from the last commit."""
+        """All machines are up again. Rollout resumes from the journal or the last commit."""
         if not rollouts_kept:
             self.produced = float(step * self.work.prompts_per_step)
         self.job_down = False
@@ -221,8 +224,8 @@ class Pipeline:
         self.trainers_back(step)
 
     def lose_engine(self, engines: int, *, progress_kept: bool) -> int:
-        """`engines` engines are gone, as far as there are so many; how many are. Without a journal
-        their share of the batch in work is rolled out again."""
+        """Lose up to `engines` engines and return how many. Unless `progress_kept`, their share of
+        the current batch is rolled out again."""
         lost = min(engines, self.engines_up)
         if lost and not progress_kept:
             per_step = self.work.prompts_per_step
@@ -230,7 +233,7 @@ class Pipeline:
         self.engines_up -= lost
         return lost
 
-    # What time is worth --------------------------------------------------------------------
+    # Accounting ----------------------------------------------------------------------------
 
     def _book(self, seconds: float, rollouts_run: bool) -> None:
         self.account.wall_s += seconds
@@ -243,7 +246,7 @@ class Pipeline:
         trainers, rollouts = self.cluster.trainer_share, 1 - self.cluster.trainer_share
         idle = self.trainer in IDLE
         self.account.credit_s += seconds * (rollouts if idle and self.engines_up else not idle)
-        # A slot that waits counts, unless nobody works for an outage.
+        # A waiting slot counts as effective, unless an outage has stalled all work.
         if self.trainer not in GONE or rollouts_run:
             self.account.paper_s += seconds * rollouts * self.engines_up / self.cluster.engines
         if not idle and not (training and self.redoing):
@@ -253,13 +256,13 @@ class Pipeline:
             self._attempt_paper_s += paper_s if training else 0.0
 
     def signature(self) -> tuple[float, ...]:
-        """Equal at two commits: what follows them is equal too, until something fails."""
+        """If this is equal at two commits, the pipeline repeats itself until a fault."""
         ahead = self.produced - self.committed * self.work.prompts_per_step
         place = self.committed % self.save_every
         return (round(ahead, 4), place, self.engines_up, self.groups_lost, self.redoing)
 
     def skip(self, steps: int, each: Account, times: int) -> None:
-        """`times` periods of `steps` steps in which nothing fails, `each` worth that account."""
+        """Skip `times` fault-free periods of `steps` steps, each of which adds `each`."""
         self.committed += steps * times
         self.furthest = max(self.furthest, self.committed)
         self.produced += float(steps * times * self.work.prompts_per_step)
@@ -267,6 +270,6 @@ class Pipeline:
 
 
 def strict_s(committed: int, work: Workload, cluster: Cluster) -> float:
-    """Slot-seconds, over all slots, whose output is in a history of `committed` steps."""
+    """The time whose output is in a history of `committed` steps, averaged over all slots."""
     share = cluster.trainer_share
     return committed * (share * work.train_s + (1 - share) * work.rollout_s)

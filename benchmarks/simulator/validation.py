@@ -1,10 +1,10 @@
-"""The simulator against saved live runs: the same trace, predicted and measured ETTR.
+"""Validates the simulator: predicted against measured ETTR on the fault traces of saved live runs.
 
-`ettr_live.json` has `arms` (benchmarks/live/accounts.py), of which are read: `strategy`, `load`,
+`ettr_live.json` has `arms` (benchmarks/live/accounts.py). These fields are read:
+`strategy`, `load`,
 `trace` (`[{"at_s"} or {"step", "phase_offset_s"}, "subject"]`), `steps`, `step_s`, `recovery`
-(`{role: {phase: seconds}}`; role `job` where it was started again as a whole), `startup_s`, `ettr`
-(`{"strict", "paper"}`), `wall_s`, `seed`, `checkpoint_every_steps`, `mode` (of rollouts and
-training; sync where it is missing).
+(`{role: {phase: seconds}}`; role `job` for a full restart), `startup_s`, `ettr`
+(`{"strict", "paper"}`), `wall_s`, `seed`, `checkpoint_every_steps`, `mode` (default: sync).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 TOLERANCE_POINTS = 5.0
 OUTAGE_PHASES = ("detect", "restart", "reconnect")
 JOB_PHASES = ("detect", "restart")
-"""Until work begins. What is done again is simulated; of a job, so is its first batch."""
+"""The measured phases end when work resumes. Redone work and a job's first batch are simulated."""
 
 ROLLOUT_SHARE = 0.5  # assumption: of a step; faults of either role are equally likely to hit it
 
@@ -37,7 +37,7 @@ NO_FAULT = "no_fault"
 
 
 class LiveResultsInvalid(Exception):
-    """The file of live results is not what it should be."""
+    """The file of live results is malformed."""
 
 
 @dataclass(frozen=True)
@@ -55,18 +55,18 @@ class Arm:
     seed: int
     mode: Mode = "sync"
     load: str = ""
-    """What makes a step as long as it is: arms of one load have one kind of step."""
+    """The workload. Arms with the same load have the same step time."""
 
-    told: str = ""
-    """As the live benchmark calls it."""
+    label: str = ""
+    """The arm's name in the live benchmark."""
 
     one_host: bool = False
 
     @property
     def name(self) -> str:
         of_load = f"{self.load}/" if self.load else ""
-        if self.told:
-            return of_load + self.told
+        if self.label:
+            return of_load + self.label
         saved = f", saved every {self.save_every}" if self.strategy == "full_restart" else ""
         roles = {f.role for f in self.trace}
         struck = "" if not roles else f", {'all roles' if len(roles) > 1 else 'trainers'}"
@@ -149,8 +149,8 @@ def load_arms(file: Path) -> list[Arm]:
         data = json.loads(text)
         arms, cpus = data["arms"], int(data.get("machine", {}).get("cpus") or GROUPS + ENGINES)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
-        raise LiveResultsInvalid(f"{file}: no JSON with arms: {e}") from e
-    # With a core for each slot a lost one's is left idle.
+        raise LiveResultsInvalid(f"{file}: expected JSON with arms: {e}") from e
+    # If every slot has its own core, the core of a lost slot stays idle.
     one_host = cpus < GROUPS + ENGINES
     return [Arm.from_json(a, f"{file}, arm {i}", one_host=one_host) for i, a in enumerate(arms)]
 
@@ -173,8 +173,8 @@ def compare(arms: Sequence[Arm]) -> list[Comparison]:
 
 
 def busy_share(arms: Sequence[Arm]) -> float | None:
-    """Of a step's slot-seconds, those with output: measured where nothing failed, because it is a
-    property of the workload. None: there is no such arm."""
+    """The productive share of a step's slot-seconds. It is a property of the workload, so it is
+    taken from the arms without faults; None if there are none."""
     found = [
         arm.strict * arm.wall_s / (arm.steps * arm.step_s)
         for arm in arms
@@ -184,7 +184,7 @@ def busy_share(arms: Sequence[Arm]) -> float | None:
 
 
 def predict(arm: Arm) -> Result:
-    """Recovery times, start-up and step time are measured; what faults make of them is not."""
+    """Simulate an arm's faults with its measured recovery, start-up and step times."""
     overlap = arm.mode == "async"
     work = Workload(
         arm.mode,
@@ -201,7 +201,7 @@ def predict(arm: Arm) -> Result:
 
 
 LIVE_LIMITS = RestartLimits(max_restarts=1_000, window_s=600.0, backoff_s=0.0)
-"""As the live jobs run; pauses are inside the measured recovery times."""
+"""The limits of the live jobs. Backoff is already part of the measured recovery times."""
 
 
 def _strategy(arm: Arm) -> Make:

@@ -286,26 +286,35 @@ def estimate(mean: float) -> Estimate:
 def test_only_a_miss_without_a_reason_fails_the_verification() -> None:
     met = Target("a", estimate(1.0), 1.5, 0.6, "source")
     over = Target("b", estimate(90.0), 80.0, 3.0, "source", at_least=True)
-    apart = Target("c", estimate(9.0), 1.0, 0.5, "source", reason="contradicts a")
+    conflict = Target("c", estimate(9.0), 1.0, 0.5, "source", reason="contradicts a")
     missed = Target("d", estimate(9.0), 1.0, 0.5, "source")
-    assert [t.verdict for t in (met, over, apart)] == [Verdict.MET, Verdict.MET, Verdict.APART]
+    assert [t.verdict for t in (met, over, conflict)] == [
+        Verdict.MET,
+        Verdict.MET,
+        Verdict.CONFLICT,
+    ]
     near = validation.Comparison("role_isolated", 0, "strict", 0.58, 0.6)
-    assert command.all_missed([met, over, apart], [near]) == []
+    assert command.all_missed([met, over, conflict], [near]) == []
     assert command.all_missed([met, missed], [near]) == ["d"]
     assert len(command.all_missed([met], [])) == 1  # nothing was validated
     off = validation.Comparison("full_restart", 0, "strict", 0.5, 0.6)
     assert command.all_missed([met], [off]) == ["live full_restart, strict"]
     said = io.StringIO()
-    report.print_verdict(Console(file=said, width=200), [met, apart, missed], ["d"])
+    report.print_verdict(Console(file=said, width=200), [met, conflict, missed], ["d"])
     assert said.getvalue().startswith(
         "missed, fails --verify: d\nnot reproduced, does not fail --verify: c\n"
     )
-    text = report.to_json([met, apart, missed], [], [], [off], {"seeds": 4})
+    text = report.to_json([met, conflict, missed], [], [], [off], {"seeds": 4})
     saved = json.loads(text)
-    assert saved["figures"]["targets"][1]["verdict"] == "apart"
+    assert saved["figures"]["targets"][1]["verdict"] == "conflict"
     met_by_name = {n: a["met"] for n, a in saved["aims"].items()}
-    assert met_by_name == {"a": True, "c": False, "d": False, "live runs: most points off": False}
-    assert saved["aims"]["live runs: most points off"]["value"] == pytest.approx(10)
+    assert met_by_name == {
+        "a": True,
+        "c": False,
+        "d": False,
+        "live runs: largest ETTR error, points": False,
+    }
+    assert saved["aims"]["live runs: largest ETTR error, points"]["value"] == pytest.approx(10)
     assert "contradicts a" in str(saved["tables"][0])
 
 
@@ -373,8 +382,8 @@ def test_live_results_are_compared_under_their_own_trace(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("{", "no JSON with arms"),
-        ('{"results": []}', "no JSON with arms"),
+        ("{", "expected JSON with arms"),
+        ('{"results": []}', "expected JSON with arms"),
         (json.dumps({"arms": [arm("no_fault", None, steps="many")]}), "arm 0: ValueError"),
         (json.dumps({"arms": [{}]}), "arm 0: KeyError"),
         (json.dumps({"arms": [arm("magic", None)]}), "no model of the strategy 'magic'"),

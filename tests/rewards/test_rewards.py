@@ -109,7 +109,7 @@ async def test_trl_gets_messages_for_a_chat_prompt(load):
         ("os.kill(os.getpid(), 9)", "killed by SIGKILL"),
         ("1 / 0", "ZeroDivisionError: division by zero (mine.py:3)"),
         ("input()", "EOFError"),
-        ("'good'", "'good' is no number"),
+        ("'good'", "'good' is not a number"),
         ("{'acc': 1}", 'without "score"'),
     ],
 )

@@ -1,1 +1,1 @@
-"""What users plug in: its protocols, and how it is imported."""
+"""Users' data sources, rewards and filters: their protocols, import, and crash isolation."""

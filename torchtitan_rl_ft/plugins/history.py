@@ -53,7 +53,7 @@ class Suspect:
 
 class PluginHistory:
     def __init__(self, path: Path, fingerprint: str) -> None:
-        """What was stored under another `fingerprint` is about other code, and is ignored."""
+        """A file with another `fingerprint` describes other plug-in code, and is ignored."""
         self._path, self._fingerprint = path, fingerprint
         self.suspects: dict[str, Suspect] = {}
         self.proven: set[str] = set()

@@ -1,4 +1,4 @@
-"""What a user plugs in: a prompt source, a reward, a filter of groups."""
+"""The interfaces of plug-ins: a data source, a reward, and a filter of prompt groups."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ _OPTIONAL = ("columns", "raw", "origin")  # stored only when a source sets them
 
 @dataclass(frozen=True)
 class Prompt:
-    """One visit of a prompt. Everything is plain JSON: it is kept in the journal."""
+    """One prompt in one epoch. All fields must be plain JSON, because the journal stores them."""
 
     text: str
-    """What the model continues, chat template applied."""
+    """The text that the model continues, with the chat template applied."""
 
     answer: Any = None
     """What the reward needs to judge a response."""
 
     epoch: int = 0
-    """How often the source has been through its prompts before this visit."""
+    """The number of complete passes over the source before this one."""
 
     index: int = 0
-    """Which prompt of the source this is. (epoch, index) names the visit and seeds it."""
+    """The position of the prompt in the source. (epoch, index) identifies and seeds a rollout."""
 
     columns: dict[str, Any] = field(default_factory=dict, hash=False)
     """Every column of the data row that the prompt came from."""
@@ -70,12 +70,12 @@ class Response:
     """As sampled, the end token included."""
 
     finish_reason: str
-    """"stop" (it ended itself) or "length" (it was cut at rollout.max_response_tokens)."""
+    """Either "stop" (an end token) or "length" (cut at rollout.max_response_tokens)."""
 
 
 @dataclass(frozen=True)
 class PluginContext:
-    """What a plug-in class is constructed with, as its only argument."""
+    """The only argument to the constructor of a plug-in class."""
 
     seed: int
     """rl.seed."""
@@ -90,24 +90,24 @@ class PluginContext:
 
 @runtime_checkable
 class DataSource(Protocol):
-    """Prompts in an order that depends on the seed and the position alone."""
+    """Yields prompts in an order that depends only on the seed and the position."""
 
     def next(self, n: int) -> Sequence[Prompt]:
-        """The next `n` visits; fewer only when the source is exhausted for good."""
+        """The next `n` prompts; fewer only if the source is permanently exhausted."""
         ...
 
     def state_dict(self) -> dict[str, Any]:
-        """The position as JSON; kept in the journal with the prompts drawn up to it."""
+        """The position, as JSON. The journal stores it with the prompts drawn so far."""
         ...
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from a position. Raises ValueError when it is of another source."""
+        """Resume from a position. Raises ValueError if it belongs to another source."""
         ...
 
 
 @runtime_checkable
 class HeldOutSource(Protocol):
-    """A source that can be evaluated."""
+    """A data source that also has prompts for evaluation."""
 
     def held_out(self, n: int) -> Sequence[Prompt]:
         """At most `n` prompts that `next` never gives, the same ones on every call."""

@@ -1,4 +1,4 @@
-"""Worker processes that answer JSON lines, each question within a limit."""
+"""A pool of worker processes that answer JSON lines, with a timeout for each request."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def _finite(value: Any) -> float | None:
     try:
         number = float(value)
     except (TypeError, ValueError) as e:
-        raise ValueError(f"the reward {value!r:.80} is no number") from e
+        raise ValueError(f"the reward {value!r:.80} is not a number") from e
     return number if math.isfinite(number) else None
 
 

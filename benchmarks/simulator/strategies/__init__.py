@@ -1,1 +1,1 @@
-"""How a job answers faults: ours by our own decisions, others by models of what is published."""
+"""Recovery strategies: this project's own logic, and models of published systems."""

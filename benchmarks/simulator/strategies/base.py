@@ -1,4 +1,4 @@
-"""What a strategy is, and the one move that all have: the whole job is started again."""
+"""The interface of a recovery strategy, and the job restart that strategies share."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ Steps = Generator[simpy.Event, Any, None]
 
 
 class Strategy(Protocol):
-    """`save_every`: steps between checkpoints. `answer` runs beside the job, once per fault."""
+    """`save_every` is the checkpoint interval in steps. `answer` runs once per fault, as a simpy
+    process."""
 
     name: str
     save_every: int
@@ -25,7 +26,7 @@ class Strategy(Protocol):
 
 
 def restart_job(job: Job, restart_s: float, *, rollouts_kept: bool) -> Steps:
-    """Unless a newer fault begins it anew."""
+    """Restart the whole job. A later restart supersedes this one."""
     epoch = job.new_epoch()
     job.job_down()
     yield job.env.timeout(restart_s)

@@ -1,5 +1,5 @@
-"""As ByteRobust is described as RobustRL's baseline: any fault starts the whole job again, in
-place and with no machine to wait for; what was rolled out since the last commit is lost."""
+"""ByteRobust, as RobustRL describes its baseline: any fault restarts the whole job in place,
+without waiting for machines. Rollouts since the last commit are lost."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class FullRestart:
-    """`detection_s`: None: by cause, as ByteRobust's inspections find them."""
+    """With `detection_s` None, the detection time depends on the cause, as in ByteRobust."""
 
     restart_s: float = p.RESTART_8B.job_s
     save_every: int = p.BASELINE_SAVE_EVERY

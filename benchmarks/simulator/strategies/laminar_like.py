@@ -1,5 +1,5 @@
-"""As Laminar isolates rollouts from trainers: a lost machine of rollouts comes back by itself. Its
-trainer starts alone, from its checkpoint, while rollouts go on."""
+"""Like Laminar: a lost rollout machine is replaced alone, and the trainer restarts alone from its
+checkpoint while rollouts continue."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class LaminarLike:
-    """`trainer_s`: nobody publishes it; taken as RobustRL's of trainers alone, like ours
-    (assumption)."""
+    """Laminar does not publish `trainer_s`; RobustRL's trainer restart time is assumed."""
 
     trainer_s: float = p.RESTART_8B.trainer_s
     refill_s: float = p.LAMINAR_REFILL_S

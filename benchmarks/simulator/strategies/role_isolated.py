@@ -1,4 +1,4 @@
-"""This project's answer, by its own decisions: detectors, restart limits, exactly-once rules."""
+"""This project's strategy, using its real detectors, restart limits and commit protocol."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def default_engine_limits() -> verdict.Limits:
 
 @dataclass
 class RoleIsolated:
-    """`trainer_s`: from the end of a trainer group's process until it trains again, without what
-    it does again; `job_s` the same of all roles; `rollout_s`: of the role that has the journal."""
+    """Restart times, without redone work: `trainer_s` from the exit of a replica group until it
+    trains again, `job_s` for all roles, and `rollout_s` for the rollout role."""
 
     trainer_s: float = p.RESTART_8B.trainer_s
     job_s: float = p.RESTART_8B.job_s
@@ -53,7 +53,7 @@ class RoleIsolated:
     phase_limits: phase_limits.Limits = field(default_factory=default_phase_limits)
     engine_limits: verdict.Limits = field(default_factory=default_engine_limits)
     collective_s: float = FaultToleranceSection().process_group_timeout_ms / 1_000
-    """After which groups that hang with a silent one give the step up."""
+    """The time after which groups abandon a step that waits for a silent group."""
 
     def __post_init__(self) -> None:
         self._policies: dict[str, RestartPolicy] = {}
@@ -81,7 +81,7 @@ class RoleIsolated:
         if others_left and unnoticed_s > 0:
             hung_s = min(unnoticed_s, self.collective_s)
             yield job.env.timeout(hung_s)
-            job.go_on_without()
+            job.continue_without()
             unnoticed_s -= hung_s
         yield job.env.timeout(unnoticed_s)
         if epoch != job.epoch or not self._newest(role, number):

@@ -1,5 +1,5 @@
-"""As slime treats engines: probed at long intervals, refilled before the next weight update. A
-trainer's fault is the job's."""
+"""Like slime: engines are probed at long intervals and replaced before the next weight update. A
+trainer fault restarts the job."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class SlimeLike(FullRestart):
-    """Probes are judged by our own detector with slime's times; exits are seen by probes alone."""
+    """Uses this project's detector with slime's intervals. Only probes detect an engine's exit."""
 
     refill_s: float = p.REFILL_S
     name: str = "slime_like"
