@@ -23,11 +23,11 @@ from torchtitan_rl_ft.config.debug_mode import roles_of_trainers  # noqa: E402
 from torchtitan_rl_ft.config.model_folder import model_folder  # noqa: E402
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
-from torchtitan_rl_ft.trainer.addresses import RunNotUp, find_run, require_roles  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402
 from torchtitan_rl_ft.trainer.losses.policy_loss import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec  # noqa: E402
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers  # noqa: E402
+from torchtitan_rl_ft.trainer.process.addresses import RunNotUp, find_run, require_roles  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
 
 

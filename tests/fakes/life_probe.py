@@ -19,7 +19,7 @@ import psutil
 
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
-WATCHED = ("torch", "torchft", "torchtitan.trainer", "torchtitan_rl_ft.trainer.stepper")
+WATCHED = ("torch", "torchft", "torchtitan.trainer", "torchtitan_rl_ft.trainer.loop")
 
 
 def install(append: Callable[[Any, str, dict], None]) -> None:

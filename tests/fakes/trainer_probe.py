@@ -46,10 +46,10 @@ from torch.distributed.tensor import DTensor  # noqa: E402
 from torchft import ProcessGroupGloo  # noqa: E402
 
 from torchtitan_rl_ft.trainer import entry  # noqa: E402
-from torchtitan_rl_ft.trainer.presence import PhaseClock  # noqa: E402
+from torchtitan_rl_ft.trainer.loop import HealFailed  # noqa: E402
+from torchtitan_rl_ft.trainer.process.identity import PhaseClock  # noqa: E402
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
-from torchtitan_rl_ft.trainer.stepper import HealFailed  # noqa: E402
 from torchtitan_rl_ft.weights.publisher import image_of  # noqa: E402
 
 

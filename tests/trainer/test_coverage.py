@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.coverage import Claim, CoverageError
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
 
 CLAIM = Claim(step=7, token="ab" * 16, digest="cd" * 32, n_samples=10)
 

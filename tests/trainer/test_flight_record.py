@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from torchtitan_rl_ft.trainer import flight_record as module
-from torchtitan_rl_ft.trainer.flight_record import FlightRecord
+from torchtitan_rl_ft.trainer.diagnostics import flight_record as module
+from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
 
 
 @pytest.fixture

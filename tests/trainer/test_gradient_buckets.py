@@ -2,7 +2,7 @@
 
 import torch
 
-from torchtitan_rl_ft.trainer import gradients
+from torchtitan_rl_ft.trainer.replica import gradients
 
 
 def test_all_buckets_are_summed_with_few_in_flight(monkeypatch):

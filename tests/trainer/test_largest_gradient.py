@@ -4,8 +4,8 @@ import torch
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.trainer.attempt import Placement
-from torchtitan_rl_ft.trainer.guards.numeric_guards import guards_of, largest_gradient, watch_of
+from torchtitan_rl_ft.trainer.guards.numeric import guards_of, largest_gradient, watch_of
+from torchtitan_rl_ft.trainer.step.attempt import Placement
 
 ALONE = Placement(rank=0, degree=1, group=None)
 

@@ -7,8 +7,6 @@ import pytest
 import torch
 
 from torchtitan_rl_ft.events.log import EventList, Kind
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.attempt import OWN_COLUMNS, Result, measure
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyWatch
 from torchtitan_rl_ft.trainer.guards.numeric_watch import NumericWatch
 from torchtitan_rl_ft.trainer.guards.rerun import (
@@ -23,6 +21,8 @@ from torchtitan_rl_ft.trainer.guards.rerun import (
 )
 from torchtitan_rl_ft.trainer.guards.state_hashes import differences, hashes, tensor_hash
 from torchtitan_rl_ft.trainer.replica.group import Quorum
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.attempt import OWN_COLUMNS, Result, measure
 
 # Anomalies ----------------------------------------------------------------------------------
 

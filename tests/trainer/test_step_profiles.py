@@ -8,7 +8,7 @@ import torch
 
 from torchtitan_rl_ft.config.profile_steps import parse_steps
 from torchtitan_rl_ft.events.log import EventList, Kind
-from torchtitan_rl_ft.trainer.step_profiles import StepProfiles
+from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES
 from torchtitan_rl_ft.journal.records import CommitRecord
 from torchtitan_rl_ft.journal.views import view
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.coverage import Claim
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import micro_batches, row_length, unpack
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.coverage import Claim
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps, load_train_dump
 
 VOCAB = 32

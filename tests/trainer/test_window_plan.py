@@ -8,9 +8,9 @@ import pytest
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection, RLSection
 from torchtitan_rl_ft.config.windows import groups_per_batch
-from torchtitan_rl_ft.trainer.coverage import Claim, CoverageError
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
 from torchtitan_rl_ft.trainer.semi_sync.window_plan import Opening, inner_batches, plan
+from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
 
 N = 24
 CLAIM = Claim(7, "ab" * 16, "cd" * 32, N)

@@ -16,8 +16,6 @@ from torchtitan.components.optimizer import (
 
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.records import digest
-from torchtitan_rl_ft.trainer.attempt import Guards, Parts, Placement, Work
-from torchtitan_rl_ft.trainer.coverage import Claim
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
@@ -26,6 +24,8 @@ from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import fragment_stream
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
+from torchtitan_rl_ft.trainer.step.attempt import Guards, Parts, Placement, Work
+from torchtitan_rl_ft.trainer.step.coverage import Claim
 
 VOCAB = 16
 SYNC_STEPS = 4

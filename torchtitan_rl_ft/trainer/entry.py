@@ -33,14 +33,15 @@ def main() -> int:
     import torchtitan.train
 
     from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
-    from torchtitan_rl_ft.trainer import rl_trainer, standby  # noqa: F401  TorchTitan's, early
-    from torchtitan_rl_ft.trainer.addresses import RunNotUp
+    from torchtitan_rl_ft.trainer import rl_trainer  # noqa: F401  TorchTitan's, early
     from torchtitan_rl_ft.trainer.checkpoint.folder import FoldersDiffer
     from torchtitan_rl_ft.trainer.checkpoint.last_save import JobFailed
     from torchtitan_rl_ft.trainer.guards.rerun import WrongResult
+    from torchtitan_rl_ft.trainer.loop import NumericStop
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError
+    from torchtitan_rl_ft.trainer.process import standby  # noqa: F401  TorchTitan's, early
+    from torchtitan_rl_ft.trainer.process.addresses import RunNotUp
     from torchtitan_rl_ft.trainer.replica.group import MinimumMismatch, NoQuorum
-    from torchtitan_rl_ft.trainer.stepper import NumericStop
     from torchtitan_rl_ft.weights.shards import ShardsUnclear
 
     # Its line for each of a trainer's many requests would hide everything else.
@@ -74,7 +75,7 @@ def main() -> int:
 
 def _train(train: Callable[[], None]) -> None:
     """Once, or again and again inside this process (`recovery.inprocess_restart`)."""
-    from torchtitan_rl_ft.trainer import standby
+    from torchtitan_rl_ft.trainer.process import standby
 
     if RUN_ENV in os.environ:
         run = RunFolder(os.environ[RUN_ENV])
@@ -82,7 +83,7 @@ def _train(train: Callable[[], None]) -> None:
         # The launcher of a standby of several ranks does not know what its group has become.
         waiting_group = standby.waits() and os.environ.get("WORLD_SIZE", "1") != "1"
         if recovery.inprocess_restart and not waiting_group:
-            from torchtitan_rl_ft.trainer import inprocess
+            from torchtitan_rl_ft.trainer.process import inprocess
 
             inprocess.of_this_rank(train, run, recovery).run()
             return

@@ -1,7 +1,7 @@
 """The RL trainer: TorchTitan's fault-tolerant trainer fed from the journal.
 
 One call of `train_step` is one committed step, however many attempts it takes
-(trainer/stepper.py). This class is what TorchTitan sees: config, components, hooks.
+(trainer/loop.py). This class is what TorchTitan sees: config, components, hooks.
 """
 
 from __future__ import annotations
@@ -38,18 +38,17 @@ from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
-from torchtitan_rl_ft.trainer import flight_record, watch
-from torchtitan_rl_ft.trainer.addresses import find_run, require_roles, role_url, set_lighthouse
-from torchtitan_rl_ft.trainer.attempt import Attempt, Parts, Placement
+from torchtitan_rl_ft.trainer import watch
 from torchtitan_rl_ft.trainer.checkpoint import last_save
 from torchtitan_rl_ft.trainer.checkpoint.layout import group_layout, model_identity
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
 from torchtitan_rl_ft.trainer.checkpoint.saving import Saving
-from torchtitan_rl_ft.trainer.exits import ASK_TIMEOUT_S, STARTED_AGAIN, SignalWatch
+from torchtitan_rl_ft.trainer.diagnostics import flight_record
+from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.numeric_guards import guards_of, watch_of
-from torchtitan_rl_ft.trainer.lineage import Lineage
+from torchtitan_rl_ft.trainer.guards.numeric import guards_of, watch_of
+from torchtitan_rl_ft.trainer.loop import POLL_S, RunStopped, Seams, Stepper
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import PackedRow
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
@@ -59,12 +58,20 @@ from torchtitan_rl_ft.trainer.losses.reference import (
     load_hf_weights,
 )
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.presence import (
+from torchtitan_rl_ft.trainer.process.addresses import (
+    find_run,
+    require_roles,
+    role_url,
+    set_lighthouse,
+)
+from torchtitan_rl_ft.trainer.process.identity import (
     PhaseClock,
     SessionMember,
     event_sink,
     this_member,
 )
+from torchtitan_rl_ft.trainer.process.signals import ASK_TIMEOUT_S, STARTED_AGAIN, SignalWatch
+from torchtitan_rl_ft.trainer.process.standby import BUILT, Place, await_place, waits
 from torchtitan_rl_ft.trainer.publishing.publisher import (
     LiveWeights,
     PolicyPublisher,
@@ -78,10 +85,9 @@ from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import fragment_stream
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
-from torchtitan_rl_ft.trainer.standby import BUILT, Place, await_place, waits
-from torchtitan_rl_ft.trainer.step_profiles import StepProfiles
-from torchtitan_rl_ft.trainer.stepper import POLL_S, RunStopped, Seams, Stepper
+from torchtitan_rl_ft.trainer.step.attempt import Attempt, Parts, Placement
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
+from torchtitan_rl_ft.trainer.train_state import Lineage
 from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)

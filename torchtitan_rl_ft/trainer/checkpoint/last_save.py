@@ -13,14 +13,14 @@ from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import fatal
-from torchtitan_rl_ft.trainer.addresses import role_url
 from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.saving import Saving
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
-from torchtitan_rl_ft.trainer.refusals import TooManyRefusals
+from torchtitan_rl_ft.trainer.loop import NumericStop
+from torchtitan_rl_ft.trainer.process.addresses import role_url
 from torchtitan_rl_ft.trainer.replica.group import NoQuorum
-from torchtitan_rl_ft.trainer.stepper import NumericStop
+from torchtitan_rl_ft.trainer.step.recovery import TooManyRefusals
 
 POLL_S = 0.1
 

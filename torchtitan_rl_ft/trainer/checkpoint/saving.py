@@ -11,11 +11,11 @@ import torch
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.checkpoints import Marker
-from torchtitan_rl_ft.trainer.attempt import all_finite
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.lineage import Lineage
+from torchtitan_rl_ft.trainer.loop import Stepper
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
-from torchtitan_rl_ft.trainer.stepper import Stepper
+from torchtitan_rl_ft.trainer.step.attempt import all_finite
+from torchtitan_rl_ft.trainer.train_state import Lineage
 from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)

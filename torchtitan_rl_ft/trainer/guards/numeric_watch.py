@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
-from torchtitan_rl_ft.trainer.attempt import LOSS, NORM, Result, rerun_part
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyWatch
 from torchtitan_rl_ft.trainer.guards.rerun import Finding, Rerun, Verdict, WrongResult
 from torchtitan_rl_ft.trainer.replica.group import Quorum
+from torchtitan_rl_ft.trainer.step.attempt import LOSS, NORM, Result, rerun_part
 
 
 class NumericWatch:

@@ -146,7 +146,7 @@ class ReplicaGroup(TorchFTManager):
         return dp_degree, dp_rank
 
     def maybe_set_all_reduce_hook(self, model_parts: list[torch.nn.Module]) -> None:
-        """Gradients are summed after the last micro-batch instead (trainer/gradients.py)."""
+        """Gradients are summed after the last micro-batch instead (trainer/replica/gradients.py)."""
 
     def take_place(self, replica_id: int) -> None:
         """Be this group from now on; before `join`."""

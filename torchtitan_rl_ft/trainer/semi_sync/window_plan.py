@@ -14,8 +14,8 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.views import assignment
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.coverage import Claim
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.coverage import Claim
 
 RETRIES = coverage.Slot.BATCH_HASH + 1
 HEAD = RETRIES + 1

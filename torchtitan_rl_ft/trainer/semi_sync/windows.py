@@ -3,7 +3,7 @@
     opening (who has done what) -> inner steps on what this group owes -> sums over the groups of
     the weighted deltas and of the coverage -> commit vote -> outer step
 
-To the step protocol a window is one step (trainer/stepper.py). A refused attempt leaves the model
+To the step protocol a window is one step (trainer/loop.py). A refused attempt leaves the model
 at the base and the work on the shelf (window_work.py), so the next attempt goes on with
 it: what a lost group had done is all that is done again.
 
@@ -27,18 +27,8 @@ import torch
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.attempt import (
-    Attempt,
-    Parts,
-    Result,
-    Work,
-    all_finite,
-    measure,
-)
-from torchtitan_rl_ft.trainer.coverage import CoverageError
-from torchtitan_rl_ft.trainer.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
@@ -47,6 +37,16 @@ from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import PendingSum, start_sum
 from torchtitan_rl_ft.trainer.semi_sync.window_plan import Opening, Plan
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.attempt import (
+    Attempt,
+    Parts,
+    Result,
+    Work,
+    all_finite,
+    measure,
+)
+from torchtitan_rl_ft.trainer.step.coverage import CoverageError
 
 logger = logging.getLogger(__name__)
 

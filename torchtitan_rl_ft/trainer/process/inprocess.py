@@ -38,16 +38,16 @@ from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, retry_at
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.trainer import watch
-from torchtitan_rl_ft.trainer.addresses import RunNotUp
 from torchtitan_rl_ft.trainer.checkpoint.folder import FoldersDiffer
 from torchtitan_rl_ft.trainer.checkpoint.last_save import JobFailed
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 from torchtitan_rl_ft.trainer.guards.rerun import WrongResult
+from torchtitan_rl_ft.trainer.loop import NumericStop
 from torchtitan_rl_ft.trainer.model_spec import ModelConfigError
-from torchtitan_rl_ft.trainer.presence import event_sink
+from torchtitan_rl_ft.trainer.process.addresses import RunNotUp
+from torchtitan_rl_ft.trainer.process.identity import event_sink
+from torchtitan_rl_ft.trainer.process.standby import waits
 from torchtitan_rl_ft.trainer.replica.group import MinimumMismatch
-from torchtitan_rl_ft.trainer.standby import waits
-from torchtitan_rl_ft.trainer.stepper import NumericStop
 from torchtitan_rl_ft.weights.shards import ShardsUnclear
 
 logger = logging.getLogger(__name__)

@@ -8,11 +8,11 @@ import torch
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.trainer.attempt import Guards, Placement
-from torchtitan_rl_ft.trainer.gradients import local_gradients
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyWatch
 from torchtitan_rl_ft.trainer.guards.numeric_watch import NumericWatch
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun
+from torchtitan_rl_ft.trainer.replica.gradients import local_gradients
+from torchtitan_rl_ft.trainer.step.attempt import Guards, Placement
 
 
 def guards_of(

@@ -30,20 +30,20 @@ from torchtitan_rl_ft.journal.client import (
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.attempt import Attempt, Result, Work
-from torchtitan_rl_ft.trainer.flight_record import FlightRecord
+from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric_watch import NumericWatch
 from torchtitan_rl_ft.trainer.heal_events import tell_heal
-from torchtitan_rl_ft.trainer.lineage import Lineage
-from torchtitan_rl_ft.trainer.presence import PhaseClock
+from torchtitan_rl_ft.trainer.process.identity import PhaseClock
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher
-from torchtitan_rl_ft.trainer.refusals import Refusals
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.trainer.shares import shares
-from torchtitan_rl_ft.trainer.step_metrics import step_metrics
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
+from torchtitan_rl_ft.trainer.step.metrics import step_metrics
+from torchtitan_rl_ft.trainer.step.recovery import Refusals
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
+from torchtitan_rl_ft.trainer.train_state import Lineage
 from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)

@@ -12,15 +12,15 @@ import torch.distributed as dist
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
-from torchtitan_rl_ft.trainer import coverage
-from torchtitan_rl_ft.trainer.coverage import Claim, CoverageError
-from torchtitan_rl_ft.trainer.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.guards.rerun import Disputed, Finding, Rerun, Share, Verdict
 from torchtitan_rl_ft.trainer.guards.state_hashes import Difference, differences, hashes
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch, micro_batches, row_length, unpack
+from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
 
 LOSS, NORM = 0, 1  # columns of the board: a rank's share of the loss, its gradients' norm
 OWN_COLUMNS = 2

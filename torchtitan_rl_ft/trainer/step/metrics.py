@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.trainer.coverage import Outcome
 from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
+from torchtitan_rl_ft.trainer.step.coverage import Outcome
 
 
 def step_metrics(

@@ -12,15 +12,15 @@ from torchtitan_rl_ft.journal.client import BeginAnswer, CommitAnswer, Offer, Re
 from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
-from torchtitan_rl_ft.trainer import stepper as module
-from torchtitan_rl_ft.trainer.attempt import Result
-from torchtitan_rl_ft.trainer.coverage import Outcome
+from torchtitan_rl_ft.trainer import loop as module
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.lineage import Lineage
-from torchtitan_rl_ft.trainer.presence import PhaseClock
-from torchtitan_rl_ft.trainer.refusals import TooManyRefusals
+from torchtitan_rl_ft.trainer.loop import HealFailed, NumericStop, RunStopped, Seams, Stepper
+from torchtitan_rl_ft.trainer.process.identity import PhaseClock
 from torchtitan_rl_ft.trainer.replica.group import Quorum
-from torchtitan_rl_ft.trainer.stepper import HealFailed, NumericStop, RunStopped, Seams, Stepper
+from torchtitan_rl_ft.trainer.step.attempt import Result
+from torchtitan_rl_ft.trainer.step.coverage import Outcome
+from torchtitan_rl_ft.trainer.step.recovery import TooManyRefusals
+from torchtitan_rl_ft.trainer.train_state import Lineage
 from torchtitan_rl_ft.version import Version
 
 REF = BatchRef(1, "cd" * 32)
