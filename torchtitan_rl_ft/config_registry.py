@@ -19,21 +19,21 @@ from torchtitan.components.optimizer import LRSchedulersContainer, default_adamw
 from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # noqa: E402
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
-from torchtitan_rl_ft.config.debug_mode import roles_of_trainers  # noqa: E402
 from torchtitan_rl_ft.config.model_folder import model_folder  # noqa: E402
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved, resolve  # noqa: E402
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
+from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402
+from torchtitan_rl_ft.trainer.errors import RunNotUp  # noqa: E402
 from torchtitan_rl_ft.trainer.losses.policy_loss import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec  # noqa: E402
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers  # noqa: E402
-from torchtitan_rl_ft.trainer.process.addresses import RunNotUp, find_run, require_roles  # noqa: E402
+from torchtitan_rl_ft.trainer.process.addresses import find_run  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
 
 
 def base() -> RLFaultTolerantTrainer.Config:
-    """Defaults of an RL job where they differ from TorchTitan's; the same on every machine, so
-    that `torchtitan check` shows what any machine will do (config/registry_values.json)."""
+    """The defaults of an RL job that differ from TorchTitan's. They do not depend on the machine,
+    so that `torchtitan check` can read them from config/registry_values.json."""
     return RLFaultTolerantTrainer.Config(
         metrics=MetricsProcessor.Config(log_freq=1),
         optimizer=RLOptimizers.Config(param_groups=default_adamw(lr=1e-6).param_groups),
@@ -48,13 +48,13 @@ def base() -> RLFaultTolerantTrainer.Config:
         parallelism=ParallelismConfig(),
         checkpoint=RLCheckpointManager.Config(enable=True, interval=20, last_save_model_only=False),
         activation_checkpoint=None,  # type: ignore[arg-type]
-        # The run's own record is events.jsonl.
+        # events.jsonl is the run's structured log.
         debug=DebugConfig(enable_structured_logging=False),
     )
 
 
 def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTolerantTrainer.Config:
-    """`config` with everything that `job` says: its sections, the loss they imply, the model."""
+    """`config` with the job's sections, the loss that they imply, and the model."""
     config = overlay.apply(config, job)
     if replica := os.environ.get(REPLICA_ENV):
         group = dataclasses.replace(config.fault_tolerance, replica_id=int(replica))
@@ -114,12 +114,12 @@ def from_run() -> RLFaultTolerantTrainer.Config:
     if not folder:
         raise RunNotUp(f"{RUN_ENV} is not set: name the folder of the run to join")
     job = Resolved.read(folder)
-    return finished(_beneath(job), job)
+    return finished(_base_of(job), job)
 
 
-def _beneath(job: Resolved) -> RLFaultTolerantTrainer.Config:
-    """What the registry function of the job returns. Ours are `base`: what they set over it is in
-    the job's values."""
+def _base_of(job: Resolved) -> RLFaultTolerantTrainer.Config:
+    """The config from the job's registry function. For this package's functions that is `base`,
+    because the job's values already include their shipped file."""
     section = job.sections.job
     if section.module == registry.OWN_MODULE:
         return base()
@@ -127,15 +127,11 @@ def _beneath(job: Resolved) -> RLFaultTolerantTrainer.Config:
 
 
 def _shipped(name: str) -> RLFaultTolerantTrainer.Config:
-    """A shipped file; when the environment names a living run, in that run's folder.
-
-    Raises RunNotUp."""
+    """The config of a shipped file, in the run that the environment names. Raises RunNotUp."""
     overrides = ["--job.config_file", name]
     if folder := os.environ.get(RUN_ENV):
         overrides += ["--job.dump_folder", str(RunFolder(folder).path)]
     job = resolve(overrides)
-    # Before its model is missed.
-    run = find_run(str(job.run_folder.path))
-    if ATTEMPT_ENV not in os.environ:  # started by hand: nobody is about to start them
-        require_roles(run, roles_of_trainers(job.sections.rollout))
+    # Report a missing run first, because the model that `finished` needs may be in its folder.
+    find_run(str(job.run_folder.path), job.sections.rollout)
     return finished(base(), job)

@@ -58,7 +58,7 @@ def _drop_out(until: int) -> None:
         build(self, config)
 
         def dropped(module, args, output):
-            return functional.dropout(output, 0.1 if self.lineage.step < until else 0.0)
+            return functional.dropout(output, 0.1 if self.train_state.step < until else 0.0)
 
         for part in self.model_parts:
             part.norm.register_forward_hook(dropped)

@@ -52,12 +52,12 @@ def _keep_gradients(steps: int) -> None:
     update = RLFaultTolerantTrainer.update
 
     def updated(self: RLFaultTolerantTrainer) -> dict[str, float]:
-        if self.lineage.step < steps:
+        if self.train_state.step < steps:
             found = {}
             for i, p in enumerate(self._parameters()):
                 whole = p.grad.full_tensor() if isinstance(p.grad, DTensor) else p.grad
                 found[f"{i:04d}"] = whole.clone()
-            rank = f"{self.ft_manager.replica_id}.{os.environ['RANK']}-{self.lineage.step + 1}"
+            rank = f"{self.ft_manager.replica_id}.{os.environ['RANK']}-{self.train_state.step + 1}"
             save_file(found, self.run_folder.path / f"gradients-{rank}.safetensors")
         return update(self)
 

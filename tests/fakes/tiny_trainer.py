@@ -64,7 +64,7 @@ class TinyTrainer:
     def load_state_dict(self, state: dict) -> None:
         self.step = json.loads(state["progress"])["step"]
 
-    # SaveDuty -----------------------------------------------------------------------------
+    # SaveCoordinator ----------------------------------------------------------------------
 
     def may_save(self, step: int) -> bool:
         return True
@@ -79,5 +79,5 @@ class TinyTrainer:
     def save_failed(self, step: int, reason: str) -> None:
         self.told.append(f"failed {step}: {reason}")
 
-    def restored(self, marker: Marker, path: str, differs: list[str]) -> None:
-        self.told.append(f"restored {marker.step}, differs: {', '.join(differs) or 'nothing'}")
+    def restored(self, marker: Marker, path: str, changed: list[str]) -> None:
+        self.told.append(f"restored {marker.step}, differs: {', '.join(changed) or 'nothing'}")

@@ -35,7 +35,7 @@ class Faults:
             rank = int(os.environ["RANK"])
             mine = fault["replica"] == trainer.config.fault_tolerance.replica_id
             mine = mine and fault.get("rank", rank) == rank
-            if fault["kind"] != kind or not mine or trainer.lineage.step + 1 < fault["step"]:
+            if fault["kind"] != kind or not mine or trainer.train_state.step + 1 < fault["step"]:
                 continue
             if not times or self.used.get(key, 0) < times:
                 self.used[key] = self.used.get(key, 0) + 1
@@ -46,7 +46,7 @@ class Faults:
 def install() -> None:
     """Wrap the trainer class."""
     faults = Faults()
-    compute, seed = RLFaultTolerantTrainer._forward_backward, RLFaultTolerantTrainer.seed_step
+    compute, seed = RLFaultTolerantTrainer.forward_backward, RLFaultTolerantTrainer.seed_step
 
     def computing(self, rows):
         before = [None if p.grad is None else p.grad.clone() for p in self._parameters()]
@@ -65,5 +65,5 @@ def install() -> None:
             tensor = next(iter(self.state.tensors().values()))
             tensor.view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 20)
 
-    RLFaultTolerantTrainer._forward_backward = computing
+    RLFaultTolerantTrainer.forward_backward = computing
     RLFaultTolerantTrainer.seed_step = seeding

@@ -46,10 +46,10 @@ from torch.distributed.tensor import DTensor  # noqa: E402
 from torchft import ProcessGroupGloo  # noqa: E402
 
 from torchtitan_rl_ft.trainer import entry  # noqa: E402
-from torchtitan_rl_ft.trainer.loop import HealFailed  # noqa: E402
-from torchtitan_rl_ft.trainer.process.identity import PhaseClock  # noqa: E402
+from torchtitan_rl_ft.trainer.errors import HealFailed  # noqa: E402
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
+from torchtitan_rl_ft.trainer.step.phases import PhaseClock  # noqa: E402
 from torchtitan_rl_ft.weights.publisher import image_of  # noqa: E402
 
 
@@ -78,9 +78,9 @@ def obey_orders() -> None:
     configure, receive = ProcessGroupGloo.configure, StateTransport.recv_checkpoint
     allreduce = ProcessGroupGloo.allreduce
 
-    def entered(self: PhaseClock, phase: str, step: int) -> None:
-        enter(self, phase, step)
-        now["step"] = step
+    def entered(self: PhaseClock, phase: str) -> None:
+        enter(self, phase)
+        now["step"] = self.state.step + 1
         look(phase)
 
     def configured(self: ProcessGroupGloo, *args: Any, **kwargs: Any) -> None:
@@ -129,8 +129,8 @@ def append(trainer: RLFaultTolerantTrainer, kind: str, line: dict) -> None:
 def held(trainer: RLFaultTolerantTrainer) -> dict:
     state = trainer.state.state_dict()
     return {
-        "step": trainer.lineage.step,
-        "token": trainer.lineage.token,
+        "step": trainer.train_state.step,
+        "token": trainer.train_state.version.history_id,
         "parameters": digest(state["parameters"]),
         "optimizer": digest(
             {

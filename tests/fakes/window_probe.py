@@ -35,8 +35,8 @@ def install(
         return result
 
     def probed_inner_step(self, batch, samples):
-        trainer, inner = trainers[0](), self._window.tally.inner_steps
-        line = {"kind": "inner", "step": trainer.lineage.step + 1, "inner": inner}
+        trainer, inner = trainers[0](), self._window.totals.inner_steps
+        line = {"kind": "inner", "step": trainer.train_state.step + 1, "inner": inner}
         append(trainer, "window", {**line, "samples": samples.tolist()})
         wait_while_held(trainer, inner)
         return inner_step(self, batch, samples)

@@ -1,4 +1,4 @@
-"""What a checkpoint must hold to be gone on with, on TorchTitan's own DCP format."""
+"""What a checkpoint must hold for a run to resume, on TorchTitan's own DCP format."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from torchtitan_rl_ft.journal.checkpoints import (
     CheckpointUnusable,
     flaw,
     read_marker,
+    reading,
     write_marker,
 )
 from torchtitan_rl_ft.trainer.checkpoint import manager as checkpoint
 from torchtitan_rl_ft.trainer.checkpoint.folder import (
-    FoldersDiffer,
     WriteLock,
-    reading,
     require_same_folder,
 )
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
+from torchtitan_rl_ft.trainer.errors import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
 
@@ -92,6 +92,19 @@ def test_a_checkpoint_is_locked_until_it_is_complete(one_rank, tmp_path, monkeyp
     other.release()
 
 
+def test_a_writer_keeps_the_lock_that_it_acquires_again(tmp_path, monkeypatch):
+    """The last save claims a checkpoint with the lock that the manager then writes under."""
+    lock, other = WriteLock(), WriteLock()
+    assert lock.acquire(tmp_path / "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(lock, "release", lambda: pytest.fail("another group could take the lock"))
+        assert lock.acquire(tmp_path / "a")
+    assert not other.acquire(tmp_path / "a")
+    assert lock.acquire(tmp_path / "b") and other.acquire(tmp_path / "a")
+    lock.release()
+    other.release()
+
+
 def test_the_marker_names_state_parts_and_files(one_rank, tmp_path):
     saved = saved_once(tmp_path)
     marker = read_marker(saved.path())
@@ -120,12 +133,12 @@ def test_a_checkpoint_that_lacks_a_part_is_an_error_that_names_it(one_rank, tmp_
     saved.train()
     saved.manager.leave_out(missing)
     saved.manager.save(1)
-    with pytest.raises(CheckpointUnusable, match=f"lacks '{missing}'"):
+    with pytest.raises(CheckpointUnusable, match=f"has no '{missing}' entry"):
         TinyTrainer(tmp_path).manager.restore(saved.path())
     # The marker alone proves nothing.
     marker = read_marker(saved.path())
     write_marker(saved.path(), dataclasses.replace(marker, parts=[*marker.parts, missing]))
-    with pytest.raises(CheckpointUnusable, match=f"lacks '{missing}'"):
+    with pytest.raises(CheckpointUnusable, match=f"has no '{missing}' entry"):
         TinyTrainer(tmp_path).manager.restore(saved.path())
 
 

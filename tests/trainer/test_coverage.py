@@ -6,17 +6,18 @@ import torch
 
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
+from torchtitan_rl_ft.version import Version
 
-CLAIM = Claim(step=7, token="ab" * 16, digest="cd" * 32, n_samples=10)
+CLAIM = Claim(Version(7, "ab" * 16), digest="cd" * 32, n_samples=10)
 
 
-def vector(samples, claim=CLAIM, rank=0, nonce=5, speaks=True, nonfinite=False, loss=0.5):
+def vector(samples, claim=CLAIM, rank=0, nonce=5, leader=True, nonfinite=False, loss=0.5):
     return coverage.fill(
         claim,
         np.array(samples, dtype=np.int64),
         rank=rank,
         nonce=nonce,
-        speaks=speaks,
+        leader=leader,
         nonfinite=nonfinite,
         loss=loss,
         stats=torch.arange(6, dtype=torch.float64),
@@ -38,7 +39,7 @@ def test_an_empty_view_takes_part():
 
 
 def test_ranks_of_a_group_count_as_one_group():
-    total = vector(range(5)) + vector(range(5, 10), speaks=False)
+    total = vector(range(5)) + vector(range(5, 10), leader=False)
     assert coverage.check(total, CLAIM, 1).groups == 1
 
 
@@ -50,21 +51,23 @@ def test_ranks_of_a_group_count_as_one_group():
         (vector(range(5)) + vector(range(6), rank=1), 2, "not trained exactly once"),
         (vector(range(10)), 2, "1 of 2 groups"),
         (
-            vector(range(5)) + vector(range(5, 10), Claim(8, CLAIM.token, CLAIM.digest, 10)),
+            vector(range(5))
+            + vector(range(5, 10), Claim(Version(8, CLAIM.version.history_id), CLAIM.digest, 10)),
             2,
             "disagree on the step",
         ),
         (
-            vector(range(5)) + vector(range(5, 10), Claim(7, "ef" * 16, CLAIM.digest, 10)),
+            vector(range(5)) + vector(range(5, 10), Claim(Version(7, "ef" * 16), CLAIM.digest, 10)),
             2,
             "disagree on the history",
         ),
         (
-            vector(range(5)) + vector(range(5, 10), Claim(7, CLAIM.token, "ee" * 32, 10)),
+            vector(range(5))
+            + vector(range(5, 10), Claim(Version(7, CLAIM.version.history_id), "ee" * 32, 10)),
             2,
             "disagree on the batch",
         ),
-        (vector(range(10)) + coverage.abstain(10, speaks=True), 2, "abstained"),
+        (vector(range(10)) + coverage.abstain(coverage.HEAD + 10, leader=True), 2, "abstained"),
     ],
 )
 def test_everything_else_refuses(total, participants, says):
@@ -80,7 +83,7 @@ def test_nonfinite_numbers_are_flagged_and_do_not_spread():
 
 
 def test_hash_sums_are_exact_for_many_groups():
-    claim = Claim(2**20, "ff" * 16, "ff" * 32, 1)
+    claim = Claim(Version(2**20, "ff" * 16), "ff" * 32, 1)
     groups = 4096
     total = vector([0], claim) + (groups - 1) * vector([], claim)
     coverage.check(total, claim, groups)

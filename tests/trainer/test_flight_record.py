@@ -12,14 +12,14 @@ from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
 
 @pytest.fixture
 def ranks(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "LOOK_S", 0.01)
+    monkeypatch.setattr(module, "POLL_S", 0.01)
     monkeypatch.setattr(module, "PEERS_TIMEOUT_S", 5.0)
     monkeypatch.setattr(module, "dump", lambda: b"record")
     return [FlightRecord(tmp_path / "traces", "rank_", rank, 2) for rank in range(2)]
 
 
 def fail(record):
-    with pytest.raises(RuntimeError, match="gloo"), record.kept():
+    with pytest.raises(RuntimeError, match="gloo"), record.recording():
         raise RuntimeError("gloo")
 
 
@@ -27,7 +27,7 @@ def test_the_other_ranks_write_when_one_fails(ranks, tmp_path):
     over = threading.Event()
 
     def wait() -> None:
-        with ranks[1].kept():
+        with ranks[1].recording():
             over.wait(10)
 
     waiting = threading.Thread(target=wait)
@@ -40,14 +40,14 @@ def test_the_other_ranks_write_when_one_fails(ranks, tmp_path):
 
 
 def test_a_good_end_writes_nothing(ranks, tmp_path):
-    with ranks[0].kept():
+    with ranks[0].recording():
         pass
-    with pytest.raises(SystemExit), ranks[0].kept():
+    with pytest.raises(SystemExit), ranks[0].recording():
         raise SystemExit(75)
     assert not (tmp_path / "traces").exists()
 
 
-def test_files_of_an_earlier_life_are_written_anew(ranks, tmp_path, monkeypatch):
+def test_files_of_an_earlier_process_are_overwritten(ranks, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "PEERS_TIMEOUT_S", 0.0)
     old = tmp_path / "traces" / "quorum_0" / "rank_0"
     old.parent.mkdir(parents=True)
@@ -64,15 +64,15 @@ def test_a_record_that_cannot_be_written_hides_no_error(ranks, tmp_path, monkeyp
 
 
 def test_each_quorum_whose_collectives_fail_has_a_folder(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "LOOK_S", 0.01)
+    monkeypatch.setattr(module, "POLL_S", 0.01)
     monkeypatch.setattr(module, "dump", lambda: b"record")
     quorum = iter([3, 3, 5])
     folder = tmp_path / "traces"
     failing = FlightRecord(folder, "rank_", 0, 2, lambda: next(quorum))
     waiting = FlightRecord(folder, "rank_", 1, 2, lambda: 99)
-    with failing.kept(), waiting.kept():
+    with failing.recording(), waiting.recording():
         for _ in range(3):  # the second one of the same quorum adds nothing
-            failing.attempt_failed()
+            failing.write_in_background()
         end = time.monotonic() + 20
         while len(list(folder.glob("quorum_*/rank_*"))) < 4 and time.monotonic() < end:
             time.sleep(0.01)
@@ -97,7 +97,7 @@ def test_the_others_record_of_a_quorum_is_looked_for_once(ranks, tmp_path, monke
             time.sleep(0.01)
 
     monkeypatch.setattr(module, "write_atomic", no_space)
-    with ranks[0].kept():
+    with ranks[0].recording():
         for quorum in ("quorum_3", "quorum_4"):
             after_the_other(quorum)
     mine = [path.parent.name for path in tried if tmp_path in path.parents]

@@ -38,7 +38,7 @@ def ours(gradients, windows, **keys):
     trainers = [Trainer("diloco", **keys) for _ in gradients]
     descents = [Descent(t.model, g) for t, g in zip(trainers, gradients, strict=True)]
     for trainer, descent in zip(trainers, descents, strict=True):
-        trainer.attempt._inner_update = descent
+        trainer.window._inner_update = descent
     for step in range(windows):
         assert all(r.committed for r in together(*trainers, step=step))
     return descents
@@ -153,7 +153,7 @@ def test_a_healed_group_starts_from_the_base_while_its_donor_keeps_its_offset():
 @pytest.mark.parametrize("quantize", [False, True])
 def test_an_overflow_does_not_spread_through_a_fragment(quantize):
     a, b = (Trainer(should_quantize=quantize, **STREAMED) for _ in range(2))
-    b.attempt._inner_update = Descent(b.model, lambda p: p * float("inf"))
+    b.window._inner_update = Descent(b.model, lambda p: p * float("inf"))
     assert all(r.numeric and not r.committed for r in together(a, b, step=4))
     assert a.group.steps_set == [] and b.group.steps_set == [0]
     heal(b, a)

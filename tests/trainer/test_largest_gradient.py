@@ -1,13 +1,13 @@
-"""Which parameter an anomaly is told with, and the guards that the configuration asks for."""
+"""Which parameter an anomaly names, and which guards the configuration turns on."""
 
 import torch
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.trainer.guards.numeric import guards_of, largest_gradient, watch_of
-from torchtitan_rl_ft.trainer.step.attempt import Placement
-
-ALONE = Placement(rank=0, degree=1, group=None)
+from torchtitan_rl_ft.trainer.guards.numeric import FIXED_COLUMNS, NumericGuards, largest_gradient
+from torchtitan_rl_ft.trainer.guards.rerun import COLUMNS, Fingerprint
+from torchtitan_rl_ft.trainer.replica.group import Quorum
+from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 
 
 def test_the_largest_gradient_is_named_with_its_share_of_the_squared_norms():
@@ -15,17 +15,25 @@ def test_the_largest_gradient_is_named_with_its_share_of_the_squared_norms():
     model[0].bias.requires_grad_(False)
     model[0].weight.grad = torch.tensor([[1.0, 0.0]])
     model[1].weight.grad = torch.tensor([[3.0]])
-    name, share = largest_gradient([model], ALONE)
+    name, share = largest_gradient([model], DataParallel())
     assert name == "1.weight" and share == 0.9
 
 
-def test_guards_are_those_of_the_configuration():
-    recovery = RecoverySection(check_for_nan_in_loss_and_grad=False)
-    guards = guards_of(recovery, 2, dict)
-    assert not guards.finite and guards.rerun is None and guards.hashed is None
-    recovery = RecoverySection(rerun_mode="report_stats", rerun_interval=3, replica_hash_interval=5)
-    guards = guards_of(recovery, 2, dict)
-    assert guards.finite and guards.hashed is dict and guards.hash_interval == 5
-    assert guards.rerun is not None
+def guards_of(**keys):
+    tensors = {"w": torch.ones(2)}
+    dp = DataParallel(rank=1, degree=2)
+    return NumericGuards(RecoverySection(**keys), dp, [], lambda: tensors, EventList())
+
+
+def test_guards_follow_the_configuration():
+    quorum = Quorum(3, 2, 1)
+    guards = guards_of(check_for_nan_in_loss_and_grad=False)
+    assert not guards.check_finite and guards.rerun is None
+    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS)
+    guards = guards_of(rerun_mode="report_stats", rerun_interval=3, replica_hash_interval=5)
+    assert guards.check_finite
     assert (guards.rerun.mode, guards.rerun.interval, guards.rerun.degree) == ("report_stats", 3, 2)
-    watch_of(recovery, ALONE, guards.rerun, [], EventList())
+    assert guards.table_shape(quorum) == (6, FIXED_COLUMNS + 3 * COLUMNS + 1)
+    rows = {step: guards.table_row(step, quorum, Fingerprint(1, 1, 1), {}) for step in range(1, 12)}
+    assert {index for index, _ in rows.values()} == {5}
+    assert [step for step, (_, row) in rows.items() if row[-1]] == [1, 6, 11]

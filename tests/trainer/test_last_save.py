@@ -4,16 +4,17 @@ import errno
 import fcntl
 import subprocess
 import sys
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from torchtitan_rl_ft.journal.checkpoints import MARKER, folder_name
 from torchtitan_rl_ft.trainer.checkpoint import last_save
-from torchtitan_rl_ft.trainer.checkpoint.folder import LOCK_FILE
-from torchtitan_rl_ft.trainer.checkpoint.saving import Saving
+from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
+from torchtitan_rl_ft.trainer.checkpoint.folder import LOCK_FILE, WriteLock
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.train_state import TrainState
+from torchtitan_rl_ft.version import Version
 
 WRITER = """
 import fcntl, sys
@@ -42,11 +43,11 @@ def writer(path):
 
 def writes(path, wait_s=60.0):
     claims = []
-    checkpointer = Mock(folder=path.parent)
-    checkpointer.save_for_exit = lambda step, duty: claims.append(duty.claim())
-    lineage = SimpleNamespace(step=3, token="abc")
-    saving = Saving(Mock(), lineage, GroupLink(), [], Mock(), "model", {}, Mock())
-    last_save.save_after_failure(checkpointer, saving, 0, wait_s)
+    checkpointer = Mock(folder=path.parent, write_lock=WriteLock())
+    checkpointer.save_for_exit = lambda step, coordinator: claims.append(coordinator.claim())
+    ledger = Mock(state=TrainState(Version(3, "abc")), link=GroupLink())
+    usual = LedgerCoordinator(ledger=ledger, parameters=[], reseed=Mock(), model="m", layout={})
+    last_save.save_after_failure(checkpointer, usual, 0, wait_s)
     (claimed,) = claims
     return claimed
 

@@ -1,6 +1,8 @@
-"""The step protocol of one group on scripted seams: what is done on each answer, in what order."""
+"""The loop of one group with scripted peers: what it does on each answer, and in what order."""
 
+import contextlib
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,15 +14,19 @@ from torchtitan_rl_ft.journal.client import BeginAnswer, CommitAnswer, Offer, Re
 from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
-from torchtitan_rl_ft.trainer import loop as module
+from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, RunStopped, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.loop import HealFailed, NumericStop, RunStopped, Seams, Stepper
-from torchtitan_rl_ft.trainer.process.identity import PhaseClock
-from torchtitan_rl_ft.trainer.replica.group import Quorum
-from torchtitan_rl_ft.trainer.step.attempt import Result
-from torchtitan_rl_ft.trainer.step.coverage import Outcome
-from torchtitan_rl_ft.trainer.step.recovery import TooManyRefusals
-from torchtitan_rl_ft.trainer.train_state import Lineage
+from torchtitan_rl_ft.trainer.loop import Loop
+from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
+from torchtitan_rl_ft.trainer.step import ledger as ledger_module
+from torchtitan_rl_ft.trainer.step import recovery as recovery_module
+from torchtitan_rl_ft.trainer.step.attempt import Result, Work
+from torchtitan_rl_ft.trainer.step.coverage import Claim, Outcome
+from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+from torchtitan_rl_ft.trainer.step.phases import PhaseClock
+from torchtitan_rl_ft.trainer.step.publish import WeightPublisher
+from torchtitan_rl_ft.trainer.step.recovery import Recovery
+from torchtitan_rl_ft.trainer.train_state import TrainState
 from torchtitan_rl_ft.version import Version
 
 REF = BatchRef(1, "cd" * 32)
@@ -33,12 +39,12 @@ GO = BeginAnswer(Decision.GO, "", REF, None, None)
 
 
 class Script:
-    """Records every call of every seam in one list; answers come from queues."""
+    """Records every call of every fake in one list; answers come from queues."""
 
     def __init__(self, **answers):
         self.calls, self.answers = [], {k: list(v) for k, v in answers.items()}
 
-    def seam(self, name, *methods, **defaults):
+    def fake(self, name, *methods, **defaults):
         def make(method):
             key = f"{name}.{method}"
 
@@ -58,60 +64,103 @@ class Script:
         return self.calls.count(key)
 
 
+def plan(version, batch, digest, quorum, nonce):
+    return Work(Claim(version, digest, batch.n_samples), batch, quorum, nonce)
+
+
 def build(monkeypatch, participants=2, max_refusals=3, every_group_offers=False, **answers):
-    monkeypatch.setattr(module, "RETRY_DELAY_S", 0.0)
+    for module in (ledger_module, recovery_module):
+        monkeypatch.setattr(module, "RETRY_DELAY_S", 0.0)
     script = Script(**{k.replace("__", "."): v for k, v in answers.items()})
-    events = EventList()
+    events, state, link = EventList(), TrainState(), GroupLink()
+    phases = PhaseClock(state, events, Mock(), Mock())
     quorum = Quorum(participants, 0, 5, ["a:1", "b:2"][:participants])
-    publisher = script.seam("publisher", "offer", publish=7)
-    publisher.every_group_offers = every_group_offers
-    seams = Seams(
-        group=script.seam("group", "set_step", start_quorum=quorum, errored=None),
-        link=GroupLink(),
-        ledger=script.seam(
-            "ledger",
-            "duty_done",
-            "attach",
-            "unusable",
-            next_batch=Ready(1, REF),
-            batch=sealed(SAMPLES),
-            begin=GO,
-            committed=CommitAnswer("committed", "", ()),
-            duty=(True, ""),
-            refused="retry",
-            dead_groups=set(),
-        ),
-        beats=script.seam("beats", "update"),
-        attempt=script.seam("attempt", "abstain", run=COMMITTED, recorded=0, board=(0, 0)),
-        publisher=publisher,
-        clock=PhaseClock(events),
-        events=events,
-        model=script.seam("model", "restore", "seed_step", "discard", "committed", update={}),
-        numbers=script.seam("numbers", committed={}, refused=False),
+    group = script.fake("group", "set_step", start_quorum=quorum, errored=None)
+    group.config = ReplicaGroup.Config(max_commit_retries=max_refusals)
+    transport = script.fake("publisher", "offer", publish=7)
+    transport.every_group_offers = every_group_offers
+    attempt = script.fake(
+        "attempt", "abstain", "forward_backward", "all_reduce", "check", vote=COMMITTED
     )
-    lineage = Lineage()
-    made = Stepper(seams, lineage, max_refusals=max_refusals, batch_wait_timeout_s=5.0)
-    return made, lineage, script, events
+    attempt.plan = plan
+    guards = script.fake("guards", on_commit={}, on_refusal=False)
+    trainer = script.fake(
+        "model",
+        *("restore", "seed_step", "discard", "committed", "save_if_due"),
+        update={},
+        should_continue_training=True,
+    )
+    trainer.around_step = contextlib.nullcontext
+    trainer.train_step = lambda data_iterator: loop.step()
+    client = script.fake(
+        "ledger",
+        *("duty_done", "attach", "unusable"),
+        next_batch=Ready(1, REF),
+        batch=sealed(SAMPLES),
+        begin=GO,
+        committed=CommitAnswer("committed", "", ()),
+        duty=(True, ""),
+        refused="retry",
+        dead_groups=set(),
+    )
+    shared = {"state": state, "link": link, "phases": phases, "events": events}
+    ledger = GroupLedger(client=client, batch_wait_timeout_s=5.0, **shared)
+    loop = Loop(
+        trainer=trainer,
+        state=state,
+        ledger=ledger,
+        recovery=Recovery(
+            restore=trainer.restore, group=group, ledger=ledger, guards=guards, **shared
+        ),
+        attempt=attempt,
+        guards=guards,
+        publisher=WeightPublisher(transport, ledger),
+        phases=phases,
+    )
+    return loop, state, script, events
 
 
 def kinds(events):
     return [e["kind"] for e in events.events]
 
 
-def test_a_commit_updates_then_reports_and_grows_the_lineage(monkeypatch):
-    made, lineage, script, _ = build(monkeypatch)
-    made.step()
-    assert lineage.step == 1 and lineage.tail.prev_token == "genesis"
-    assert lineage.tail.token == lineage.token
-    order = [c for c in script.calls if c in ("attempt.run", "model.update", "ledger.committed")]
-    assert order == ["attempt.run", "model.update", "ledger.committed"]
-    assert lineage.tokens_seen == sealed(SAMPLES).n_tokens
+def test_a_commit_updates_then_reports_and_advances_the_state(monkeypatch):
+    loop, state, script, _ = build(monkeypatch)
+    loop.step()
+    assert state.step == 1 and state.tail.prev_token == "genesis"
+    assert state.tail.token == state.version.history_id
+    order = [c for c in script.calls if c in ("attempt.vote", "model.update", "ledger.committed")]
+    assert order == ["attempt.vote", "model.update", "ledger.committed"]
+    assert state.tokens_seen == sealed(SAMPLES).n_tokens
+
+
+def test_the_order_of_a_whole_run(monkeypatch):
+    loop, _, script, _ = build(
+        monkeypatch,
+        ledger__next_batch=[Ready(1, REF, heal=True), Stop("done", "1 step")],
+        ledger__committed=[CommitAnswer("committed", "", (PUBLISH,))],
+    )
+    assert loop.run(iter(())).outcome == "done"
+    assert [call for call in script.calls if call != "model.should_continue_training"] == [
+        *("ledger.next_batch", "group.set_step", "group.start_quorum", "ledger.begin"),
+        *("ledger.batch", "model.seed_step", "attempt.forward_backward", "attempt.all_reduce"),
+        *("attempt.check", "attempt.vote", "guards.on_commit", "model.update", "model.committed"),
+        *("ledger.committed", "publisher.publish", "ledger.duty_done", "model.save_if_due"),
+        "ledger.next_batch",
+    ]
+
+
+def test_the_train_state_keeps_its_stored_field_names():
+    stored = {"step": 3, "token": "ab", "tail": None, "tokens_seen": 9, "batches_committed": 6}
+    state = TrainState()
+    state.load(stored)
+    assert state.version == Version(3, "ab") and state.to_json() == stored
 
 
 def test_a_refused_attempt_leaves_no_trace_and_is_tried_again(monkeypatch):
-    made, lineage, script, events = build(monkeypatch, attempt__run=[REFUSED, COMMITTED])
-    made.step()
-    assert lineage.step == 1
+    loop, state, script, events = build(monkeypatch, attempt__vote=[REFUSED, COMMITTED])
+    loop.step()
+    assert state.step == 1
     assert script.count("model.update") == 1
     assert script.count("group.start_quorum") == 2
     assert script.count("ledger.begin") == 2
@@ -121,13 +170,13 @@ def test_a_refused_attempt_leaves_no_trace_and_is_tried_again(monkeypatch):
 def test_a_refusal_names_the_dead_group_and_who_is_gone_then(monkeypatch):
     whole = Quorum(2, 0, 5, ["torchtitan_ft_00000:x", "torchtitan_ft_00001:y"])
     rest = Quorum(1, 0, 6, ["torchtitan_ft_00000:x"])
-    made, _, _, events = build(
+    loop, _, _, events = build(
         monkeypatch,
-        attempt__run=[REFUSED, REFUSED, COMMITTED],
+        attempt__vote=[REFUSED, REFUSED, COMMITTED],
         group__start_quorum=[whole, whole, rest],
         ledger__dead_groups=[{1}, RoleUnreachable("rollout")],
     )
-    made.step()
+    loop.step()
     refusals = [e for e in events.events if e["kind"] == Kind.REFUSE]
     assert [e["failing"] for e in refusals] == [["trainer-1"], []]
     assert all("a peer died" in e["cause"] for e in refusals)
@@ -136,120 +185,120 @@ def test_a_refusal_names_the_dead_group_and_who_is_gone_then(monkeypatch):
 
 
 def test_the_same_members_refusing_again_and_again_end_the_group(monkeypatch):
-    made, lineage, script, _ = build(monkeypatch, attempt__run=[REFUSED] * 9)
+    loop, state, script, _ = build(monkeypatch, attempt__vote=[REFUSED] * 9)
     with pytest.raises(TooManyRefusals, match="a peer died.*max_commit_retries = 3"):
-        made.step()
-    assert script.count("attempt.run") == 4 and lineage.step == 0
+        loop.step()
+    assert script.count("attempt.vote") == 4 and state.step == 0
 
 
 def test_numbers_that_are_not_finite_stop_the_run_when_the_ledger_says_so(monkeypatch):
-    made, lineage, script, _ = build(
-        monkeypatch, attempt__run=[NOT_FINITE] * 2, ledger__refused=["retry", "stop"]
+    loop, state, script, _ = build(
+        monkeypatch, attempt__vote=[NOT_FINITE] * 2, ledger__refused=["retry", "stop"]
     )
     with pytest.raises(NumericStop, match="not finite"):
-        made.step()
-    assert lineage.step == 0 and script.count("model.update") == 0
+        loop.step()
+    assert state.step == 0 and script.count("model.update") == 0
 
 
 def test_a_group_on_another_history_abstains_heals_and_does_not_train(monkeypatch):
     heal = BeginAnswer(Decision.HEAL, "another token", None, None, None)
-    made, _, script, _ = build(monkeypatch, ledger__begin=[heal, GO])
-    made.step()
+    loop, _, script, _ = build(monkeypatch, ledger__begin=[heal, GO])
+    loop.step()
     first = script.calls[: script.calls.index("group.set_step") + 1]
-    assert "attempt.abstain" in first and "attempt.run" not in first
+    assert "attempt.abstain" in first and "attempt.forward_backward" not in first
 
 
 def test_alone_there_is_nobody_to_abstain_for(monkeypatch):
     wait = BeginAnswer(Decision.WAIT, "a living group is ahead", None, None, None)
-    made, _, script, _ = build(monkeypatch, participants=1, ledger__begin=[wait, GO])
-    made.step()
+    loop, _, script, _ = build(monkeypatch, participants=1, ledger__begin=[wait, GO])
+    loop.step()
     assert script.count("attempt.abstain") == 0
 
 
 def test_restore_loads_what_the_ledger_names(monkeypatch):
     restore = BeginAnswer(Decision.RESTORE, "", None, CheckpointRef(4, "tok", "/x"), None)
-    made, _, script, _ = build(monkeypatch, ledger__begin=[restore, GO])
-    made.step()
+    loop, _, script, _ = build(monkeypatch, ledger__begin=[restore, GO])
+    loop.step()
     assert script.calls.index("model.restore") < script.calls.index("group.set_step")
-    assert script.calls.index("group.set_step") < script.calls.index("attempt.run")
+    assert script.calls.index("group.set_step") < script.calls.index("attempt.forward_backward")
 
 
 def test_a_commit_off_the_chain_heals_at_the_next_quorum(monkeypatch):
     refused = CommitAnswer("refused", "does not continue the chain", ())
-    made, _, script, _ = build(monkeypatch, ledger__committed=[refused])
-    made.step()
+    loop, _, script, _ = build(monkeypatch, ledger__committed=[refused])
+    loop.step()
     assert script.calls[-1] == "group.set_step"
 
 
 def test_a_silent_ledger_does_not_lose_the_commit(monkeypatch):
-    made, lineage, _, events = build(monkeypatch, ledger__committed=[RoleUnreachable("rollout")])
-    made.step()
-    assert lineage.step == 1 and lineage.tail is not None
+    loop, state, _, events = build(monkeypatch, ledger__committed=[RoleUnreachable("rollout")])
+    loop.step()
+    assert state.step == 1 and state.tail is not None
     assert Kind.WARN in kinds(events)
 
 
-def test_the_granted_duty_of_publishing_is_done_and_told(monkeypatch):
+def test_the_chosen_group_publishes_and_then_tells_the_ledger(monkeypatch):
     granted = CommitAnswer("committed", "", (PUBLISH,))
-    made, _, script, _ = build(monkeypatch, ledger__committed=[granted])
-    made.step()
+    loop, _, script, _ = build(monkeypatch, ledger__committed=[granted])
+    loop.step()
     assert script.calls.index("publisher.publish") < script.calls.index("ledger.duty_done")
 
 
 @pytest.mark.parametrize("every_group_offers", [True, False])
-def test_a_group_without_the_duty_offers_what_it_committed_where_every_group_does(
+def test_the_other_groups_offer_their_weights_if_the_transport_uses_them(
     monkeypatch, every_group_offers
 ):
-    made, _, script, _ = build(monkeypatch, every_group_offers=every_group_offers)
-    made.step()
+    loop, _, script, _ = build(monkeypatch, every_group_offers=every_group_offers)
+    loop.step()
     assert script.count("publisher.offer") == every_group_offers
     assert script.count("publisher.publish") == 0
 
 
 def test_what_the_ledger_refused_or_has_not_heard_of_is_not_offered(monkeypatch):
     for answer in (CommitAnswer("refused", "off the chain", ()), RoleUnreachable("rollout")):
-        made, _, script, _ = build(monkeypatch, every_group_offers=True, ledger__committed=[answer])
-        made.step()
+        loop, _, script, _ = build(monkeypatch, every_group_offers=True, ledger__committed=[answer])
+        loop.step()
         assert script.count("publisher.offer") == 0
 
 
-def test_an_offered_duty_is_asked_for_before_it_is_done(monkeypatch):
-    made, _, script, _ = build(
+def test_a_waiting_group_publishes_only_after_it_has_claimed_the_task(monkeypatch):
+    loop, _, script, _ = build(
         monkeypatch,
         ledger__next_batch=[Offer((PUBLISH,)), Offer((PUBLISH,)), Ready(1, REF)],
         ledger__duty=[(False, "held by another"), (True, "")],
     )
-    made.step()
+    loop.step()
     assert script.count("publisher.publish") == 1
 
 
 def test_a_lost_publish_is_a_fault_event_not_a_crash(monkeypatch):
-    made, _, script, events = build(
+    loop, _, script, events = build(
         monkeypatch,
         ledger__committed=[CommitAnswer("committed", "", (PUBLISH,))],
         publisher__publish=[RoleUnreachable("serving")],
     )
-    made.step()
+    loop.step()
     assert Kind.FAULT in kinds(events) and script.count("ledger.duty_done") == 0
 
 
 def test_the_end_of_the_run_and_a_failed_heal_are_told_apart(monkeypatch):
-    made, _, _, _ = build(monkeypatch, ledger__next_batch=[Stop("done", "6 steps")])
+    loop, _, _, _ = build(monkeypatch, ledger__next_batch=[Stop("done", "6 steps")])
     with pytest.raises(RunStopped) as stopped:
-        made.step()
+        loop.step()
     assert stopped.value.outcome == "done"
     behind = Quorum(2, 1, 5, ["a:1", "b:2"], must_heal=True)
-    made, _, script, _ = build(
+    loop, _, script, _ = build(
         monkeypatch, group__start_quorum=[behind], group__errored=[OSError("refused")]
     )
     with pytest.raises(HealFailed, match="refused"):
-        made.step()
+        loop.step()
     assert script.count("ledger.begin") == 0
 
 
-def test_a_checkpoint_that_proves_damaged_is_told_and_the_one_before_is_taken(monkeypatch):
+def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(monkeypatch):
     newer, older = CheckpointRef(4, "t4", "/x4"), CheckpointRef(2, "t2", "/x2")
     skipped = ("/x4: damaged",)
-    made, _, script, events = build(
+    loop, _, script, events = build(
         monkeypatch,
         ledger__attach=[
             (AttachAnswer("restore", newer), Version(5, "t5")),
@@ -257,7 +306,7 @@ def test_a_checkpoint_that_proves_damaged_is_told_and_the_one_before_is_taken(mo
         ],
         model__restore=[CheckpointDamaged("a shard is not what was written"), None],
     )
-    made.attach()
+    loop.recovery.attach()
     assert [c for c in script.calls if c in ("model.restore", "ledger.unusable")] == [
         "model.restore",
         "ledger.unusable",
@@ -270,9 +319,9 @@ def test_a_checkpoint_that_proves_damaged_is_told_and_the_one_before_is_taken(mo
 
 def test_a_group_that_is_not_behind_survives_a_process_group_that_does_not_form(monkeypatch):
     """A joiner died while all connected: that attempt is refused, the next quorum is without it."""
-    made, lineage, script, events = build(
-        monkeypatch, attempt__run=[REFUSED], group__errored=[OSError("no such peer")]
+    loop, state, script, events = build(
+        monkeypatch, attempt__vote=[REFUSED], group__errored=[OSError("no such peer")]
     )
-    made.step()
-    assert lineage.step == 1 and script.count("group.start_quorum") == 2
+    loop.step()
+    assert state.step == 1 and script.count("group.start_quorum") == 2
     assert Kind.REFUSE in kinds(events)

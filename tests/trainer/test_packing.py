@@ -17,7 +17,7 @@ from torchtitan_rl_ft.trainer.losses.packed_loss import CPU_CHUNK_TOKENS, packed
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy
-from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, micro_batches, unpack
+from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, micro_batches
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 
@@ -104,11 +104,11 @@ def test_packed_and_padded_rows_give_the_same_gradient(tmp_path, tied, capacity,
     loss = PolicyLoss.Config(temperature=0.7, record=True).build()
     expected, found = np.zeros(BATCH.n_tokens), np.zeros(BATCH.n_tokens)
     loss(model(PADDED.input_BS), PADDED.labels_BSC)[0].backward()
-    unpack(BATCH, PADDED, loss.take_logprobs(), expected)
+    PADDED.scatter(BATCH, loss.take_logprobs(), expected)
     gradient, stats = take_gradient(model), loss.take_stats()
     for row in [*packed(BATCH, capacity, fixed), pack(BATCH, [], capacity, fixed=fixed)]:
         packed_loss(model, loss, row, row.labels_BSC).backward()
-        unpack(BATCH, row, loss.take_logprobs(), found)
+        row.scatter(BATCH, loss.take_logprobs(), found)
     assert (take_gradient(model) - gradient).norm() < 1e-5 * gradient.norm()
     np.testing.assert_allclose(found, expected, atol=1e-5)
     np.testing.assert_allclose(loss.take_stats(), stats, rtol=1e-5)
@@ -129,12 +129,12 @@ def test_reference_logprobs_are_tempered_in_each_layout_and_attention(tmp_path, 
     logprobs = (model_in(tmp_path)(PADDED.input_BS).detach() / 0.6).log_softmax(-1)
     targets = PADDED.labels_BSC[..., :1].long().clamp(min=0)
     expected = np.zeros(BATCH.n_tokens)
-    unpack(BATCH, PADDED, logprobs.gather(-1, targets)[..., 0], expected)
+    PADDED.scatter(BATCH, logprobs.gather(-1, targets)[..., 0], expected)
     reference = ReferencePolicy(model_in(tmp_path, flex=flex), contextlib.nullcontext, 0.6)
     (row,) = packed(BATCH, 1024)
     assert row.input_BS.numel() > 2 * QUERY_BLOCK
     for rows in (PADDED, row):
         found = np.zeros(BATCH.n_tokens)
         with torch.compiler.set_stance("force_eager"):
-            unpack(BATCH, rows, reference.fill(rows)[..., REFERENCE_LOGPROB], found)
+            rows.scatter(BATCH, reference.fill(rows)[..., REFERENCE_LOGPROB], found)
         np.testing.assert_allclose(found, expected * BATCH.arrays["loss_mask"], atol=1e-5)

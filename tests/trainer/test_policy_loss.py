@@ -1,13 +1,16 @@
 """Policy losses against formulas written out by hand, and what must not reach the gradient."""
 
 import math
+from typing import get_args, get_type_hints
 
 import numpy as np
 import pytest
 import torch
 from torchtitan.components.loss import IGNORE_INDEX
 
+from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, micro_batches, row_length
 
@@ -195,3 +198,9 @@ def test_labels_hold_everything_the_loss_needs():
 def test_a_sample_that_is_too_long_is_named():
     with pytest.raises(ValueError, match="holds a sample of 5 tokens"):
         row_length(sealed(SAMPLES), 3, fixed=False)
+
+
+def test_the_config_offers_exactly_the_objectives():
+    assert set(get_args(get_type_hints(RLSection)["loss"])) == set(OBJECTIVES)
+    with pytest.raises(ValueError, match="'ppo' is not one of grpo, tis"):
+        PolicyLoss(PolicyLoss.Config(kind="ppo"))

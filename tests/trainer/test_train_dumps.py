@@ -16,10 +16,11 @@ from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES
 from torchtitan_rl_ft.journal.records import CommitRecord
 from torchtitan_rl_ft.journal.views import view
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import micro_batches, row_length, unpack
+from torchtitan_rl_ft.trainer.losses.rows import micro_batches, row_length
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import Claim
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps, load_train_dump
+from torchtitan_rl_ft.version import Version
 
 VOCAB = 32
 BATCH = sealed(SAMPLES)
@@ -47,7 +48,7 @@ def recorded(samples: np.ndarray) -> np.ndarray:
     length = row_length(BATCH, 64, fixed=False)
     for rows in micro_batches(BATCH, samples, rows=2, length=length, count=len(samples)):
         loss(logits_of(rows.input_BS), rows.labels_BSC)
-        unpack(BATCH, rows, loss.take_logprobs(), found)
+        rows.scatter(BATCH, loss.take_logprobs(), found)
     return found
 
 
@@ -64,7 +65,7 @@ def test_nothing_is_kept_unless_it_is_asked_for():
 
 @pytest.mark.parametrize("shards", [1, 2, 3])
 def test_the_proof_of_a_step_carries_every_sample_once_for_any_number_of_groups(shards):
-    claim = Claim(2, "ab" * 16, "cd" * 32, BATCH.n_samples, BATCH.n_tokens)
+    claim = Claim(Version(2, "ab" * 16), "cd" * 32, BATCH.n_samples, BATCH.n_tokens)
     total = torch.zeros(coverage.HEAD + BATCH.n_samples + BATCH.n_tokens, dtype=torch.float64)
     for shard in range(shards):
         samples = view(BATCH.lengths(), shard, shards)
@@ -73,15 +74,15 @@ def test_the_proof_of_a_step_carries_every_sample_once_for_any_number_of_groups(
             samples,
             rank=shard,
             nonce=1,
-            speaks=True,
+            leader=True,
             nonfinite=False,
             loss=0.1,
             stats=None,
-            recorded=recorded(samples),
+            logprobs=recorded(samples),
         )
     outcome = coverage.check(total, claim, shards)
-    np.testing.assert_allclose(outcome.recorded, expected(), atol=1e-6)
-    other = coverage.abstain(BATCH.n_samples, speaks=True, n_riders=BATCH.n_tokens)
+    np.testing.assert_allclose(outcome.logprobs, expected(), atol=1e-6)
+    other = coverage.abstain(len(total), leader=True)
     with pytest.raises(coverage.CoverageError, match="abstained"):
         coverage.check(total + other, claim, shards)
 

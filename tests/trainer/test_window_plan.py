@@ -9,11 +9,13 @@ import pytest
 from torchtitan_rl_ft.config.sections import FaultToleranceSection, RLSection
 from torchtitan_rl_ft.config.windows import groups_per_batch
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
-from torchtitan_rl_ft.trainer.semi_sync.window_plan import Opening, inner_batches, plan
+from torchtitan_rl_ft.trainer.semi_sync.window_plan import Status, inner_batches, plan
+from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
+from torchtitan_rl_ft.version import Version
 
 N = 24
-CLAIM = Claim(7, "ab" * 16, "cd" * 32, N)
+CLAIM = Claim(Version(7, "ab" * 16), "cd" * 32, N)
 LENGTHS = np.random.default_rng(3).integers(3, 30, N)
 
 
@@ -23,52 +25,52 @@ def mask(*samples):
     return m
 
 
-def opened(*groups, claims=None):
-    """The sum of the openings of `groups`: (done, unfit) by rank."""
+def exchanged(*groups, claims=None):
+    """The sum of the statuses of `groups`: (done, non_finite) by rank."""
     total = sum(
-        window_plan.opening_vector(
+        window_plan.status_vector(
             claims[rank] if claims else CLAIM,
             rank=rank,
             participants=len(groups),
             done=done,
-            unfit=unfit,
-            speaks=True,
+            non_finite=non_finite,
+            leader=True,
         )
-        for rank, (done, unfit) in enumerate(groups)
+        for rank, (done, non_finite) in enumerate(groups)
     )
-    return window_plan.read_opening(total, CLAIM, len(groups))
+    return window_plan.read_status(total, CLAIM, len(groups))
 
 
-def test_an_opening_tells_all_groups_what_each_has_done():
-    found = opened((mask(1, 2), False), (mask(), True), (mask(5), False))
+def test_the_status_tells_all_groups_what_each_has_done():
+    found = exchanged((mask(1, 2), False), (mask(), True), (mask(5), False))
     assert np.flatnonzero(found.done[0]).tolist() == [1, 2]
-    assert not found.done[1].any() and found.unfit.tolist() == [False, True, False]
+    assert not found.done[1].any() and found.non_finite.tolist() == [False, True, False]
     assert np.flatnonzero(found.done[2]).tolist() == [5]
 
 
 @pytest.mark.parametrize(
     ("other", "says"),
     [
-        (Claim(8, CLAIM.token, CLAIM.digest, N), "disagree on the step"),
-        (Claim(7, "ef" * 16, CLAIM.digest, N), "disagree on the history"),
-        (Claim(7, CLAIM.token, "ee" * 32, N), "disagree on the batch"),
+        (Claim(Version(8, CLAIM.version.history_id), CLAIM.digest, N), "disagree on the step"),
+        (Claim(Version(7, "ef" * 16), CLAIM.digest, N), "disagree on the history"),
+        (Claim(Version(7, CLAIM.version.history_id), "ee" * 32, N), "disagree on the batch"),
     ],
 )
 def test_groups_that_stand_elsewhere_are_found_before_any_work(other, says):
     with pytest.raises(CoverageError, match=says):
-        opened((mask(), False), (mask(), False), claims=[CLAIM, other])
+        exchanged((mask(), False), (mask(), False), claims=[CLAIM, other])
 
 
 def test_a_group_that_abstains_is_seen_before_any_work():
-    total = window_plan.opening_vector(
-        CLAIM, rank=0, participants=2, done=mask(), unfit=False, speaks=True
-    ) + window_plan.abstention(N, 2, speaks=True)
+    total = window_plan.status_vector(
+        CLAIM, rank=0, participants=2, done=mask(), non_finite=False, leader=True
+    ) + coverage.abstain(window_plan.status_size(N, 2), leader=True)
     with pytest.raises(CoverageError, match="abstained"):
-        window_plan.read_opening(total, CLAIM, 2)
+        window_plan.read_status(total, CLAIM, 2)
 
 
 def test_a_fresh_window_is_split_evenly_and_whole():
-    made = plan(Opening(np.zeros((3, N), bool), np.zeros(3, bool)), LENGTHS)
+    made = plan(Status(np.zeros((3, N), bool), np.zeros(3, bool)), LENGTHS)
     assert made.keeps.all() and set(made.owner) == {0, 1, 2}
     tokens = [LENGTHS[made.owner == r].sum() for r in range(3)]
     assert max(tokens) <= 4 / 3 * min(tokens)
@@ -76,7 +78,7 @@ def test_a_fresh_window_is_split_evenly_and_whole():
 
 def test_survivors_do_only_what_the_lost_group_had_done():
     done = np.stack([mask(*range(8)), mask(*range(8, 16))])
-    made = plan(Opening(done, np.zeros(2, bool)), LENGTHS)
+    made = plan(Status(done, np.zeros(2, bool)), LENGTHS)
     assert made.keeps.all()
     assert (made.owner[:16] == -1).all() and (made.owner[16:] >= 0).all()
     assert set(made.owner[16:]) == {0, 1}
@@ -84,20 +86,20 @@ def test_survivors_do_only_what_the_lost_group_had_done():
 
 def test_of_two_groups_with_a_common_sample_the_lower_rank_keeps_its_work():
     done = np.stack([mask(*range(12)), mask(*range(11, 20)), mask(20, 21)])
-    made = plan(Opening(done, np.zeros(3, bool)), LENGTHS)
+    made = plan(Status(done, np.zeros(3, bool)), LENGTHS)
     assert made.keeps.tolist() == [True, False, True]
     assert (made.owner[12:20] >= 0).all() and (made.owner[20:22] == -1).all()
 
 
 def test_a_group_with_bad_numbers_gets_nothing_unless_all_have():
     nothing = np.zeros((2, N), bool)
-    assert set(plan(Opening(nothing, np.array([False, True])), LENGTHS).owner) == {0}
-    assert set(plan(Opening(nothing, np.array([True, True])), LENGTHS).owner) == {0, 1}
+    assert set(plan(Status(nothing, np.array([False, True])), LENGTHS).owner) == {0}
+    assert set(plan(Status(nothing, np.array([True, True])), LENGTHS).owner) == {0, 1}
 
 
 @pytest.mark.parametrize(("participants", "sync_steps"), [(1, 4), (2, 4), (3, 2), (8, 1)])
 def test_a_whole_share_takes_sync_steps_inner_steps(participants, sync_steps):
-    made = plan(Opening(np.zeros((participants, N), bool), np.zeros(participants, bool)), LENGTHS)
+    made = plan(Status(np.zeros((participants, N), bool), np.zeros(participants, bool)), LENGTHS)
     for rank in range(participants):
         share = np.flatnonzero(made.owner == rank)
         batches = inner_batches(share, LENGTHS, participants=participants, sync_steps=sync_steps)
@@ -168,7 +170,7 @@ class Simulation:
             if g.window < top.window:
                 g.heal(top.window, top.base)
         self.kept_work += sum(int(g.done.sum()) for g in quorum)
-        found = opened(*((g.done, False) for g in quorum))
+        found = exchanged(*((g.done, False) for g in quorum))
         made = plan(found, LENGTHS)
         alive = [self.inner_steps(g, r, made, len(quorum)) for r, g in enumerate(quorum)]
         if all(alive) and self.rng.random() > 0.15:  # else the sums fail or a peer refuses

@@ -14,18 +14,21 @@ from torchtitan.components.optimizer import (
     default_adamw,
 )
 
+from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.records import digest
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
+from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
-from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import fragment_stream
+from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
-from torchtitan_rl_ft.trainer.step.attempt import Guards, Parts, Placement, Work
-from torchtitan_rl_ft.trainer.step.coverage import Claim
+from torchtitan_rl_ft.trainer.step.attempt import Attempt
+from torchtitan_rl_ft.version import Version
 
 VOCAB = 16
 SYNC_STEPS = 4
@@ -55,9 +58,8 @@ class Meeting:
 class FakeGroup:
     """torchft's manager as `ReplicaGroup` shows it: a failed sum refuses the commit."""
 
-    config = ReplicaGroup.Config()
-
-    def __init__(self):
+    def __init__(self, config):
+        self.config = config
         self.meeting = self.rank = self.error = None
         self.steps_set = []
 
@@ -104,7 +106,7 @@ class Progress:
 class Trainer:
     """A group of one rank with a model of bigrams."""
 
-    def __init__(self, method="local_sgd", **outer):
+    def __init__(self, method="local_sgd", hash_interval=0, **outer):
         torch.manual_seed(5)
         self.model = torch.nn.Sequential(
             torch.nn.Embedding(VOCAB, 8), torch.nn.Linear(8, VOCAB)
@@ -115,46 +117,44 @@ class Trainer:
         schedulers = LRSchedulersContainer.Config(warmup_steps=1).build(
             optimizers=self.optimizers, training_steps=20
         )
-        self.loss, self.group, self.events = (
-            PolicyLoss(PolicyLoss.Config()),
-            FakeGroup(),
-            EventList(),
-        )
         config = ReplicaGroup.Config(sync_steps=SYNC_STEPS, **outer)
+        self.loss, self.group = PolicyLoss(PolicyLoss.Config()), FakeGroup(config)
+        self.events = EventList()
         self.outer = outer_optimizer([self.model], method, config)
         self.state = LiveState(
             [self.model], self.optimizers, schedulers, Progress(), outer=self.outer.tensors
         )
         self.poisoned, self.kill_at, self.steps_done = set(), None, []
-        parameters = list(self.model.parameters())
-        parts = Parts(
-            group=self.group,
-            placement=Placement(0, 1, None),
-            parameters=parameters,
+        recovery, dp = RecoverySection(replica_hash_interval=hash_interval), DataParallel()
+        self.attempt = Attempt(
+            model=self,
+            parameters=list(self.model.parameters()),
             loss=self.loss,
-            forward_backward=self.forward_backward,
-            clip=lambda: torch.nn.utils.clip_grad_norm_(parameters, 1.0),
-            enter=lambda phase: None,
-            rows=4,
-            seq_len=32,
-            fixed_rows=False,
-            guards=Guards(),
-            packed=True,
+            batcher=MicroBatcher(rows=4, seq_len=32, fixed=False, packed=True),
+            group=self.group,
+            dp=dp,
+            guards=NumericGuards(
+                recovery, dp, [self.model], lambda: self.window.replicated_tensors(), self.events
+            ),
+            phases=SimpleNamespace(enter=lambda phase: None),
         )
-        self.attempt = WindowAttempt(
-            parts,
+        self.window = WindowAttempt(
+            self.attempt,
             link=GroupLink(),
-            work=WindowWork(parameters, self.state.optimizer_tensors),
             outer=self.outer,
-            norm=lambda: torch.nn.utils.clip_grad_norm_(parameters, float("inf")),
             inner_update=self.update,
-            discard=self.optimizers.zero_grad,
-            seed=lambda inner: None,
-            sync_steps=SYNC_STEPS,
+            optimizer_tensors=self.state.optimizer_tensors,
             events=self.events,
-            quantize=config.should_quantize,
-            stream=fragment_stream(parameters, self.outer, config),
         )
+
+    def seed_step(self, inner_step=0):
+        pass
+
+    def discard(self):
+        self.optimizers.zero_grad()
+
+    def clip_grad_norm(self, max_norm=None):
+        return torch.nn.utils.clip_grad_norm_(self.model.parameters(), max_norm or 1.0)
 
     def forward_backward(self, rows):
         logits = self.model(rows.input_BS)[:, rows.predictors_A]
@@ -175,10 +175,9 @@ class Trainer:
         return {n: p.detach().clone() for n, p in self.model.named_parameters()}
 
 
-def work(trainer, quorum, step=0, token="ab" * 16, batch=BATCH):
-    board = trainer.attempt.board(quorum)
-    claim = Claim(step, token, digest(batch.to_bytes()), batch.n_samples, board=board)
-    return Work(claim, batch, quorum, nonce=3)
+def work(trainer, quorum, step=0, batch=BATCH):
+    version = Version(step, "ab" * 16)
+    return trainer.attempt.plan(version, batch, digest(batch.to_bytes()), quorum, nonce=3)
 
 
 def together(*trainers, step=0, healed=()):
@@ -188,13 +187,15 @@ def together(*trainers, step=0, healed=()):
     def one(rank, trainer):
         trainer.group.join(meeting, rank)
         trainer.steps_done.clear()
-        quorum = Quorum(len(trainers), rank, 1, healed=trainer in healed)
+        quorum = Quorum(
+            len(trainers), rank, 1, heal=Heal("peer", 0, 0, 0, 0) if trainer in healed else None
+        )
         try:
-            results[rank] = trainer.attempt.run(work(trainer, quorum, step))
+            results[rank] = trainer.window.run(work(trainer, quorum, step))
         except Killed:
             return
         if results[rank].committed:
-            trainer.attempt.apply()
+            trainer.window.outer_step()
 
     threads = [threading.Thread(target=one, args=pair) for pair in enumerate(trainers)]
     for thread in threads:
@@ -211,7 +212,7 @@ def assert_equal(a, b):
 
 def heal(joiner, donor):
     joiner.state.load_state_dict(copy.deepcopy(donor.state.state_dict()))
-    joiner.attempt.void()
+    joiner.window.reset()
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
@@ -219,14 +220,14 @@ def test_local_sgd_is_the_mean_of_the_groups_weighted_by_their_samples(fragments
     a, b = Trainer(num_fragments=fragments), Trainer(num_fragments=fragments)
     before = a.parameters()
     local = []
-    settle = WindowWork.settle
+    close = WindowWork.close
 
     def spy(window):  # what each group holds just before the outer step
-        local.append(([p.clone() for p in window._parameters], window.tally.done.copy()))
-        settle(window)
+        local.append(([p.clone() for p in window._parameters], window.totals.done.copy()))
+        close(window)
 
-    a.attempt._window.settle = lambda: spy(a.attempt._window)
-    b.attempt._window.settle = lambda: spy(b.attempt._window)
+    a.window._window.close = lambda: spy(a.window._window)
+    b.window._window.close = lambda: spy(b.window._window)
     results = together(a, b)
     assert [r.committed for r in results] == [True, True]
     assert [len(t.steps_done) for t in (a, b)] == [SYNC_STEPS, SYNC_STEPS]
@@ -262,7 +263,7 @@ def test_a_loss_at_inner_step_3_of_4_costs_the_lost_groups_work_alone():
     now = a.state.state_dict()
     assert_equal(now["parameters"], base["parameters"])
     assert_equal(now["optimizers"][0], base["optimizers"][0])
-    assert a.attempt._window.tally.done.sum() == BATCH.n_samples // 2
+    assert a.window._window.totals.done.sum() == BATCH.n_samples // 2
 
     (alone,) = together(a)
     assert alone.committed
@@ -285,7 +286,7 @@ def test_a_group_that_comes_back_in_the_middle_holds_the_base_and_does_what_is_l
     b.kill_at = 3
     together(a, b)
     back = Trainer()
-    heal(back, a)  # in the quorum, while the work of `a` lies on the shelf
+    heal(back, a)  # in the quorum, while the work of `a` is stashed
     results = together(a, back, healed=(back,))
     assert all(r.committed for r in results)
     assert len(a.steps_done) == len(back.steps_done) == 2  # half a share each
@@ -303,7 +304,7 @@ def test_after_a_sync_that_failed_nothing_is_done_again():
     assert a.steps_done == b.steps_done == []
 
 
-def test_groups_that_were_apart_void_what_both_did():
+def test_groups_that_were_apart_discard_what_both_did():
     a, b = Trainer(), Trainer()
     for t in (a, b):  # each alone does the whole window, none may commit
         t.group.should_commit = lambda local: False
@@ -312,7 +313,7 @@ def test_groups_that_were_apart_void_what_both_did():
     results = together(a, b)
     assert all(r.committed for r in results)
     assert a.steps_done == b.steps_done == []
-    assert a.attempt._window.tally.done.all() and not b.attempt._window.tally.done.any()
+    assert a.window._window.totals.done.all() and not b.window._window.totals.done.any()
     assert_equal(a.parameters(), b.parameters())
 
 
@@ -331,9 +332,9 @@ def test_one_group_on_another_history_refuses_before_any_inner_step():
     a.group.join(meeting, 0)
     b.group.join(meeting, 1)
     quorum = Quorum(2, 1, 1)
-    other = threading.Thread(target=b.attempt.abstain, args=(BATCH, quorum))
+    other = threading.Thread(target=b.window.abstain, args=(BATCH, quorum))
     other.start()
-    result = a.attempt.run(work(a, Quorum(2, 0, 1)))
+    result = a.window.run(work(a, Quorum(2, 0, 1)))
     other.join(WAIT_S)
     assert not result.committed and "abstained" in result.cause and a.steps_done == []
 
@@ -390,7 +391,7 @@ def test_one_bad_sample_costs_neither_work_nor_more_than_one_heal():
     results = together(a, b, step=4, healed=(first,))  # the other meets the sample now
     assert all(r.numeric and not r.committed for r in results)
     assert other.group.steps_set == [] and first.steps_done == []
-    left = np.flatnonzero(~other.attempt._window.tally.done)
+    left = np.flatnonzero(~other.window._window.totals.done)
     assert 3 in left and len(left) <= BATCH.n_samples // SYNC_STEPS
     a.poisoned = b.poisoned = set()
     assert all(r.committed for r in together(a, b, step=4))
@@ -405,9 +406,9 @@ def test_work_that_overflowed_is_given_up_also_when_nobody_else_is_there():
         with torch.no_grad():
             a.model[1].bias[0] = float("inf")
 
-    a.attempt._inner_update = overflow
+    a.window._inner_update = overflow
     assert together(a)[0].numeric
-    a.attempt._inner_update = update
+    a.window._inner_update = update
     assert together(a)[0].committed
     assert all(torch.isfinite(p).all() for p in a.parameters().values())
 
@@ -432,7 +433,7 @@ def test_parameters_that_overflow_in_an_inner_step_never_reach_the_others():
         with torch.no_grad():
             b.model[1].bias[0] = float("inf")
 
-    b.attempt._inner_update = overflow
+    b.window._inner_update = overflow
     results = together(a, b)
     assert all(r.numeric and not r.committed for r in results)
     assert all(
@@ -441,16 +442,14 @@ def test_parameters_that_overflow_in_an_inner_step_never_reach_the_others():
 
 
 def test_a_base_that_differs_is_found_before_it_is_committed():
-    a, b = (Trainer("diloco", outer_momentum=0.5) for _ in range(2))
-    for t in (a, b):
-        t.attempt._guards = Guards(hashed=t.attempt.equal_tensors)
+    a, b = (Trainer("diloco", hash_interval=1, outer_momentum=0.5) for _ in range(2))
     assert all(r.committed for r in together(a, b))  # unlike inner optimizers do not matter
     with torch.no_grad():
         b.model[1].bias[0] += 1e-6
     results = together(a, b, step=1)
     assert not any(r.committed for r in results)
-    assert [d.groups for d in results[0].differing] == [(1,)]
-    assert results[0].differing[0].name == "1.bias"
+    assert [d.groups for d in results[0].comparison.differences] == [(1,)]
+    assert results[0].comparison.differences[0].name == "1.bias"
 
 
 def test_an_inner_step_whose_tokens_are_all_masked_is_done_without_a_step():
@@ -458,13 +457,13 @@ def test_an_inner_step_whose_tokens_are_all_masked_is_done_without_a_step():
     masked = copy.deepcopy(BATCH)
     masked.arrays["weights"][:] = 0
     a.group.join(Meeting(1), 0)
-    result = a.attempt.run(work(a, Quorum(1, 0, 1), batch=masked))
+    result = a.window.run(work(a, Quorum(1, 0, 1), batch=masked))
     assert result.committed and a.steps_done == [] and result.outcome.loss == 0.0
 
 
-def test_a_window_that_is_long_for_the_quorum_is_told_once():
+def test_a_window_that_is_long_for_the_quorum_warns_once():
     (a,) = (Trainer(),)
-    a.group.config = SimpleNamespace(quorum_timeout_s=0)
+    a.group.config.quorum_timeout_s = 0
     together(a)
     together(a, step=1)
     warnings = [e for e in a.events.events if e["kind"] == Kind.WARN]
@@ -478,8 +477,8 @@ def test_inner_gradients_are_means_over_the_inner_step():
 
     def counting(rows):
         weights[len(a.steps_done)] += float(rows.labels_BSC[..., 1].sum())
-        return a.forward_backward(rows)
+        return Trainer.forward_backward(a, rows)
 
-    a.attempt._forward_backward = counting
+    a.forward_backward = counting
     together(a)
     assert weights == pytest.approx(1.0, rel=1e-5)

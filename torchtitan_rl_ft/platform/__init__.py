@@ -1,0 +1,1 @@
+"""Adapters for what torch, TorchTitan and SGLang lack: CPU support and loopback-only servers."""

@@ -24,7 +24,7 @@ def advertised_host() -> str:
 
 
 def on_one_host() -> bool:
-    """Whether this rank is known to its own group and to the others by loopback only."""
+    """Whether both its own group and the other groups reach this rank through loopback."""
     return {advertised_host(), os.environ.get("MASTER_ADDR")} <= {LOOPBACK, "localhost"}
 
 

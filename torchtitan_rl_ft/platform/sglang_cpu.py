@@ -7,10 +7,10 @@
 * SGLang spawns its scheduler and detokenizer, and each imports everything again: 19 of the 28 CPU
   seconds that one engine takes to start. Without CUDA there is no reason not to fork, so the
   server process imports once and its children are forked from it.
-* SGLang leaves a file in /dev/shm when it is killed; it goes into the engine's TMPDIR instead,
-  which its owner removes.
-* `--enable-deterministic-inference` is what makes SGLang honour a request's `sampling_seed`. It
-  is refused for the CPU's attention backend and installs Triton kernels; both are CUDA matters.
+* SGLang leaves a file in /dev/shm when it is killed. Here it goes into the engine's TMPDIR, which
+  is removed with the engine.
+* `--enable-deterministic-inference` makes SGLang honor a request's `sampling_seed`. SGLang
+  refuses it for the CPU's attention backend, and it installs Triton kernels. Both are patched out.
 * The `torch_native` attention backend loops over requests in Python. It is batched here.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
@@ -66,7 +66,7 @@ SHARED_PREFIX_TOKENS = 8
 """A shorter uncached common prefix is not worth another forward pass."""
 
 _libraries: list[Any] = []
-"""Op libraries that were defined; a definition goes when its object does."""
+"""Keeps op libraries alive, because torch drops an op when its library is collected."""
 
 
 def main(argv: Sequence[str]) -> None:
@@ -85,8 +85,8 @@ def main(argv: Sequence[str]) -> None:
     import sglang.srt.managers.scheduler
     import sglang.srt.models.registry  # noqa: F401
 
-    # SGLang collects garbage at every flush of its cache on a CPU: half a second of each install
-    # when what was imported is looked through.
+    # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported
+    # modules would add half a second to each weight update.
     gc.freeze()
     serve(argv)
 
@@ -110,7 +110,7 @@ def _fork_children() -> None:
 
 
 def _keep_out_of_shared_memory() -> None:
-    """Put the scheduler's load figures, a mapped file, into TMPDIR."""
+    """Put the scheduler's memory-mapped load statistics into TMPDIR."""
     import sglang.srt.managers.load_snapshot as load_snapshot
 
     path_for = load_snapshot.shm_path_for
@@ -137,12 +137,12 @@ def _load_only_needed_model(argv: Sequence[str]) -> None:
         for name, file in modules.items()
         if any(f"class {a}(" in file.read_text(errors="replace") for a in architectures)
     }
-    if needed:  # else: an unknown family, SGLang decides
+    if needed:  # for an unknown family, SGLang loads them all
         os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(sorted(set(modules) - needed))
 
 
 def _architectures(argv: Sequence[str]) -> list[str]:
-    """`architectures` of the model that `argv` names; empty when they cannot be told here."""
+    """`architectures` of the model that `argv` names; empty if its config is not readable."""
     words = [w for a in argv for w in a.split("=", 1)]
     for option in ("--model-path", "--model"):
         if option in words[:-1]:
@@ -249,8 +249,8 @@ def _prefill_shared_prefixes_once() -> None:
 def _allow_deterministic_sampling() -> None:
     """Accept the CPU's attention backend; leave out kernels that exist for CUDA only.
 
-    Per-request seeds then work. Results do not depend on the batch as far as the CPU's matrix
-    product does not: a token can differ where two candidates are equal to rounding.
+    Per-request seeds then work. The CPU's matrix product may still round differently in another
+    batch, so a token can differ where two candidates are almost equal.
     """
     import sglang.srt.batch_invariant_ops as batch_invariant_ops
     from sglang.srt.arg_groups import choices
@@ -308,5 +308,5 @@ def seed_hash(seed: Any, positions: Any, columns: Any) -> Any:
 
 if __name__ == "__main__":
     main(sys.argv[1:])
-elif __name__ == "__mp_main__":  # a child that was spawned after all
+elif __name__ == "__mp_main__":  # a child that was spawned instead of forked
     _stub_kernel_loader()

@@ -1,0 +1,15 @@
+"""TorchTitan's trainer in a torchft quorum. Start reading at loop.py.
+
+entry.py        the main function of one rank
+rl_trainer.py   the TorchTitan trainer: it builds the model and the parts of the loop
+loop.py         the training loop
+step/           the parts of one step: compute, prove, vote, recover, report
+losses/         policy losses and micro-batches
+replica/        one replica group in torchft: quorum, all-reduce, healing
+checkpoint/     saving and restoring
+publishing/     sending new weights to serving
+semi_sync/      LocalSGD and DiLoCo
+guards/         detection of anomalies and silent data corruption
+process/        the life cycle of a rank: standby, signals, in-process restart
+diagnostics/    profiler and flight recorder
+"""

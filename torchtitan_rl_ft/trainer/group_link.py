@@ -1,4 +1,4 @@
-"""One voice per replica group: rank 0 talks to the other roles, all ranks get its answer."""
+"""Communication inside a replica group: rank 0 calls other roles and shares the answers."""
 
 from __future__ import annotations
 
@@ -11,39 +11,32 @@ T = TypeVar("T")
 
 
 class PeerRankFailed(Exception):
-    """Rank 0 of this group could not get an answer; its error is the message."""
+    """A call failed on rank 0 of this group. The message is that error."""
 
 
 class GroupLink:
-    """Runs calls on rank 0 and shares value or error with every rank of the group."""
-
     def __init__(self) -> None:
         self._alone = not dist.is_initialized() or dist.get_world_size() == 1
         self.rank = 0 if self._alone else dist.get_rank()
         self.is_speaker = self.rank == 0
 
     def ask(self, call: Callable[[], T]) -> T:
-        """`call()` of rank 0, on all ranks. What it raises on rank 0, it raises there;
-        other ranks raise PeerRankFailed."""
+        """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
+        and the other ranks raise PeerRankFailed."""
         if self._alone:
             return call()
         if not self.is_speaker:
-            ok, value = self._share(None)
+            ok, value = self._broadcast(None)
             if not ok:
                 raise PeerRankFailed(value)
             return value
         try:
             value = call()
         except BaseException as e:
-            self._share((False, f"{type(e).__name__}: {e}"))
+            self._broadcast((False, f"{type(e).__name__}: {e}"))
             raise
-        self._share((True, value))
+        self._broadcast((True, value))
         return value
-
-    def tell(self, call: Callable[[], Any]) -> None:
-        """`call()` on rank 0 only; nobody waits for the answer."""
-        if self.is_speaker:
-            call()
 
     def gather(self, value: T) -> list[T]:
         """Every rank's `value`, by rank, on all ranks."""
@@ -54,11 +47,11 @@ class GroupLink:
         return values
 
     def all_agree(self, mine: bool) -> bool:
-        """Whether every rank of the group says so."""
+        """Whether `mine` is true on every rank."""
         return all(self.gather(mine))
 
     @staticmethod
-    def _share(value: Any) -> Any:
+    def _broadcast(value: Any) -> Any:
         box = [value]
         dist.broadcast_object_list(box, src=0)
         return box[0]

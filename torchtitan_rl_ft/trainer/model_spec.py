@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from torchtitan.models.qwen3 import Qwen3Model, parallelize_qwen3
 from torchtitan.models.qwen3 import model_registry as qwen3_registry
@@ -11,23 +10,16 @@ from torchtitan.protocols.model_spec import ModelSpec
 
 from torchtitan_rl_ft.models.families import FAMILIES, architecture_of
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
-from torchtitan_rl_ft.models.rope import rope_theta
 from torchtitan_rl_ft.models.titan import DecoderAdapter, model_config
 
-__all__ = ["ModelConfigError", "build_model_spec", "qwen3_from_hf", "read_hf_config", "rope_theta"]
-
-
-def qwen3_from_hf(hf: dict[str, Any]) -> Qwen3Model.Config:
-    """TorchTitan's Qwen3 decoder, set up for any supported family. Raises ModelConfigError."""
-    return model_config(architecture_of(hf))
+__all__ = ["ModelConfigError", "build_model_spec"]
 
 
 def build_model_spec(name: str, flavor: str, hf_assets_path: str) -> ModelSpec:
     """The model of `[model] name/flavor/hf_assets_path`. Raises ModelConfigError.
 
-    "tiny" and "hf" are read from the directory. A registry flavor is used as TorchTitan has it
-    when there is no directory (a check before the weights are there); where there is one, the
-    directory describes the model, and must agree with the flavor in size.
+    The directory's config.json describes the model, and a registry flavor must match it in size.
+    Without that file, as in a check before the download, a registry flavor is used as it is.
     """
     if name not in (*FAMILIES, "llama3") or (name != "qwen3" and flavor not in ("tiny", "hf")):
         raise ModelConfigError(
@@ -37,7 +29,7 @@ def build_model_spec(name: str, flavor: str, hf_assets_path: str) -> ModelSpec:
     directory = Path(hf_assets_path) if hf_assets_path else None
     if directory is not None and (directory / "config.json").exists():
         hf = read_hf_config(directory)
-        model, name = qwen3_from_hf(hf), hf["model_type"]
+        model, name = model_config(architecture_of(hf)), hf["model_type"]
         if flavor not in ("tiny", "hf"):
             _require_same_size(model, _registry_model(flavor), flavor, directory)
     elif flavor in ("tiny", "hf"):

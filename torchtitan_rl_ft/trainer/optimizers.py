@@ -1,4 +1,4 @@
-"""TorchTitan's optimizers, and plain SGD, the one that keeps no state between steps."""
+"""TorchTitan's optimizers, plus plain SGD, which keeps no state between steps."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ class RLOptimizers(OptimizersContainer):
 
 
 def _sgd(groups: list[dict[str, Any]], **kwargs: Any) -> Optimizer:
-    """Not fused, whatever `optimizer.implementation` is: PyTorch has no such SGD of sharded
-    tensors."""
+    """Never fused, because PyTorch has no fused SGD for sharded tensors."""
     unfused = [{**g, "fused": False, "foreach": True} if g.get("fused") else g for g in groups]
     return torch.optim.SGD(unfused, **kwargs)

@@ -1,7 +1,6 @@
-"""The RL trainer: TorchTitan's fault-tolerant trainer fed from the journal.
+"""TorchTitan's fault-tolerant trainer, fed from the journal.
 
-One call of `train_step` is one committed step, however many attempts it takes
-(trainer/loop.py). This class is what TorchTitan sees: config, components, hooks.
+This class owns the model and the optimizer, and builds the parts of the loop in trainer/loop.py.
 """
 
 from __future__ import annotations
@@ -11,21 +10,20 @@ import dataclasses
 import functools
 import json
 import logging
-import math
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import torch
-from torchtitan.components.dataloader import DataloaderExhaustedError
+from torch.distributed.elastic.multiprocessing.errors import record
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 
-from torchtitan_rl_ft.config.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.profile_steps import parse_steps
 from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -36,19 +34,18 @@ from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
-from torchtitan_rl_ft.rpc.client import RoleClient
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
 from torchtitan_rl_ft.trainer import watch
-from torchtitan_rl_ft.trainer.checkpoint import last_save
-from torchtitan_rl_ft.trainer.checkpoint.layout import group_layout, model_identity
+from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
+from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
-from torchtitan_rl_ft.trainer.checkpoint.saving import Saving
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
+from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.guards.numeric import guards_of, watch_of
-from torchtitan_rl_ft.trainer.loop import POLL_S, RunStopped, Seams, Stepper
+from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.loop import Loop
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import PackedRow
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
@@ -58,48 +55,32 @@ from torchtitan_rl_ft.trainer.losses.reference import (
     load_hf_weights,
 )
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.process.addresses import (
-    find_run,
-    require_roles,
-    role_url,
-    set_lighthouse,
-)
-from torchtitan_rl_ft.trainer.process.identity import (
-    PhaseClock,
-    SessionMember,
-    event_sink,
-    this_member,
-)
-from torchtitan_rl_ft.trainer.process.signals import ASK_TIMEOUT_S, STARTED_AGAIN, SignalWatch
-from torchtitan_rl_ft.trainer.process.standby import BUILT, Place, await_place, waits
-from torchtitan_rl_ft.trainer.publishing.publisher import (
-    LiveWeights,
-    PolicyPublisher,
-    PublishSettings,
-    make_publisher,
-)
+from torchtitan_rl_ft.trainer.process import addresses, identity, signals, standby
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
+from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
-from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import fragment_stream
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
-from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
-from torchtitan_rl_ft.trainer.step.attempt import Attempt, Parts, Placement
+from torchtitan_rl_ft.trainer.step.attempt import Attempt
+from torchtitan_rl_ft.trainer.step.ledger import POLL_S, GroupLedger
+from torchtitan_rl_ft.trainer.step.phases import PhaseClock
+from torchtitan_rl_ft.trainer.step.publish import WeightPublisher, build_transport
+from torchtitan_rl_ft.trainer.step.recovery import Recovery
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
-from torchtitan_rl_ft.trainer.train_state import Lineage
+from torchtitan_rl_ft.trainer.train_state import TrainState
 from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
+EXIT_DELAY_S = 2.0  # as in TorchTitan: rank 0 serves the store, so the other ranks finish first
+
 
 class RLFaultTolerantTrainer(FaultTolerantTrainer):
-    """Hooks into TorchTitan: `init_distributed`, `train`, `train_step`,
-    `should_continue_training`, `post_dataloading_process`, `state_dict`, `close`, and the
-    components that Config names."""
-
     @dataclass(kw_only=True, slots=True)
     class Config(FaultTolerantTrainer.Config):
+        # It has all the fields of TorchTitan's class, without deriving from it.
+        # pyrefly: ignore[bad-override]
         fault_tolerance: ReplicaGroup.Config = field(default_factory=ReplicaGroup.Config)
         dataloader: SealedBatchLoader.Config = field(default_factory=SealedBatchLoader.Config)
         checkpoint: RLCheckpointManager.Config = field(default_factory=RLCheckpointManager.Config)
@@ -113,25 +94,20 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     checkpointer: RLCheckpointManager
 
     def __init__(self, config: Config) -> None:
-        self.run_folder = find_run(config.dump_folder)
-        if ATTEMPT_ENV not in os.environ:  # started by hand: nobody is about to start them
-            require_roles(self.run_folder, roles_of_trainers(config.rollout))
-        self._token = self.run_folder.token()
-        if config.recovery.exit_signal_handler and not waits():
-            self._watch_signals(config.fault_tolerance.replica_id)
+        self._cleanup = contextlib.ExitStack()
+        self.run_folder = addresses.find_run(config.dump_folder, config.rollout)
+        if not standby.is_standby():
+            self._handle_signals(config)
         if config.fault_tolerance.enable:
-            set_lighthouse(self.run_folder)
-        self.lineage = Lineage()
-        method = config.fault_tolerance.semi_sync_method
-        # TorchTitan would wrap the model in torchft's own DiLoCo or LocalSGD.
-        group = dataclasses.replace(config.fault_tolerance, semi_sync_method=None)
-        # The rollout role writes for the run as a whole (reports/metric_sinks.py).
+            addresses.set_lighthouse(self.run_folder)
+        self.train_state = TrainState()
+        # The rollout role writes to TensorBoard and W&B for the whole run.
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
-        config = without_needless_fsdp(config)
-        super().__init__(dataclasses.replace(config, fault_tolerance=group, metrics=metrics))
+        super().__init__(dataclasses.replace(without_needless_fsdp(config), metrics=metrics))
+        self._cleanup.callback(self.ft_manager.leave)
         torchtitan_cpu.prepare_model(self.model_parts)
         self._outer = None
-        if method is not None:
+        if (method := config.fault_tolerance.semi_sync_method) is not None:
             self._outer = outer_optimizer(self.model_parts, method, config.fault_tolerance)
         self.state = LiveState(
             self.model_parts,
@@ -140,80 +116,154 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self,
             outer=self._outer.tensors if self._outer else dict,
         )
-        self._window: WindowAttempt | None = None
-        self.stopped: RunStopped | None = None
         self.link = GroupLink()
         self._adapter = self._build_adapter()
         self._reference = self._build_reference() if config.rl.kl_coef > 0 else None
-        if (place := await_place(BUILT)) is not None:
-            self._take_place(place)
-        self.stepper = self._build_stepper()
-        self._bind_checkpoints()
 
-    # Set-up -----------------------------------------------------------------------------
+        # A standby waits here. Everything below depends on the replica id.
+        if (promotion := standby.wait_for_promotion(standby.BUILT)) is not None:
+            self.config.fault_tolerance.replica_id = promotion.replica_id
+            self.ft_manager.set_replica_id(promotion.replica_id)
+            self._handle_signals(self.config)
+        self.loop = self._build_loop(self._connect())
+        self._bind_checkpoints()
+        self._timeouts_shortened = False
+
+    # Construction -----------------------------------------------------------------------
 
     def init_distributed(self) -> ParallelDims:
         parallel_dims = super().init_distributed()
-        # TorchTitan's fault-tolerant trainer predates this call of the base trainer.
+        # TorchTitan's base trainer makes this call, and its fault-tolerant trainer does not.
         dist_utils.set_spmd_backend(self.config.parallelism.spmd_backend)
         return parallel_dims
 
-    def _take_place(self, place: Place) -> None:
-        """Be the group that this standby replaces."""
-        self.config.fault_tolerance.replica_id = place.replica_id
-        self.ft_manager.take_place(place.replica_id)
-        if self.config.recovery.exit_signal_handler:
-            self._watch_signals(place.replica_id)
+    def _handle_signals(self, config: Config) -> None:
+        if not config.recovery.exit_signal_handler:
+            return
+        member = identity.this_member(config.fault_tolerance.replica_id)
+        client = LedgerClient(addresses.role_client(self.run_folder, "rollout"), member)
+        reason = f"SIGTERM to trainer-{member.replica_id} (rank {os.environ.get('RANK', '0')})"
+        handler = signals.SignalWatch(lambda: client.ask_exit(reason, signals.ASK_TIMEOUT_S))
+        self._cleanup.callback(handler.close)
 
-    def _build_stepper(self) -> Stepper:
-        config = self.config
-        member = this_member(config.fault_tolerance.replica_id)
-        self.events = event_sink(self.run_folder, member.replica_id, speaks=self.link.is_speaker)
-        self.clock = PhaseClock(self.events, watch.begin(self.run_folder.phases))
+    def _build_adapter(self) -> Any:
+        spec = self.config.model_spec
+        assert spec is not None and spec.state_dict_adapter is not None
+        return spec.state_dict_adapter(self.model_config, self.config.hf_assets_path)
+
+    def _build_reference(self) -> ReferencePolicy:
+        model = build_reference(self.config, self.model_config, self.parallel_dims, self.device)
+        directory = self.config.rl.kl_reference or self.config.hf_assets_path
+        load_hf_weights([model], self._adapter, directory)
+        return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
+
+    def _connect(self) -> GroupLedger:
+        """Connect this rank to the event log, the hang detector, serving and the ledger."""
+        config, run = self.config, self.run_folder
+        member = identity.this_member(self.ft_manager.replica_id)
+        self.events = identity.event_sink(run, member.replica_id)
+        self._heartbeat = LiveBeats(LedgerClient(addresses.role_client(run, "rollout"), member))
+        phases = PhaseClock(self.train_state, self.events, watch.begin(run.phases), self._heartbeat)
         watch.arm(watch.limits_of(config.recovery, config.fault_tolerance))
-        self._beats = LiveBeats(LedgerClient(self._client("rollout"), member))
-        SessionMember(self._client("serving"), member).announce()
-        self._flight = flight_record.of_group(
-            config.comm,
-            self.run_folder.path,
-            member.replica_id,
-            lambda: self.ft_manager.quorum_id,
+        identity.register_with_serving(addresses.role_client(run, "serving"), member)
+        self._flight = flight_record.from_config(
+            config.comm, run.path, member.replica_id, lambda: self.ft_manager.quorum_id
         )
         self._profiles = StepProfiles(
-            self.run_folder.profiles,
-            parse_steps(Resolved.read(self.run_folder.path).sections.observability.profile_steps),
-            f"trainer-{member.replica_id}.{os.environ.get('RANK', '0')}",
+            run.profiles,
+            parse_steps(Resolved.read(run.path).sections.observability.profile_steps),
+            identity.rank_name(member.replica_id),
             self.events,
-            lambda phase: self.stepper.enter(phase),
+            phases.enter,
         )
-        self._publisher = self._build_publisher()
-        seams = Seams(
-            group=self.ft_manager,
+        return GroupLedger(
+            client=LedgerClient(addresses.role_client(run, "rollout", fail_with_job=True), member),
             link=self.link,
-            ledger=LedgerClient(self._client_until_failure("rollout"), member),
-            beats=self._beats,
-            attempt=self._build_attempt(),
-            publisher=self._publisher,
-            clock=self.clock,
+            state=self.train_state,
+            phases=phases,
             events=self.events,
-            model=self,
-            numbers=watch_of(
-                config.recovery,
-                self._placement,
-                self._guards.rerun,
-                self.model_parts,
-                self.events,
-            ),
-            train_dumps=self._build_train_dumps(),
-            heal_warn_share=config.fault_tolerance.heal_warn_share,
-            flight=self._flight,
-        )
-        return Stepper(
-            seams,
-            self.lineage,
-            max_refusals=config.fault_tolerance.max_commit_retries,
             batch_wait_timeout_s=config.recovery.batch_wait_timeout_s,
             poll_s=min(POLL_S, config.comm.train_timeout_seconds / 3),
+        )
+
+    def _build_loop(self, ledger: GroupLedger) -> Loop:
+        config, run = self.config, self.run_folder
+        transport = build_transport(
+            config.rollout,
+            self.model_parts,
+            self._adapter,
+            self.link,
+            run,
+            assets=Path(config.hf_assets_path),
+            replica_id=self.ft_manager.replica_id,
+            sync=config.rl.mode == "sync",
+        )
+        publisher = WeightPublisher(transport, ledger)
+        self._cleanup.callback(publisher.close)
+        attempt = self._build_attempt(ledger.phases)
+        window = dumps = None
+        if self._outer is not None:
+            window = WindowAttempt(
+                attempt,
+                link=self.link,
+                outer=self._outer,
+                inner_update=self.optimizers.step,
+                optimizer_tensors=self.state.optimizer_tensors,
+                events=self.events,
+            )
+        if (template := config.rollout.save_debug_train_data) and self.link.is_speaker:
+            dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events)
+        return Loop(
+            trainer=self,
+            state=self.train_state,
+            ledger=ledger,
+            recovery=Recovery(
+                restore=self.restore,
+                state=self.train_state,
+                group=self.ft_manager,
+                link=self.link,
+                ledger=ledger,
+                guards=attempt.guards,
+                phases=ledger.phases,
+                events=self.events,
+                flight=self._flight,
+            ),
+            attempt=attempt,
+            guards=attempt.guards,
+            publisher=publisher,
+            phases=ledger.phases,
+            window=window,
+            dumps=dumps,
+        )
+
+    def _build_attempt(self, phases: PhaseClock) -> Attempt:
+        config, dp = self.config, DataParallel()
+        if self.parallel_dims.dp_enabled:
+            mesh = self.parallel_dims.get_mesh("batch")
+            dp = DataParallel(mesh.get_local_rank(), mesh.size(), mesh.get_group())
+        batcher = MicroBatcher(
+            rows=config.training.local_batch_size,
+            seq_len=config.training.seq_len,
+            # CUDA graphs and compiled code need one shape; eager code is faster on short rows.
+            fixed=config.compile.enable or not config.training.disable_cuda_graphs,
+            # Selecting answer positions needs a whole row in a plain tensor, and dynamic shapes.
+            packed=config.parallelism.spmd_backend == "spmd_types"
+            and not config.debug.spmd_typechecking
+            and not self.parallel_dims.cp_enabled
+            and config.training.disable_cuda_graphs,
+        )
+        assert isinstance(self.loss_fn, PolicyLoss)
+        return Attempt(
+            model=self,
+            parameters=self._parameters(),
+            loss=self.loss_fn,
+            batcher=batcher,
+            group=self.ft_manager,
+            dp=dp,
+            guards=NumericGuards(
+                config.recovery, dp, self.model_parts, self._replicated_tensors, self.events
+            ),
+            phases=phases,
         )
 
     def _bind_checkpoints(self) -> None:
@@ -222,263 +272,122 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.checkpointer.leave_out(OPTIMIZER)
         if self._outer is not None and self._outer.has_state:
             self.checkpointer.add_part("outer_optimizer", self._outer)
-        self._saving = Saving(
-            stepper=self.stepper,
-            lineage=self.lineage,
-            link=self.link,
+        self._coordinator = LedgerCoordinator(
+            ledger=self.loop.ledger,
             parameters=self._parameters(),
             reseed=self.seed_step,
-            model=model_identity(config),
-            layout=group_layout(config, self.parallel_dims),
-            events=self.events,
+            model=model_id(config),
+            layout=layout_of(config, self.parallel_dims, config.fault_tolerance.replica_groups),
         )
         self.checkpointer.bind(
-            self._saving,
+            self._coordinator,
             self.link,
             RandomState(self.link.rank, self.device),
             saves_last=not config.recovery.disable_last_saving,
         )
 
-    def _watch_signals(self, replica_id: int) -> None:
-        client = LedgerClient(self._client("rollout"), this_member(replica_id))
-        reason = f"SIGTERM to trainer-{replica_id} (rank {os.environ.get('RANK', '0')})"
-        self._signals = SignalWatch(lambda: client.ask_exit(reason, ASK_TIMEOUT_S))
-
-    def _build_train_dumps(self) -> TrainDumps | None:
-        template = self.config.rollout.save_debug_train_data
-        if not template:
-            return None
-        return TrainDumps(template, self.run_folder.path, self.config.loss.ratio_cap, self.events)
-
-    def _client(self, role: str) -> RoleClient:
-        return RoleClient(role, lambda: role_url(self.run_folder, role), self._token)
-
-    def _client_until_failure(self, role: str) -> RoleClient:
-        return RoleClient(role, lambda: last_save.url_of(self.run_folder, role), self._token)
-
-    def _build_attempt(self) -> Attempt:
-        config = self.config
-        mesh = self.parallel_dims.get_mesh("batch") if self.parallel_dims.dp_enabled else None
-        self._placement = Placement(
-            rank=mesh.get_local_rank() if mesh is not None else 0,
-            degree=mesh.size() if mesh is not None else 1,
-            group=mesh.get_group() if mesh is not None else None,
-        )
-        self._guards = guards_of(config.recovery, self._placement.degree, self._equal_tensors)
-        assert isinstance(self.loss_fn, PolicyLoss)
-        parts = Parts(
-            group=self.ft_manager,
-            placement=self._placement,
-            parameters=self._parameters(),
-            loss=self.loss_fn,
-            forward_backward=self._forward_backward,
-            clip=self._clip,
-            enter=lambda phase: self.stepper.enter(phase),
-            rows=config.training.local_batch_size,
-            seq_len=config.training.seq_len,
-            # Graph capture and compiled code want one shape; eager code is faster on short rows.
-            fixed_rows=config.compile.enable or not config.training.disable_cuda_graphs,
-            guards=self._guards,
-            packed=self._can_pack(),
-        )
-        if self._outer is None:
-            return Attempt(parts, reseed=self.seed_step)
-        self._window = WindowAttempt(
-            parts,
-            link=self.link,
-            work=WindowWork(parts.parameters, self.state.optimizer_tensors),
-            outer=self._outer,
-            norm=lambda: self._clip(math.inf),
-            inner_update=self.optimizers.step,
-            discard=self.discard,
-            seed=self.seed_step,
-            sync_steps=config.fault_tolerance.sync_steps,
-            events=self.events,
-            quantize=config.fault_tolerance.should_quantize,
-            stream=fragment_stream(parts.parameters, self._outer, config.fault_tolerance),
-        )
-        return self._window
-
-    def _can_pack(self) -> bool:
-        """Selecting answer positions needs a whole row in a plain tensor, and dynamic shapes."""
-        config = self.config
-        return (
-            config.parallelism.spmd_backend == "spmd_types"
-            and not config.debug.spmd_typechecking
-            and not self.parallel_dims.cp_enabled
-            and config.training.disable_cuda_graphs
-        )
-
-    def _equal_tensors(self) -> dict[str, torch.Tensor]:
-        return self.state.tensors() if self._window is None else self._window.equal_tensors()
-
-    def _build_adapter(self) -> Any:
-        spec = self.config.model_spec
-        assert spec is not None and spec.state_dict_adapter is not None
-        return spec.state_dict_adapter(self.model_config, self.config.hf_assets_path)
-
-    def _build_publisher(self) -> PolicyPublisher:
-        rollout = self.config.rollout
-        settings = PublishSettings(
-            transport=rollout.weight_transport,
-            assets=Path(self.config.hf_assets_path),
-            buffer_bytes=rollout.publish_buffer_mb * 2**20,
-            replica_id=self.config.fault_tolerance.replica_id,
-            sync=self.config.rl.mode == "sync",
-        )
-        weights = LiveWeights(self.model_parts, self._adapter)
-        serving = self._client_until_failure("serving")
-        return make_publisher(settings, weights, serving, self.link, self.run_folder)
-
-    def _build_reference(self) -> ReferencePolicy:
-        model = build_reference(self.config, self.model_config, self.parallel_dims, self.device)
-        directory = self.config.rl.kl_reference or self.config.hf_assets_path
-        load_hf_weights([model], self._adapter, directory)
-        return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
-
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [p for part in self.model_parts for p in part.parameters() if p.requires_grad]
 
-    # The run ----------------------------------------------------------------------------
+    def _replicated_tensors(self) -> dict[str, torch.Tensor]:
+        return self.loop.window.replicated_tensors() if self.loop.window else self.state.tensors()
+
+    # Start and end of the run -----------------------------------------------------------
 
     def train(self) -> None:
-        """Train until the ledger says stop. Raises SystemExit when the run has failed."""
-        self.stepper.attach()
-        trim_heap()  # of the buffers that initialisation and loading used
-        lineage = self.lineage
-        self.ft_manager.while_waiting = lambda: last_save.raise_if_job_failed(self.run_folder)
-        self.ft_manager.join(self.state, self._token, lineage.step, lineage.batches_committed)
-        self.link.tell(lambda: self._beats.start(self.lineage.state, self.clock.phase))
+        """Train until the ledger ends the run. Raises SystemExit if it failed or is requeued."""
+        self.loop.recovery.attach()
+        trim_heap()  # initialization and loading have freed large buffers
+        state = self.train_state
+        self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
+        self.ft_manager.join(
+            self.state, self.run_folder.token(), state.step, state.batches_committed
+        )
+        if self.link.is_speaker:
+            self._heartbeat.start(state.version, self.loop.phases.phase)
         try:
-            with self._flight.kept() if self._flight else contextlib.nullcontext():
-                super().train()
+            with self._flight.recording() if self._flight else contextlib.nullcontext():
+                stopped = self._run_loop()
+                assert stopped is not None  # @record returns None after SystemExit(0)
         except Exception as e:
-            if last_save.leaves_state_intact(e):
+            if leaves_state_intact(e):
                 self._save_after_failure()
             raise
         finally:
-            self._beats.stop()
-        assert self.stopped is not None
-        logger.info("Run is over (%s): %s", self.stopped.outcome, self.stopped)
-        if self.stopped.outcome == "failed":
+            self._heartbeat.stop()
+        logger.info("Run is over (%s): %s", stopped.outcome, stopped)
+        if stopped.outcome == "failed":
             raise SystemExit(ExitCode.FAILED)
-        if self.stopped.outcome in STARTED_AGAIN:
+        if stopped.outcome in (REQUEUE, LEFT):
             self.close()
             raise SystemExit(ExitCode.REQUEUE)
 
-    def should_continue_training(self) -> bool:
-        """Until the ledger says stop: after the last step there may be a policy to publish."""
-        return self.stopped is None
+    @record
+    def _run_loop(self) -> RunStopped:
+        logger.info("Training starts at step %d", self.step + 1)
+        with self.config.profiler.build(
+            global_step=self.step,
+            base_folder=self.config.dump_folder,
+            leaf_folder=f"replica_{self.ft_manager.replica_id}" if self.ft_manager.enabled else "",
+        ) as self._profiler:
+            stopped = self.loop.run(self.batch_generator(self.dataloader))
+            self._leave(stopped.outcome)
+        if self.link.is_speaker:
+            time.sleep(EXIT_DELAY_S)
+        return stopped
 
-    def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """Returns when one more step is committed; `self.step` is then that step."""
-        try:
-            with self._profiles.around(self.lineage.step + 1):
-                self.stepper.step()
-        except RunStopped as e:
-            self.stopped = e
-            self.step = self.lineage.step
-            # Peers would wait a heartbeat timeout for a group that sleeps in the quorum.
-            self.ft_manager.leave()
-            if e.outcome == "failed":
-                self._save_after_failure()
-            self.checkpointer.finish(wait=True)
-            early = e.outcome == REQUEUE or self.step < self.config.training.steps
-            if early and e.outcome not in ("failed", LEFT) and self.step > 0:
-                self.checkpointer.save_for_exit(self.step)
-            # The base loop's way to end before the last step.
-            raise DataloaderExhaustedError from e
-        self._shorten_timeouts()
+    def _leave(self, outcome: str) -> None:
+        """Leave the quorum, and save the last commit if the run will be resumed."""
+        self._copy_counters()
+        self.ft_manager.leave()  # first, or peers would wait for this group's heartbeat to time out
+        if outcome == "failed":
+            self._save_after_failure()
+        self.checkpointer.finish(wait=True)
+        early = outcome == REQUEUE or self.step < self.config.training.steps
+        if early and outcome not in ("failed", LEFT) and self.step > 0:
+            self.checkpointer.save_for_exit(self.step)
 
     def _save_after_failure(self) -> None:
         self.ft_manager.leave()
-        last_save.save_after_failure(
-            self.checkpointer,
-            self._saving,
-            self.config.fault_tolerance.replica_id,
-            self.config.recovery.batch_wait_timeout_s,
-        )
+        wait_s = self.config.recovery.batch_wait_timeout_s
+        save_after_failure(self.checkpointer, self._coordinator, self.ft_manager.replica_id, wait_s)
 
-    _timeouts_shortened = False
+    def close(self) -> None:
+        self._cleanup.close()
+        super().close()
 
-    def _shorten_timeouts(self) -> None:
-        """Shorten the timeout of this group's collectives after this process's first step; the
-        base trainer does it at step 1 only, so never in a resumed run."""
-        if not self._timeouts_shortened and self.lineage.step != 1:
-            dist_utils.set_pg_timeouts(
-                timeout=timedelta(seconds=self.config.comm.train_timeout_seconds),
-                parallel_dims=self.parallel_dims,
-            )
-        self._timeouts_shortened = True
+    # Called by the loop -----------------------------------------------------------------
 
-    # What the stepper does to the model (stepper.Model) ---------------------------------
+    def should_continue_training(self) -> bool:
+        """The ledger ends the run: after the last step there may still be a policy to publish."""
+        return True
 
-    def restore(self, checkpoint: CheckpointRef | None) -> None:
-        """Raises CheckpointDamaged, CheckpointUnusable, FileNotFoundError; RuntimeError when the
-        checkpoint is of another history."""
-        if checkpoint is None:
-            self._load_initial_weights()
-            self.state.reset_optimizer()
-            self.load_progress(Lineage().to_json())
-        else:
-            self.checkpointer.restore(self.run_folder.path / checkpoint.path)
-            if self.lineage.state != Version(checkpoint.step, checkpoint.token):
-                raise RuntimeError(
-                    f"checkpoint {checkpoint.path} holds {self.lineage.state}, the ledger "
-                    f"expects step {checkpoint.step}, token {checkpoint.token}"
-                )
-        self._write_learning_rates()
-        self._follow_lineage()
+    @contextlib.contextmanager
+    def around_step(self) -> Generator[None]:
+        """The housekeeping of TorchTitan's own loop."""
+        self.step += 1
+        self.gc_handler.run(self.step)
+        yield
+        if self.config.validator.enable and self.validator.should_validate(self.step):
+            self.validator.validate(self.model_parts, self.step)
+        self._profiler.step()
 
-    def _load_initial_weights(self) -> None:
-        """From `checkpoint.initial_load_path` where it is set, else from the model directory,
-        also with checkpoints switched off: all groups start from the same file."""
-        if self.checkpointer.enable and self.config.checkpoint.initial_load_path:
-            self.checkpointer.load_initial()
-        else:
-            load_hf_weights(self.model_parts, self._adapter, self.config.hf_assets_path)
-
-    def _write_learning_rates(self) -> None:
-        """A restored scheduler does not touch the optimizer's param groups by itself."""
-        for scheduler in self.lr_schedulers:
-            rates = scheduler.get_last_lr()
-            for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
-                group["lr"] = rate
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        """Commit one more step; `self.step` is then that step. Raises RunStopped."""
+        with self._profiles.around(self.train_state.step + 1):
+            self.loop.step()
+        if not self._timeouts_shortened:  # lazy initialization and compilation are over
+            self._timeouts_shortened = True
+            timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
+            dist_utils.set_pg_timeouts(timeout=timeout, parallel_dims=self.parallel_dims)
 
     def seed_step(self, inner_step: int = 0) -> None:
-        """A retried or replayed step draws the same numbers, in whatever process."""
-        seed_all(self.config.debug.seed or 0, self.lineage.step, self._placement.rank, inner_step)
+        """Seed all generators, so that a retried step draws the same numbers in any process."""
+        rank = self.loop.attempt.dp.rank
+        seed_all(self.config.debug.seed or 0, self.train_state.step, rank, inner_step)
 
-    def update(self) -> dict[str, float]:
-        rates = self.lr_schedulers.get_metrics()
-        self.checkpointer.maybe_wait_for_staging()
-        if self._window is not None:
-            self._window.apply()
-        else:
-            self.optimizers.step()
-        self.lr_schedulers.step()
-        self.optimizers.zero_grad()
-        return rates
-
-    def discard(self) -> None:
-        self.optimizers.zero_grad()
-
-    def committed(self, metrics: dict[str, float]) -> None:
-        self._follow_lineage()
-        if self.metrics_processor.should_log(self.step):
-            self.metrics_processor.ntokens_since_last_log += int(metrics["trained_tokens"])
-            self.metrics_processor.data_loading_times.append(metrics["time/wait_batch_s"])
-            self.metrics_processor.log(
-                self.step, metrics["loss"], metrics["loss"], metrics["grad_norm"], {}
-            )
-
-    def _follow_lineage(self) -> None:
-        """TorchTitan's own counters."""
-        self.step, self.ntokens_seen = self.lineage.step, self.lineage.tokens_seen
-
-    # Computation ------------------------------------------------------------------------
-
-    def _forward_backward(self, rows: MicroBatch) -> torch.Tensor:
+    def forward_backward(self, rows: MicroBatch) -> torch.Tensor:
+        """Accumulate the gradients of one micro-batch and return its loss."""
         labels = self._reference.fill(rows) if self._reference else rows.labels_BSC
         if isinstance(rows, PackedRow):
             with self.train_context():
@@ -489,7 +398,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return self.forward_backward_step(
             input_dict={"input": rows.input_BS.to(self.device), "positions": positions},
             labels=labels.to(self.device),
-            # The loss weights divide by the global batch already.
+            # The loss weights already divide by the global batch.
             global_valid_tokens=torch.ones((), device=self.device),
         )
 
@@ -497,11 +406,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self, input_dict: dict[str, torch.Tensor], labels: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, dict[str, Any]]:
         processed = super().post_dataloading_process(input_dict, labels)
-        # Tokens count once, when their step is committed.
-        self.ntokens_seen = self.lineage.tokens_seen
+        self.ntokens_seen = self.train_state.tokens_seen  # tokens count when their step commits
         return processed
 
-    def _clip(self, max_norm: float | None = None) -> torch.Tensor:
+    def clip_grad_norm(self, max_norm: float | None = None) -> torch.Tensor:
         return dist_utils.clip_grad_norm_(
             self._parameters(),
             self.config.training.max_norm if max_norm is None else max_norm,
@@ -510,34 +418,83 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             ep_enabled=self.parallel_dims.ep_enabled,
         )
 
-    # State that healing and checkpoints carry beside tensors ------------------------------
+    def discard(self) -> None:
+        """Drop the gradients."""
+        self.optimizers.zero_grad()
+
+    def update(self) -> dict[str, float]:
+        """Step the optimizer and the scheduler. Returns the learning rates that were used."""
+        rates = self.lr_schedulers.get_metrics()
+        self.checkpointer.maybe_wait_for_staging()
+        if self.loop.window is not None:
+            self.loop.window.outer_step()
+        else:
+            self.optimizers.step()
+        self.lr_schedulers.step()
+        self.optimizers.zero_grad()
+        return rates
+
+    def committed(self, metrics: dict[str, float]) -> None:
+        """Log a committed step."""
+        self._copy_counters()
+        if self.metrics_processor.should_log(self.step):
+            self.metrics_processor.ntokens_since_last_log += int(metrics["trained_tokens"])
+            self.metrics_processor.data_loading_times.append(metrics["time/wait_batch_s"])
+            self.metrics_processor.log(
+                self.step, metrics["loss"], metrics["loss"], metrics["grad_norm"], {}
+            )
+
+    def save_if_due(self) -> None:
+        self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
+
+    # Restoring and healing --------------------------------------------------------------
+
+    def restore(self, checkpoint: CheckpointRef | None) -> None:
+        """Load a checkpoint, or the initial weights if it is None.
+
+        Raises CheckpointDamaged, CheckpointUnusable, FileNotFoundError, or RuntimeError if the
+        checkpoint belongs to another history.
+        """
+        if checkpoint is None:
+            # All groups load the same file, even when checkpointing is disabled.
+            if self.checkpointer.enable and self.config.checkpoint.initial_load_path:
+                self.checkpointer.load_initial()
+            else:
+                load_hf_weights(self.model_parts, self._adapter, self.config.hf_assets_path)
+            self.state.reset_optimizer()
+            self.load_progress(TrainState().to_json())
+        else:
+            self.checkpointer.restore(self.run_folder.path / checkpoint.path)
+            found, expected = self.train_state.version, Version(checkpoint.step, checkpoint.token)
+            if found != expected:
+                raise RuntimeError(
+                    f"checkpoint {checkpoint.path} holds {found}, but the ledger expects {expected}"
+                )
+        # Loading a scheduler does not update the learning rates of its optimizer.
+        for scheduler in self.lr_schedulers:
+            rates = scheduler.get_last_lr()
+            for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
+                group["lr"] = rate
 
     def progress(self) -> dict[str, Any]:
-        return self.lineage.to_json()
+        return self.train_state.to_json()
 
     def load_progress(self, progress: dict[str, Any]) -> None:
-        self.lineage.load(progress)
-        self._follow_lineage()
-        if self._window is not None:
-            self._window.void()
+        self.train_state.load(progress)
+        self._copy_counters()
+        if self.loop.window is not None:
+            self.loop.window.reset()
 
     def state_dict(self) -> dict[str, Any]:
-        # One string: a checkpoint flattens nested values, and asks for the keys of today.
+        # One string, because DCP flattens nested values and loads only the keys that exist.
         return {"progress": json.dumps(self.progress())}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self.load_progress(json.loads(state_dict["progress"]))
 
-    def close(self) -> None:
-        if hasattr(self, "_signals"):
-            self._signals.close()
-        if hasattr(self, "_beats"):
-            self._beats.stop()
-        if hasattr(self, "_publisher"):
-            self._publisher.close()
-        if hasattr(self, "ft_manager"):
-            self.ft_manager.leave()
-        super().close()
+    def _copy_counters(self) -> None:
+        """Update TorchTitan's own counters."""
+        self.step, self.ntokens_seen = self.train_state.step, self.train_state.tokens_seen
 
 
 def without_needless_fsdp(config: RLFaultTolerantTrainer.Config) -> RLFaultTolerantTrainer.Config:

@@ -1,4 +1,4 @@
-"""The data loader seam of TorchTitan, for a trainer whose data comes sealed from the journal."""
+"""A placeholder for the data loader that TorchTitan requires."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from torchtitan.components.dataloader import BaseDataLoader
 
 
 class SealedBatchLoader(BaseDataLoader):
-    """Yields nothing: batches are asked for step by step, and the data cursor is the ledger's,
-    so there is no loader state to save, to shard or to lose."""
+    """Yields nothing and has no state. The loop fetches each batch from the journal, which also
+    owns the data position."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):

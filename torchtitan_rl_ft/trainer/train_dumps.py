@@ -1,8 +1,7 @@
-"""Train dumps: what was trained, sample by sample, beside the rollout dump of the same step.
+"""Train dumps: the per-sample numbers of a step, saved next to its rollout dump.
 
-Every group holds the numbers of all samples, because they are summed over the groups with the
-proof of the step. Each writes the file before it reports the commit, unless it is there already,
-so a file is missing only when nobody has committed.
+Every group has the numbers of all samples, because they travel in the coverage vector. Each group
+writes the file before it reports the commit, unless it exists, so every committed step has one.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ from torchtitan_rl_ft.trainer.losses.policy_loss import MAX_LOG_RATIO
 
 KIND = "train"
 COPIED = ("group_ids", "sample_offsets", "prompt_lens", "advantages", "loss_mask", "weights")
-"""Arrays taken over from the batch."""
+"""The arrays that are copied from the batch."""
 
 
 @dataclass(frozen=True)
 class TrainDump:
-    """`arrays`: COPIED as in the batch, and
+    """`token` is the history id of the commit. `arrays` holds the COPIED arrays and:
 
-    `index` int64 [N]: the sample's place in the rollout dump of this step;
-    `policy_logprobs`, `behaviour_logprobs`, `ratio` float32 [T]: of the policy that was trained, of
-    the engine, and their truncated importance ratio; 0 where the token is not trained.
+    `index` int64 [N]: the sample's index in the rollout dump of this step;
+    `policy_logprobs`, `behaviour_logprobs`, `ratio` float32 [T]: the log-probs of the trainer and
+    of the engine, and their truncated importance ratio; 0 for tokens that are not trained.
     """
 
     step: int
@@ -54,7 +53,7 @@ def load_train_dump(path: Path) -> TrainDump:
             head["rollout_id"], head["token"], head["batch_digest"], head["metrics"], arrays
         )
     except KeyError as e:
-        raise DumpInvalid(f"{path} is no whole dump: it lacks {e}") from e
+        raise DumpInvalid(f"{path} is an incomplete dump: it has no {e}") from e
 
 
 class TrainDumps:
@@ -73,9 +72,9 @@ class TrainDumps:
         logprobs: np.ndarray,
         metrics: dict[str, float],
     ) -> None:
-        """`logprobs` [T] are the policy's. A disk error is told and training goes on."""
+        """`logprobs` [T] are the policy's. A disk error is only a warning."""
         path = dump_path(self._template, self._run_folder, record.step)
-        if _token_in(path) == record.token:
+        if _history_id_in(path) == record.token:
             return
         head = {
             "rollout_id": record.step,
@@ -90,7 +89,7 @@ class TrainDumps:
             self._events.emit(Kind.WARN, cause=str(e), step=record.step)
 
 
-def _token_in(path: Path) -> str | None:
+def _history_id_in(path: Path) -> str | None:
     try:
         return read_head(path, KIND).get("token")
     except DumpInvalid:

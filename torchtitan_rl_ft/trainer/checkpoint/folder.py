@@ -1,4 +1,4 @@
-"""The checkpoint folder as a rank sees it: the same for all, and used under locks."""
+"""The checkpoint folder: a check that all ranks share it, a write lock, and removal."""
 
 from __future__ import annotations
 
@@ -15,21 +15,17 @@ from typing import IO
 
 from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.journal.checkpoints import MARKER
-from torchtitan_rl_ft.journal.checkpoints import reading as reading
 from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.trainer.errors import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
 ID_FILE = ".folder-id"
 LOCK_FILE = ".commit.lock"  # not listed in the marker, like all names with this prefix
 
 
-class FoldersDiffer(Exception):
-    """Ranks of one group see different checkpoint folders."""
-
-
 def require_same_folder(folder: Path, link: GroupLink) -> None:
-    """Collective. Each rank tells the random id that it finds in the folder; the group's first one
-    puts it there. Raises FoldersDiffer, OSError."""
+    """Rank 0 puts a random id in the folder, and every rank must find it there. Collective over the
+    group. Raises FoldersDiffer, OSError."""
     written = link.ask(lambda: _folder_id(folder))
     try:
         found = (folder / ID_FILE).read_text()
@@ -40,7 +36,7 @@ def require_same_folder(folder: Path, link: GroupLink) -> None:
         if other != written:
             raise FoldersDiffer(
                 f"rank 0 and rank {rank} of a replica group see different checkpoint folders, "
-                f"{seen[0][0]} and {where}: put job.dump_folder on a file system that all share"
+                f"{seen[0][0]} and {where}: put job.dump_folder on a shared file system"
             )
 
 
@@ -48,7 +44,7 @@ def _folder_id(folder: Path) -> str:
     path, own = folder / ID_FILE, folder / f"{ID_FILE}.{secrets.token_hex(8)}"
     if not path.exists():
         write_atomic(own, secrets.token_hex(8).encode())
-        with contextlib.suppress(FileExistsError):  # another group's, at the same time
+        with contextlib.suppress(FileExistsError):  # another group was first
             os.link(own, path)
         own.unlink()
     return path.read_text()
@@ -59,10 +55,13 @@ class WriteLock:
 
     def __init__(self) -> None:
         self._file: IO[str] | None = None
+        self._checkpoint: Path | None = None
 
     def acquire(self, checkpoint: Path) -> bool:
         """Create the folder if needed, and lock it without waiting. On a file system without
         locks, only the folder's creator succeeds. Raises OSError."""
+        if self._file is not None and self._checkpoint == checkpoint:
+            return True
         self.release()
         created = False
         with contextlib.suppress(FileExistsError):
@@ -71,7 +70,7 @@ class WriteLock:
         with contextlib.ExitStack() as stack, contextlib.suppress(BlockingIOError):
             file = stack.enter_context(open(checkpoint / LOCK_FILE, "a"))
             if flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB) or created:
-                self._file = file
+                self._file, self._checkpoint = file, checkpoint
                 stack.pop_all()
         return self._file is not None
 
@@ -82,14 +81,14 @@ class WriteLock:
 
 
 class Remover:
-    """Removes checkpoint folders from a side thread, the marker first: what is half removed does
-    not look complete. A folder that is being read stays until the next time."""
+    """Removes checkpoints in the background. The marker goes first, so that a partly removed one
+    does not look complete. A checkpoint that is being read stays until the next call."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
 
     def remove(self, folders: Sequence[Path]) -> None:
-        free = [folder for folder in folders if _withdraw(folder)]
+        free = [folder for folder in folders if _remove_marker(folder)]
         self.wait()
         if free:
             self._thread = threading.Thread(target=_remove, args=(free,), name="checkpoint-remover")
@@ -100,8 +99,8 @@ class Remover:
             self._thread.join()
 
 
-def _withdraw(folder: Path) -> bool:
-    """Take the marker away, unless somebody reads the checkpoint."""
+def _remove_marker(folder: Path) -> bool:
+    """Returns False, and keeps the marker, if the checkpoint is being read."""
     try:
         fd = os.open(folder / MARKER, os.O_RDWR)  # NFS locks need it
     except FileNotFoundError:
@@ -118,5 +117,5 @@ def _withdraw(folder: Path) -> bool:
 
 def _remove(folders: Sequence[Path]) -> None:
     for folder in folders:
-        # What is left of it has no marker, and is removed the next time.
+        # Leftovers have no marker, so they are removed the next time.
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,10 +1,8 @@
-"""A rank's random numbers: a function of (seed, step, rank) in a step, state between steps.
+"""A rank's random number generators.
 
-At the start of every attempt all generators are seeded from (seed, step, rank), so that a retried
-or replayed step draws the same numbers, in whatever process and however many were drawn before.
-What is drawn between two steps follows from where the step before left the generators: that state
-is part of a checkpoint, rank by rank. In another layout there is no such rank, and it is seeded as
-for a step.
+Every attempt seeds them from (seed, step, rank), so a retried or replayed step draws the same
+numbers in any process. Draws between two steps continue from the previous step, so checkpoints hold
+each rank's generator state. After a change of layout, the ranks are seeded as for a step instead.
 """
 
 from __future__ import annotations
@@ -18,8 +16,7 @@ import torch
 
 
 def seed_all(seed: int, step: int, rank: int, inner_step: int = 0) -> None:
-    """Seed Python's, NumPy's and torch's generators, those of devices included. `inner_step`: of a
-    window."""
+    """Seed the generators of Python, NumPy and torch. `inner_step` is for semi-sync windows."""
     digest = hashlib.sha256(f"{seed}|{step}|{rank}|{inner_step}".encode()).digest()
     random.seed(digest[8:16])
     np.random.seed(int.from_bytes(digest[16:20], "little"))
@@ -27,7 +24,7 @@ def seed_all(seed: int, step: int, rank: int, inner_step: int = 0) -> None:
 
 
 class RandomState:
-    """The generators of this rank, as tensors under its name: `Stateful` of TorchTitan."""
+    """This rank's generator states as a `Stateful`, under a key of its own."""
 
     def __init__(self, rank: int, device: torch.device) -> None:
         self._name, self._device = f"rank-{rank}", device

@@ -1,0 +1,1 @@
+"""Files for debugging a rank: profiler traces and flight records."""

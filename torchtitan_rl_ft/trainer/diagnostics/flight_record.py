@@ -1,16 +1,14 @@
-"""Flight recorder files, one per rank of a group and quorum, when collectives fail.
+"""Writes torch's flight record on every rank of a group when a collective fails.
 
-torch's recorder keeps the last `comm.trace_buf_size` collectives, of gloo too, but only its NCCL
-watchdog writes them out. Here the rank that fails writes them, and the others of its group when
-they see its file: a rank that is only waited for knows of no error, and its part is the telling
-one. A group that outlives another writes what was under way when that one was lost, and trains on.
-Files are torch's own dumps (`torchfrtrace` reads them), in a folder for each quorum, by the
-lighthouse's number of it:
+torch records the last `comm.trace_buf_size` collectives, for gloo too, but only its NCCL watchdog
+writes them out. Here the failing rank writes its record, and the other ranks write theirs when they
+see that file: the rank that everyone waited for sees no error, yet its record matters most. A group
+that survives the loss of another writes a record too, and keeps training.
+
+`torchfrtrace` reads the files. A rank that is stopped, or blocked with the GIL held, writes none.
 
     RUN/<comm.save_traces_folder>/trainer-<g>/attempt_<n>/quorum_<id>/
         <comm.save_traces_file_prefix><rank>
-
-A rank whose interpreter is stopped or held writes nothing.
 """
 
 from __future__ import annotations
@@ -31,9 +29,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 0.5
-PEERS_TIMEOUT_S = 4 * LOOK_S
-"""How long a failed rank stays for the others' files: its end is theirs."""
+POLL_S = 0.5
+PEERS_TIMEOUT_S = 4 * POLL_S
+"""How long a failed rank waits for the other ranks' files, because its exit kills them."""
 
 
 def dump() -> bytes:
@@ -43,10 +41,10 @@ def dump() -> bytes:
     return _distributed_c10d._dump_fr_trace()  # pyrefly: ignore[missing-attribute]
 
 
-def of_group(
+def from_config(
     comm: CommConfig, run: Path, replica_id: int, quorum_id: Callable[[], int]
 ) -> FlightRecord | None:
-    """Of this rank of a group, under [comm]; None without a buffer."""
+    """None if `[comm]` turns the recorder off."""
     if comm.trace_buf_size <= 0:
         return None
     folder = run / comm.save_traces_folder / f"trainer-{replica_id}"
@@ -56,7 +54,7 @@ def of_group(
 
 
 class FlightRecord:
-    """This rank's file, and an eye on those of the other ranks."""
+    """Writes this rank's file and watches for those of the other ranks."""
 
     def __init__(
         self,
@@ -73,8 +71,8 @@ class FlightRecord:
         self._writing = threading.Lock()
 
     @contextlib.contextmanager
-    def kept(self) -> Iterator[None]:
-        """Write it when the block raises, or another rank has written its own meanwhile."""
+    def recording(self) -> Iterator[None]:
+        """Write the record if the block raises, or if another rank writes its own."""
         threading.Thread(target=self._watch, name="flight-record", daemon=True).start()
         try:
             yield
@@ -85,13 +83,13 @@ class FlightRecord:
         finally:
             self._over.set()
 
-    def attempt_failed(self) -> None:
-        """A collective failed and training goes on: written from a side thread."""
+    def write_in_background(self) -> None:
+        """For a failed collective that training survives."""
         quorum = self._quorum()
         threading.Thread(target=self.write, args=(quorum,), daemon=True).start()
 
     def write(self, quorum: Path | None = None) -> None:
-        """Once for each quorum; the first call holds what was under way."""
+        """Writes once per quorum, because the first failure is the informative one."""
         with self._writing:
             path = self._path(quorum or self._quorum(), self._rank)
             if self._is_new(path):
@@ -99,8 +97,8 @@ class FlightRecord:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 write_atomic(path, dump())
-            except OSError as e:  # the error that led here is the one to tell
-                logger.warning("no flight record: %s", e)
+            except OSError as e:  # must not hide the original error
+                logger.warning("could not write the flight record: %s", e)
                 return
             logger.warning("flight record of this rank's collectives: %s", path)
 
@@ -111,16 +109,16 @@ class FlightRecord:
         return quorum / f"{self._prefix}{rank}"
 
     def _is_new(self, path: Path) -> bool:
-        """Written in this life of the group; a by-hand start may find older files."""
+        """Whether the file is newer than this trainer. A manual start may find older ones."""
         try:
             return path.stat().st_mtime >= self._since_wall_s
-        except OSError:  # not there, or not to be read
+        except OSError:
             return False
 
     def _watch(self) -> None:
         others = [r for r in self._ranks if r != self._rank]
-        done: set[Path] = set()  # each costs no look any more
-        while others and not self._over.wait(LOOK_S):
+        done: set[Path] = set()
+        while others and not self._over.wait(POLL_S):
             for quorum in set(self._folder.glob("quorum_*")) - done:
                 if any(self._is_new(self._path(quorum, r)) for r in others):
                     self.write(quorum)
@@ -130,4 +128,4 @@ class FlightRecord:
         end_s = time.monotonic() + PEERS_TIMEOUT_S
         paths = [self._path(self._quorum(), r) for r in self._ranks]
         while time.monotonic() < end_s and not all(self._is_new(path) for path in paths):
-            time.sleep(LOOK_S / 5)
+            time.sleep(POLL_S / 5)

@@ -2,8 +2,8 @@
 
     RUN/profiles/step_<k>/trainer-<g>.<rank>.json.gz     (Chrome trace; Perfetto opens it)
 
-A trace is written once its step is committed. A step whose trace is there is not profiled again,
-when it is trained again after a rewind or a restart; one that died with its process is.
+A trace is written when its step commits. A step that is trained again after a rollback is profiled
+only if it has no trace yet.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ logger = logging.getLogger(__name__)
 
 
 class StepProfiles:
-    """Of one rank."""
-
     def __init__(
         self,
         folder: Path,
@@ -32,17 +30,17 @@ class StepProfiles:
         events: EventSink,
         enter: Callable[[str], None],
     ) -> None:
-        """`folder`: RUN/profiles. `rank_name`: like trainer-1.0. `enter`: tells the phase."""
+        """`rank_name` is like "trainer-1.0". `enter` announces a phase."""
         self._folder, self._steps, self._rank_name = folder, steps, rank_name
         self._events, self._enter = events, enter
-        self._said = False
+        self._warned = False
 
     def path(self, step: int) -> Path:
         return self._folder / f"step_{step}" / f"{self._rank_name}.json.gz"
 
     @contextlib.contextmanager
     def around(self, step: int) -> Iterator[None]:
-        """Profile the block, which trains `step`; not when it raises."""
+        """Profile the block that trains `step`. Nothing is written if it raises."""
         if step not in self._steps or self.path(step).exists():
             yield
             return
@@ -55,20 +53,19 @@ class StepProfiles:
         self._write(profiler, step)
 
     def _write(self, profiler: profile, step: int) -> None:
-        """Traces that cannot be written are one warning."""
         path = self.path(step)
-        torn = path.with_name(f".{path.name}")  # of a kind that the profiler compresses
+        partial = path.with_name(f".{path.name}")  # the suffix makes the profiler compress it
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            profiler.export_chrome_trace(str(torn))
-            torn.replace(path)
+            profiler.export_chrome_trace(str(partial))
+            partial.replace(path)
         except (OSError, RuntimeError) as e:
             with contextlib.suppress(OSError):
-                torn.unlink(missing_ok=True)
-            logger.warning("no profile of step %d: %s", step, e)
-            if not self._said:  # of a range of steps each would say the same
-                self._said = True
-                cause = f"no profile of step {step}, the run goes on: {e}"
+                partial.unlink(missing_ok=True)
+            logger.warning("could not write the profile of step %d: %s", step, e)
+            if not self._warned:  # one event is enough for a range of steps
+                self._warned = True
+                cause = f"could not write the profile of step {step}; the run continues: {e}"
                 self._events.emit(Kind.WARN, cause=cause, step=step, subject=self._rank_name)
             return
         logger.info("profile of step %d: %s", step, path)

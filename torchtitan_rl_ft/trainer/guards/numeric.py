@@ -1,62 +1,202 @@
-"""The guards of `[recovery]` against bad numbers, put together for one rank."""
+"""The numeric guards of `[recovery]`, for one rank.
+
+Each data-parallel rank of each group fills one row of a table, which travels in the coverage
+vector. All ranks therefore see the same table and reach the same verdict. Its columns are:
+
+    | loss | gradient norm | fingerprints (rerun.py) | hashes (state_hashes.py) |
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
+import numpy as np
 import torch
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
-from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyWatch
-from torchtitan_rl_ft.trainer.guards.numeric_watch import NumericWatch
-from torchtitan_rl_ft.trainer.guards.rerun import Rerun
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.trainer.errors import WrongResult
+from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
+from torchtitan_rl_ft.trainer.guards.rerun import Disputed, Finding, Fingerprint, Rerun, Verdict
+from torchtitan_rl_ft.trainer.guards.state_hashes import Difference, differences, hashes
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients
-from torchtitan_rl_ft.trainer.step.attempt import Guards, Placement
+from torchtitan_rl_ft.trainer.replica.group import Quorum
+from torchtitan_rl_ft.trainer.replica.shards import DataParallel
+
+LOSS, NORM = 0, 1
+FIXED_COLUMNS = 2
 
 
-def guards_of(
-    recovery: RecoverySection, degree: int, hashed: Callable[[], Mapping[str, torch.Tensor]]
-) -> Guards:
-    """What an attempt looks at. `degree`: data-parallel ranks of the group. `hashed`: what all
-    groups hold alike, local tensors by name."""
-    rerun = None
-    if recovery.rerun_mode != "disabled":
-        rerun = Rerun(recovery.rerun_mode, recovery.rerun_interval, degree)
-    return Guards(
-        finite=recovery.check_for_nan_in_loss_and_grad,
-        rerun=rerun,
-        hashed=hashed if recovery.replica_hash_interval else None,
-        hash_interval=recovery.replica_hash_interval or 1,
-    )
+@dataclass(frozen=True)
+class Comparison:
+    """What the table of one attempt shows."""
+
+    table: np.ndarray = field(default_factory=lambda: np.zeros((0, FIXED_COLUMNS)))
+    differences: Sequence[Difference] = ()
+    findings: Sequence[Finding] = ()
+    dispute: str = ""  # groups disagree on a result, and a second attempt must decide
+
+    @property
+    def wrong(self) -> list[Finding]:
+        """The findings that the second attempt did not clear."""
+        return [f for f in self.findings if f.verdict is not Verdict.TRANSIENT]
+
+    @property
+    def objection(self) -> str:
+        """Why the step must not be committed, or an empty string."""
+        if self.dispute:
+            return self.dispute
+        if self.differences:
+            more = len(self.differences) - 1
+            return f"{self.differences[0]}{f' (and {more} more)' if more else ''}"
+        return "; ".join(map(str, self.wrong))
 
 
-def watch_of(
-    recovery: RecoverySection,
-    placement: Placement,
-    rerun: Rerun | None,
-    model_parts: Sequence[torch.nn.Module],
-    events: EventSink,
-) -> NumericWatch:
-    """What tells of anomalies, and of what the guards have found."""
-    anomalies = AnomalyWatch(
-        loss=recovery.check_for_spiky_loss,
-        gradients=recovery.check_for_large_grads,
-        factor=recovery.anomaly_factor,
-        warmup_steps=recovery.anomaly_warmup_steps,
-        degree=placement.degree,
-    )
-    return NumericWatch(events, anomalies, lambda: largest_gradient(model_parts, placement), rerun)
+class NumericGuards:
+    """All ranks of all groups make the same calls. The first group of the quorum emits events."""
+
+    def __init__(
+        self,
+        config: RecoverySection,
+        dp: DataParallel,
+        model_parts: Sequence[torch.nn.Module],
+        replicated: Callable[[], Mapping[str, torch.Tensor]],
+        events: EventSink,
+    ) -> None:
+        """`replicated` returns the local tensors that must be equal in all groups, by name."""
+        self._dp, self._model_parts, self._events = dp, model_parts, events
+        self._replicated, self._hash_interval = replicated, config.replica_hash_interval
+        self.check_finite = config.check_for_nan_in_loss_and_grad
+        self.rerun: Rerun | None = None
+        if config.rerun_mode != "disabled":
+            self.rerun = Rerun(config.rerun_mode, config.rerun_interval, dp.degree)
+        self._anomalies = AnomalyDetector(
+            loss=config.check_for_spiky_loss,
+            gradients=config.check_for_large_grads,
+            factor=config.anomaly_factor,
+            warmup_steps=config.anomaly_warmup_steps,
+            degree=dp.degree,
+        )
+
+    def table_shape(self, quorum: Quorum) -> tuple[int, int]:
+        """Independent of the step, so that a group at another step sends as many bytes."""
+        hashed = len(self._replicated()) if self._hash_interval else 0
+        return quorum.participants * self._dp.degree, self._rerun_columns(quorum).stop + hashed
+
+    def shares_to_rerun(self, step: int, quorum: Quorum) -> list[int]:
+        """Quorum ranks of the groups whose samples this group computes too."""
+        assert quorum.rank is not None
+        return self.rerun.shares(step, quorum.members, quorum.rank) if self.rerun else []
+
+    def table_row(
+        self, step: int, quorum: Quorum, own: Fingerprint, reruns: Mapping[int, Fingerprint]
+    ) -> tuple[int, np.ndarray]:
+        """The index and the values of this rank's row."""
+        assert quorum.rank is not None
+        row, rerun_columns = np.zeros(self.table_shape(quorum)[1]), self._rerun_columns(quorum)
+        if own.finite:
+            row[LOSS], row[NORM] = own.loss, own.square**0.5
+        if self.rerun is not None:
+            row[rerun_columns] = self.rerun.row(quorum.participants, {**reruns, quorum.rank: own})
+        if self._hashes_due(step):
+            row[rerun_columns.stop :] = hashes(self._replicated())
+        return quorum.rank * self._dp.degree + self._dp.rank, row
+
+    def compare(self, step: int, quorum: Quorum, table: np.ndarray) -> Comparison:
+        rerun_columns, found = self._rerun_columns(quorum), []
+        if self._hashes_due(step):
+            names = list(self._replicated())
+            found = differences(table[:, rerun_columns.stop :], names, self._dp.degree)
+        if self.rerun is None:
+            return Comparison(table, found)
+        try:
+            findings = self.rerun.compare(step, quorum.members, table[:, rerun_columns])
+        except Disputed as e:
+            return Comparison(table, found, dispute=str(e))
+        return Comparison(table, found, findings)
+
+    def on_commit(
+        self, step: int, quorum: Quorum, loss: float, grad_norm: float, comparison: Comparison
+    ) -> dict[str, float]:
+        """Report anomalies, while the gradients still exist. Returns metrics."""
+        table = comparison.table
+        losses, norms = table[:, LOSS].tolist(), table[:, NORM].tolist()
+        for anomaly in self._anomalies.check(loss, grad_norm, losses, norms):
+            name, share = largest_gradient(self._model_parts, self._dp)
+            self._emit(
+                quorum,
+                Kind.ANOMALY,
+                cause=f"{anomaly}; {name} has the largest gradient ({share:.0%})",
+                step=step,
+                what=anomaly.what,
+                value=anomaly.value,
+                place=anomaly.location,
+                parameter=name,
+            )
+        self._report_findings(step, quorum, comparison.findings)
+        if self.rerun is not None and self.rerun.mode == "report_stats":
+            difference = self.rerun.largest_difference(table[:, self._rerun_columns(quorum)])
+            return {"rerun/largest_difference": difference}
+        return {}
+
+    def on_refusal(self, step: int, quorum: Quorum, comparison: Comparison) -> bool:
+        """Report the findings. Returns whether this group's state is corrupt and must be healed.
+
+        Raises WrongResult if this group computed a wrong result twice.
+        """
+        for difference in comparison.differences:
+            self._emit(
+                quorum,
+                Kind.FAULT,
+                cause=f"replica groups differ: {difference}",
+                step=step,
+                subject=difference.name,
+                groups=[quorum.replica_names[g] for g in difference.groups],
+                rank=difference.rank,
+            )
+        self._report_findings(step, quorum, comparison.findings)
+        for finding in comparison.wrong:
+            if quorum.rank in finding.groups:
+                who = _suspects(quorum, finding)
+                raise WrongResult(f"step {step}: {finding.verdict} of {who}: {finding}")
+        return any(quorum.rank in d.groups for d in comparison.differences)
+
+    def _hashes_due(self, step: int) -> bool:
+        """The interval counts the commits that the hashed state holds."""
+        return bool(self._hash_interval) and (step - 1) % self._hash_interval == 0
+
+    def _rerun_columns(self, quorum: Quorum) -> slice:
+        count = self.rerun.columns(quorum.participants) if self.rerun else 0
+        return slice(FIXED_COLUMNS, FIXED_COLUMNS + count)
+
+    def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[Finding]) -> None:
+        for finding in findings:
+            self._emit(
+                quorum,
+                Kind.FAULT,
+                cause=str(finding),
+                step=step,
+                subject=_suspects(quorum, finding),
+                verdict=str(finding.verdict),
+            )
+
+    def _emit(self, quorum: Quorum, kind: Kind, **fields: Any) -> None:
+        if quorum.rank == 0:
+            self._events.emit(kind, **fields)
 
 
-def largest_gradient(
-    model_parts: Sequence[torch.nn.Module], placement: Placement
-) -> tuple[str, float]:
-    """Name of the parameter with the largest gradient, and its share of all squared norms.
+def largest_gradient(model_parts: Sequence[torch.nn.Module], dp: DataParallel) -> tuple[str, float]:
+    """The name of the parameter with the largest gradient, and its share of the squared norm.
     Collective over the group."""
     named = [(n, p) for m in model_parts for n, p in m.named_parameters() if p.requires_grad]
-    held = local_gradients(p for _, p in named)
-    squares = torch.stack([g.double().square().sum() for g in held])
-    placement.sum(squares)
-    at = int(squares.argmax())
-    return named[at][0], float(squares[at] / squares.sum())
+    gradients = local_gradients(p for _, p in named)
+    squares = torch.stack([g.double().square().sum() for g in gradients])
+    dp.sum(squares)
+    largest = int(squares.argmax())
+    return named[largest][0], float(squares[largest] / squares.sum())
+
+
+def _suspects(quorum: Quorum, finding: Finding) -> str:
+    return " or ".join(quorum.replica_names[g] for g in finding.groups)

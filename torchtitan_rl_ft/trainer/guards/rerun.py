@@ -1,30 +1,31 @@
-"""A step's result computed again on another group, to find hardware that computes wrong numbers.
+"""Finds hardware that computes wrong numbers, by computing each result on two groups.
 
-Every group computes the share of its neighbour beside its own, and all see all results on the
-board. When two groups disagree on a share, the step is refused and computed once more, the disputed
-shares by every group: who differs from the majority then is wrong. Same wrong value twice:
-persistent; right the second time: transient. After Megatron-LM's rerun state machine, which
-compares with one other place, one after the other.
+A share is one group's part of a batch. Every group computes its neighbor's share as well as its
+own. If two groups disagree, the step is refused, and in the next attempt all groups compute the
+disputed shares. A group that differs from the majority then has a persistent error; one that was
+wrong only the first time had a transient error. Megatron-LM's rerun state machine is the model.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
 import numpy as np
+import torch
 
 TOLERANCE = 1e-4
-"""Relative; other summation orders give about 1e-6 in float32."""
+"""Relative. A different summation order changes a float32 result by about 1e-6."""
 
 COLUMNS = 5  # of one share: computed, finite, loss, sum of squares, sum of the gradient
 
 
 @dataclass(frozen=True)
-class Share:
-    """What computing one group's share of a batch gave, summed over the group's ranks."""
+class Fingerprint:
+    """A summary of the loss and the gradients of one share."""
 
     loss: float
     square: float  # squared norm of the local gradients
@@ -35,7 +36,7 @@ class Share:
         numbers = [self.loss, self.square, self.total] if self.finite else [0.0] * 3
         return [1.0, float(self.finite), *numbers]
 
-    def same(self, other: Share) -> bool:
+    def same(self, other: Fingerprint) -> bool:
         if not self.finite or not other.finite:
             return self.finite == other.finite
         size = max(self.square, other.square)
@@ -46,7 +47,7 @@ class Share:
             and abs(self.total - other.total) <= TOLERANCE * max(1.0, abs(self.total), size**0.5)
         )
 
-    def difference(self, other: Share) -> float:
+    def difference(self, other: Fingerprint) -> float:
         """Relative difference of the gradient norms; infinite when one is not finite."""
         if not self.finite or not other.finite:
             return 0.0 if self.finite == other.finite else float("inf")
@@ -54,8 +55,18 @@ class Share:
         return abs(self.square**0.5 - other.square**0.5) / largest if largest else 0.0
 
 
-Results = Mapping[int, Mapping[int, Share]]
-"""share -> computing group -> result; both are places in the quorum."""
+def fingerprint(loss: float, gradients: list[torch.Tensor], *, with_total: bool) -> Fingerprint:
+    """The fingerprint of this rank's shards. `total` costs another pass, so it is optional."""
+    shards = [g for g in gradients if g.numel()]
+    if not shards:
+        return Fingerprint(loss, 0.0, 0.0, math.isfinite(loss))
+    square = float(torch.stack(torch._foreach_norm(shards)).double().square().sum())
+    total = float(sum(g.sum(dtype=torch.float64) for g in shards)) if with_total else 0.0
+    return Fingerprint(loss, square, total, math.isfinite(loss) and math.isfinite(square))
+
+
+Results = Mapping[int, Mapping[int, Fingerprint]]
+"""share -> computing group -> result; both keys are quorum ranks."""
 
 
 class Verdict(StrEnum):
@@ -67,8 +78,7 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True)
 class Finding:
-    """`group` (its place in the quorum; None: undecided between `groups`) computed `share`
-    wrongly."""
+    """One of `groups` (quorum ranks) computed `share` wrongly."""
 
     verdict: Verdict
     share: int
@@ -79,16 +89,16 @@ class Finding:
         return f"{self.verdict}: {who} computed a wrong result for share {self.share}"
 
 
-def read(board: np.ndarray, degree: int) -> Results:
-    """`board` [groups * degree, groups * COLUMNS] of one attempt."""
-    groups = len(board) // degree
-    cells = board.reshape(groups, degree, groups, COLUMNS).sum(axis=1)
-    results: dict[int, dict[int, Share]] = {}
+def read(table: np.ndarray, degree: int) -> Results:
+    """Sum `table` [groups * degree, groups * COLUMNS] over the ranks of each group."""
+    groups = len(table) // degree
+    cells = table.reshape(groups, degree, groups, COLUMNS).sum(axis=1)
+    results: dict[int, dict[int, Fingerprint]] = {}
     for group in range(groups):
         for share in range(groups):
             computed, finite, loss, square, total = cells[group, share]
             if computed:
-                made = Share(loss, square, total, finite == computed)
+                made = Fingerprint(loss, square, total, finite == computed)
                 results.setdefault(share, {})[group] = made
     return results
 
@@ -103,8 +113,7 @@ def disputed(results: Results) -> list[int]:
 
 
 def judge(first: Results, again: Results) -> list[Finding]:
-    """Who was wrong about the shares disputed in `first`, given the second computation of these
-    shares by all groups."""
+    """Decide who was wrong in `first`, from the second computation by all groups."""
     findings = []
     for share in disputed(first):
         votes = again.get(share, {})
@@ -120,20 +129,16 @@ def judge(first: Results, again: Results) -> list[Finding]:
     return findings
 
 
-def _majority(votes: Mapping[int, Share]) -> Share | None:
+def _majority(votes: Mapping[int, Fingerprint]) -> Fingerprint | None:
     for candidate in votes.values():
         if sum(candidate.same(s) for s in votes.values()) * 2 > len(votes):
             return candidate
     return None
 
 
-class WrongResult(Exception):
-    """A group's results are wrong again and again: it must not train on."""
-
-
 @dataclass
 class Rerun:
-    """What this group computes beside its own share, and what came of it."""
+    """Chooses the shares that this group recomputes, and compares the results."""
 
     mode: Literal["validate_results", "report_stats"]
     interval: int
@@ -141,13 +146,13 @@ class Rerun:
     _members: tuple[str, ...] = ()
     _step: int = -1
     _first: Results = field(default_factory=dict)
-    """The disputed computation of `_step` by `_members`."""
+    """The results of the disputed attempt at `_step` by `_members`."""
 
     def columns(self, groups: int) -> int:
         return groups * COLUMNS
 
     def shares(self, step: int, members: list[str], rank: int) -> list[int]:
-        """Groups whose shares this one (at place `rank`) computes besides its own."""
+        """The shares that the group with this quorum rank computes besides its own."""
         groups = len(members)
         if self._arbitrates(step, members):
             return [g for g in disputed(self._first) if g != rank]
@@ -155,16 +160,16 @@ class Rerun:
             return []
         return [(rank - 1) % groups]
 
-    def row(self, groups: int, computed: Mapping[int, Share]) -> np.ndarray:
-        """This rank's part of the board."""
+    def row(self, groups: int, computed: Mapping[int, Fingerprint]) -> np.ndarray:
+        """This rank's part of the table."""
         cells = np.zeros((groups, COLUMNS))
         for share, result in computed.items():
             cells[share] = result.row()
         return cells.reshape(-1)
 
-    def look(self, step: int, members: list[str], board: np.ndarray) -> list[Finding]:
-        """What this attempt shows. Raises Disputed when the step has to be computed again."""
-        results = read(board, self.degree)
+    def compare(self, step: int, members: list[str], table: np.ndarray) -> list[Finding]:
+        """Raises Disputed if the step must be computed again."""
+        results = read(table, self.degree)
         if self._arbitrates(step, members):
             first, self._first = self._first, {}
             return judge(first, results)
@@ -174,12 +179,12 @@ class Rerun:
             raise Disputed(f"groups {sides} disagree on the result of shares {shares}")
         return []
 
-    def largest_difference(self, board: np.ndarray) -> float:
-        """Over all shares, relative (report_stats)."""
+    def largest_difference(self, table: np.ndarray) -> float:
+        """The largest relative difference between two results for one share."""
         return max(
             (
                 a.difference(b)
-                for by_group in read(board, self.degree).values()
+                for by_group in read(table, self.degree).values()
                 for a in by_group.values()
                 for b in by_group.values()
             ),

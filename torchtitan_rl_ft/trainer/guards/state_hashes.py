@@ -1,7 +1,7 @@
-"""Replica groups compared by hashes of what they hold.
+"""Compares replica groups by the hashes of their tensors.
 
-In sync mode all groups hold the same bits. A flipped bit in one of them stays for ever and is in
-every later gradient, yet no sum shows it.
+All groups must hold the same bits. A flipped bit in one group persists and affects every later
+gradient, but no all-reduce reveals it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def tensor_hash(tensor: torch.Tensor) -> int:
-    """A number below PRIME of the tensor's bits: torch.hash_tensor, the XOR of all elements, which
-    is blind to two equal changes, mixed with their sum."""
+    """A hash of the tensor's bits, below PRIME. `torch.hash_tensor` is an XOR of all elements and
+    misses two equal changes, so their sum is mixed in."""
     if tensor.numel() == 0:
         return 0
     bits = tensor.detach().contiguous().view(_INTEGERS[tensor.element_size()])
@@ -33,8 +33,8 @@ def hashes(tensors: Mapping[str, torch.Tensor]) -> np.ndarray:
 
 @dataclass(frozen=True)
 class Difference:
-    """Groups (places in the quorum) that hold other bits of `name` than the rest on the same rank
-    of their group. Without a majority the first group's bits count."""
+    """On data-parallel `rank`, tensor `name` of `groups` (quorum ranks) differs from the majority.
+    Without a majority, the first group counts as correct."""
 
     name: str
     rank: int

@@ -1,1 +1,16 @@
-"""Policy losses, and the micro-batch layouts that they run on."""
+"""Policy losses, and the micro-batches that they run on.
+
+To add a loss:
+
+1. Write its per-token function in objectives.py, and add it to `OBJECTIVES` there.
+2. Add its name to the choices of `rl.loss` (`RLSection` in the config package).
+3. If it has a hyperparameter, add a key to `RLSection` and a field to `PolicyLoss.Config`, copy
+   the value in `config_registry.finished`, and pass it on in `TokenInputs`.
+
+    objectives.py    the per-token losses
+    policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
+    reference.py     the frozen reference policy of the KL term
+    batching.py      splits a rank's samples into micro-batches, in one of two layouts:
+    rows.py            one padded row per sample
+    packing.py         one packed row, which packed_loss.py runs
+"""

@@ -1,15 +1,16 @@
-"""Policy losses of the GRPO family, as a TorchTitan loss."""
+"""The TorchTitan loss around the per-token objectives of objectives.py."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torchtitan.components.loss import BaseLoss, compute_logprobs
 from torchtitan.config import CompileConfig
 
+from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
     BEHAVIOUR_LOGPROB,
@@ -32,7 +33,7 @@ def logprob_temperature(temperature: float, top_k: int) -> float:
 
 
 class Stat(IntEnum):
-    """Sums over trained tokens that a loss call leaves behind, in the order of `take_stats`."""
+    """Indices of the sums over trained tokens that `take_stats` returns."""
 
     TOKENS = 0
     ABS_LOGPROB_DIFF = 1
@@ -43,27 +44,17 @@ class Stat(IntEnum):
 
 
 class PolicyLoss(BaseLoss):
-    """`sum_t w_t l_t` over the tokens of a micro-batch, with weights sealed in the batch.
+    """`sum_t w_t (l_t + kl_coef k_t)` over the tokens of a micro-batch.
 
-    With ratio r = exp(log pi(t) - log mu(t)), mu the engine's recorded behaviour policy, advantage
-    A, truncated ratio r' = min(r, cap):
-
-    * `grpo`: l = -min(r' A, clip(r', 1 - low, 1 + high) A). GRPO: arXiv 2402.03300, eq. 3, with
-      the clip of PPO (arXiv 1707.06347, eq. 7), two-sided widths as in DAPO (arXiv 2503.14476).
-      Truncation bounds the term for A < 0, which the clip leaves unbounded (arXiv 1912.09729).
-    * `tis`: l = -stop_gradient(r') A log pi(t): policy gradient under a truncated importance
-      weight (arXiv 1802.01561, eq. 1).
-    * plus `kl_coef` times the k3 estimate exp(d) - d - 1, d = log ref(t) - log pi(t)
-      (arXiv 2402.03300, eq. 4).
-
-    Weights are normalised over the global batch when it is sealed, so the number of replica
-    groups never enters. Labels: [B, S, C], channels of `trainer/losses/rows.py`.
+    l is the objective. k is the k3 estimate of the KL divergence, exp(d) - d - 1 with
+    d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are normalized over the global
+    batch when it is sealed, so the loss does not depend on the number of replica groups.
     """
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseLoss.Config):
-        kind: Literal["grpo", "tis"] = "grpo"
-        """Which loss; see the class."""
+        kind: str = "grpo"
+        """The name of an objective in objectives.py."""
 
         clip_ratio_low: float = 0.2
         """The ratio is kept above 1 - clip_ratio_low."""
@@ -84,7 +75,9 @@ class PolicyLoss(BaseLoss):
         """Keep the policy's log-probs of each call, for `take_logprobs`."""
 
     def __init__(self, config: Config, *, compile_config: CompileConfig | None = None) -> None:
-        self.config = config
+        if config.kind not in OBJECTIVES:
+            raise ValueError(f"loss {config.kind!r} is not one of {', '.join(OBJECTIVES)}")
+        self.config, self._objective = config, OBJECTIVES[config.kind]
         self.fn = self._token_losses  # type: ignore[assignment]  # typed for one loss tensor
         self._maybe_compile(compile_config)
         self._stats: torch.Tensor | None = None
@@ -105,13 +98,12 @@ class PolicyLoss(BaseLoss):
         return loss, {}
 
     def take_stats(self) -> torch.Tensor | None:
-        """Sums since the last call, float64 [len(Stat)], and start anew."""
+        """Return and reset the accumulated sums, float64 [len(Stat)]."""
         stats, self._stats = self._stats, None
         return stats
 
     def take_logprobs(self) -> torch.Tensor:
-        """The targets' log-probs under the policy [B, S], 0 where nothing is trained, of the calls
-        since the last one; with `record` only."""
+        """Return and reset the recorded log-probs of the targets, [B, S]; 0 where untrained."""
         taken, self._logprobs = self._logprobs, []
         return torch.cat(taken)
 
@@ -130,10 +122,7 @@ class PolicyLoss(BaseLoss):
         log_ratio = (logprob - behaviour).clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
         ratio = log_ratio.exp().clamp(max=c.ratio_cap)
         clipped = ratio.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
-        if c.kind == "grpo":
-            token_loss = -torch.minimum(ratio * advantage, clipped * advantage)
-        else:
-            token_loss = -ratio.detach() * advantage * logprob
+        token_loss = self._objective(TokenInputs(logprob, advantage, ratio, clipped))
         kl = torch.zeros_like(logprob)
         if c.kl_coef > 0:
             gap = torch.where(trained, labels[..., REFERENCE_LOGPROB] - logprob, 0.0)

@@ -32,7 +32,7 @@ class MicroBatch:
     samples: np.ndarray
 
     def scatter(self, batch: SealedBatch, values: torch.Tensor, target: np.ndarray) -> None:
-        """Write `values`, one per label, to the places of the labels' tokens in `target` [T]."""
+        """Write `values`, one per label, to the indices of their tokens in `target` [T]."""
         values_BS, offsets = values.cpu().numpy(), batch.arrays["sample_offsets"]
         for row, sample in enumerate(self.samples):
             start, end = offsets[sample], offsets[sample + 1]
@@ -40,18 +40,15 @@ class MicroBatch:
 
 
 def row_length(batch: SealedBatch, seq_len: int, fixed: bool, multiple: int = 8) -> int:
-    """Positions of a row: `seq_len` where shapes must not change, else the longest sample of the
-    *whole* batch, rounded up, so that all ranks agree.
-
-    Raises ValueError when a sample does not fit.
-    """
+    """The length of a row: `seq_len` if shapes are `fixed`, else the longest sample of the whole
+    batch, rounded up, so that all ranks agree. Raises ValueError if a sample does not fit."""
     longest = int(batch.lengths().max()) if batch.n_samples else 1
     # Position t predicts token t + 1, so the last token is a target only.
     needed = longest - 1
     if needed > seq_len:
         raise ValueError(
             f"batch {batch.batch_id} holds a sample of {longest} tokens; training.seq_len "
-            f"{seq_len} takes {seq_len + 1}"
+            f"{seq_len} allows at most {seq_len + 1}"
         )
     return seq_len if fixed else min(seq_len, -(-max(needed, 1) // multiple) * multiple)
 
@@ -68,13 +65,6 @@ def micro_batches(
         raise ValueError(f"{len(indices)} samples do not fit {count} micro-batches of {rows} rows")
     for i in range(count):
         yield _micro_batch(batch, indices[i * rows : (i + 1) * rows], rows, length)
-
-
-def unpack(
-    batch: SealedBatch, rows: MicroBatch, values_BS: torch.Tensor, target: np.ndarray
-) -> None:
-    """Put the values of the rows' targets where these tokens are in `target` [T]."""
-    rows.scatter(batch, values_BS, target)
 
 
 def token_labels(batch: SealedBatch, tokens: np.ndarray) -> np.ndarray:

@@ -1,53 +1,75 @@
-"""Where the other roles of the run are, from the environment or the run folder."""
+"""Finds the run and its other roles, through the environment or the run folder."""
 
 from __future__ import annotations
 
 import os
 
-from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
+from torchtitan_rl_ft.config.debug_mode import roles_of_trainers
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.rpc.client import RoleClient
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, LIGHTHOUSE_ENV, RUN_ENV, RunFolder
+from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.trainer.errors import JobFailed, RunNotUp
 
 
-class RunNotUp(RuntimeError):
-    """The trainer was started beside no living run."""
-
-
-def find_run(dump_folder: str) -> RunFolder:
-    """The run folder to join. Raises RunNotUp when it does not exist."""
+def find_run(dump_folder: str, rollout: RolloutSection) -> RunFolder:
+    """The run to join. Raises RunNotUp."""
     run = RunFolder(os.environ.get(RUN_ENV) or dump_folder)
     if not run.path.is_dir():
         raise RunNotUp(
             f"run folder {run.path} does not exist: start the job with `torchtitan run` first, or "
             f"name its folder in {RUN_ENV}"
         )
+    if ATTEMPT_ENV not in os.environ:  # started by hand, so no supervisor will start the roles
+        for role in roles_of_trainers(rollout):
+            _require_role(run, role)
     return run
 
 
-def role_url(run: RunFolder, name: str) -> str | None:
-    """The address that role `name` registered last; None while it has none."""
-    return os.environ.get(f"TORCHTITAN_RL_FT_{name.upper()}_URL") or run.role_url(name)
-
-
-def require_roles(run: RunFolder, names: tuple[str, ...]) -> None:
-    """Raises RunNotUp that names the first role that is not up."""
-    for name in names:
-        if os.environ.get(f"TORCHTITAN_RL_FT_{name.upper()}_URL"):
-            continue
-        address = run.role(name)
-        if address is None or not address.alive():
-            state = "never came up" if address is None else f"(pid {address.pid}) is gone"
-            raise RunNotUp(
-                f"role {name} of the run in {run.path} {state}: start it with "
-                f"`torchtitan run --role {name}`, or the whole job with `torchtitan run`"
-            )
-
-
 def set_lighthouse(run: RunFolder) -> None:
-    """Point torchft at the run's lighthouse, unless the environment names one, and the replica
-    group at the run's leases. Raises RunNotUp."""
+    """Point the replica group at the run's leases, and torchft at the run's lighthouse unless the
+    environment names one. Raises RunNotUp."""
     os.environ[RUN_ENV] = str(run.path)
     if os.environ.get(LIGHTHOUSE_ENV):
         return
-    require_roles(run, ("lighthouse",))
+    _require_role(run, "lighthouse")
     address = run.role("lighthouse")
     assert address is not None
     os.environ[LIGHTHOUSE_ENV] = address.url
+
+
+def role_client(run: RunFolder, role: str, *, fail_with_job: bool = False) -> RoleClient:
+    """A client that follows the role through restarts. With `fail_with_job`, its requests raise
+    JobFailed instead of waiting for a dead role of a failed job."""
+
+    def url() -> str | None:
+        try:
+            if fail_with_job:
+                raise_if_job_failed(run)
+        except JobFailed:
+            if (address := run.role(role)) is None or not address.alive():
+                raise
+        return _url_from_environment(role) or run.role_url(role)
+
+    return RoleClient(role, url, run.token())
+
+
+def raise_if_job_failed(run: RunFolder) -> None:
+    if ATTEMPT_ENV in os.environ and (found := fatal.declared(run)) is not None:
+        raise JobFailed(found.cause)
+
+
+def _url_from_environment(role: str) -> str | None:
+    return os.environ.get(f"TORCHTITAN_RL_FT_{role.upper()}_URL")
+
+
+def _require_role(run: RunFolder, role: str) -> None:
+    if _url_from_environment(role):
+        return
+    address = run.role(role)
+    if address is None or not address.alive():
+        state = "never came up" if address is None else f"(pid {address.pid}) is gone"
+        raise RunNotUp(
+            f"role {role} of the run in {run.path} {state}: start it with "
+            f"`torchtitan run --role {role}`, or the whole job with `torchtitan run`"
+        )

@@ -1,21 +1,18 @@
-"""A trainer process that waits for the place of a lost group (docs/architecture.md, "Standby
-trainers").
+"""A standby trainer: a process that waits until the supervisor promotes it to replace a group.
 
-It waits in one of two forms: imported (before anything of a group exists) or built (with model,
-optimizer and the process group of its ranks). Rank 0 is asked over HTTP; the other ranks sleep in a
-store until it tells them, so no collective can run into its timeout meanwhile.
+It waits at one of two stages: IMPORTED (only libraries are loaded) or BUILT (model, optimizer and
+the process group of its ranks exist). Rank 0 receives the promotion over HTTP. The other ranks wait
+on a store, because a collective would time out.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
-from dataclasses import asdict, dataclass
 from datetime import timedelta
-from typing import Any
 
+import msgspec
 import torch.distributed as dist
 from aiohttp import web
 
@@ -35,122 +32,89 @@ logger = logging.getLogger(__name__)
 
 BUILT, IMPORTED = "built", "imported"
 FOREVER = timedelta(days=3650)
-PLACE_KEY = "place"
 
 
-@dataclass(frozen=True)
-class Place:
-    """What a promotion gives: the group to be, its count of starts, the devices of its ranks."""
+class Promotion(msgspec.Struct, frozen=True):
+    """The body of `POST /v1/promote`."""
 
     replica_id: int
-    attempt: int
-    devices: tuple[int, ...] | None = None
-
-    @classmethod
-    def from_json(cls, body: dict[str, Any]) -> Place:
-        """Raises ValueError."""
-        try:
-            devices = body.get("devices")
-            return cls(
-                int(body["replica_id"]),
-                int(body["attempt"]),
-                tuple(int(d) for d in devices) if devices is not None else None,
-            )
-        except (KeyError, TypeError, ValueError) as e:
-            raise ValueError(f"not a place: {body!r} ({e})") from None
+    start_count: int = msgspec.field(name="attempt")  # of that replica group
+    devices: tuple[int, ...] | None = None  # one for each rank
 
 
-class Desk:
-    """Where a standby is asked to take a place. The first place is the one."""
-
-    def __init__(self) -> None:
-        self._taken = asyncio.get_running_loop().create_future()
-
-    async def place(self) -> Place:
-        return await self._taken
-
-    async def promote(self, request: web.Request) -> web.Response:
-        try:
-            place = Place.from_json(await request.json())
-        except ValueError as e:
-            raise server.RequestError(400, str(e)) from None
-        if not self._taken.done():
-            self._taken.set_result(place)
-        elif self._taken.result() != place:
-            raise server.RequestError(409, f"it has a place already: {self._taken.result()}")
-        return web.json_response({})
-
-
-def waits() -> bool:
-    """Whether this process is a standby that has no place yet."""
+def is_standby() -> bool:
+    """Whether this process is a standby that has not been promoted yet."""
     return STANDBY_ENV in os.environ
 
 
-def await_place(form: str) -> Place | None:
-    """Wait for a place, if this process is a standby of this form; None at once if it is not.
+def wait_for_promotion(stage: str) -> Promotion | None:
+    """Wait for a promotion, then take on the environment of the replaced group.
 
-    The environment is that of the group's own process afterwards.
+    Returns None at once unless this process is a standby that waits at this stage.
     """
-    name, _, wanted = os.environ.get(STANDBY_ENV, "").partition(":")
-    if not name or wanted != form:
+    name, _, waits_at = os.environ.get(STANDBY_ENV, "").partition(":")
+    if not name or waits_at != stage:
         return None
     run = RunFolder(os.environ[RUN_ENV])
     phase = watch.begin(run.phases)
     phase.enter("standby")
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    store = _store(rank, ranks) if ranks > 1 else None
-    if rank == 0:
-        if store is not None:
-            store.wait([_ready(r) for r in range(1, ranks)], FOREVER)
-        place = asyncio.run(_serve(name, run))
-        if store is not None:
-            store.set(PLACE_KEY, json.dumps(asdict(place)))
-            # The store lives in this process: the others read before it can go away.
-            store.wait([_told(r) for r in range(1, ranks)], FOREVER)
-    else:
-        assert store is not None
-        store.set(_ready(rank), "")
-        store.wait([PLACE_KEY], FOREVER)
-        place = Place.from_json(json.loads(store.get(PLACE_KEY)))
-        store.set(_told(rank), "")
-    _become(place, rank)
-    phase.rename(f"trainer-{place.replica_id}")
+    promotion = _lead(name, run, ranks) if rank == 0 else _follow(rank, ranks)
+
+    os.environ[REPLICA_ENV] = str(promotion.replica_id)
+    os.environ[ATTEMPT_ENV] = str(promotion.start_count)
+    del os.environ[STANDBY_ENV]
+    if promotion.devices is not None:
+        # Not CUDA_VISIBLE_DEVICES: an imported library may have read it already.
+        os.environ["LOCAL_RANK"] = str(promotion.devices[rank])
+    phase.rename(f"trainer-{promotion.replica_id}")
     phase.enter("starting")
-    logger.info("%s takes the place of trainer-%d", name, place.replica_id)
-    return place
+    logger.info("%s replaces trainer-%d", name, promotion.replica_id)
+    return promotion
 
 
-async def _serve(name: str, run: RunFolder) -> Place:
-    desk = Desk()
-    app = server.make_app(run.token(), [web.post("/v1/promote", desk.promote)])
+def _lead(name: str, run: RunFolder, ranks: int) -> Promotion:
+    if ranks == 1:
+        return asyncio.run(_serve(name, run))
+    store = loopback.serve_store(int(os.environ[STANDBY_PORT_ENV]))
+    store.wait([f"ready-{rank}" for rank in range(1, ranks)], FOREVER)
+    promotion = asyncio.run(_serve(name, run))
+    store.set("promotion", msgspec.json.encode(promotion).decode())
+    # The store ends with this function, so the other ranks must have read it.
+    store.wait([f"promoted-{rank}" for rank in range(1, ranks)], FOREVER)
+    return promotion
+
+
+def _follow(rank: int, ranks: int) -> Promotion:
+    """Raises RuntimeError if rank 0 dies."""
+    port = int(os.environ[STANDBY_PORT_ENV])
+    store = dist.TCPStore(os.environ["MASTER_ADDR"], port, ranks, wait_for_workers=False)
+    store.set(f"ready-{rank}", "")
+    store.wait(["promotion"], FOREVER)
+    promotion = msgspec.json.decode(store.get("promotion"), type=Promotion)
+    store.set(f"promoted-{rank}", "")
+    return promotion
+
+
+async def _serve(name: str, run: RunFolder) -> Promotion:
+    accepted: asyncio.Future[Promotion] = asyncio.get_running_loop().create_future()
+
+    async def promote(request: web.Request) -> web.Response:
+        """Accept the first promotion and repeats of it. Any other gets 409."""
+        try:
+            promotion = msgspec.json.decode(await request.read(), type=Promotion, strict=False)
+        except msgspec.DecodeError as e:
+            raise server.RequestError(400, f"invalid promotion: {e}") from None
+        if not accepted.done():
+            accepted.set_result(promotion)
+        elif accepted.result() != promotion:
+            raise server.RequestError(409, f"{name} is already promoted: {accepted.result()}")
+        return web.json_response({})
+
+    app = server.make_app(run.token(), [web.post("/v1/promote", promote)])
     url, runner = await server.start(app)
     try:
         run.register(name, url)
-        return await desk.place()
+        return await accepted
     finally:
         await runner.cleanup()
-
-
-def _store(rank: int, ranks: int) -> dist.Store:
-    """Raises RuntimeError in a call, in a rank other than 0, when rank 0 has died."""
-    port = int(os.environ[STANDBY_PORT_ENV])
-    if rank == 0:
-        return loopback.serve_store(port)
-    return dist.TCPStore(os.environ["MASTER_ADDR"], port, ranks, wait_for_workers=False)
-
-
-def _ready(rank: int) -> str:
-    return f"ready-{rank}"
-
-
-def _told(rank: int) -> str:
-    return f"told-{rank}"
-
-
-def _become(place: Place, rank: int) -> None:
-    os.environ[REPLICA_ENV] = str(place.replica_id)
-    os.environ[ATTEMPT_ENV] = str(place.attempt)
-    del os.environ[STANDBY_ENV]
-    if place.devices is not None:
-        # Not CUDA_VISIBLE_DEVICES: what has been imported may have looked at it already.
-        os.environ["LOCAL_RANK"] = str(place.devices[rank])

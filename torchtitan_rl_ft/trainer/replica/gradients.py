@@ -31,7 +31,7 @@ def sum_over_groups(
 
     `all_reduce` starts a sum of a flat tensor in place and returns its wait. Buckets are copies, so
     only a few are in flight at once; the order is the same in all groups. SUM, not AVG: the loss
-    weights already divide by the global batch, so the number of groups never enters.
+    weights already divide by the global batch, so the number of groups does not matter.
     """
     pending: deque[tuple[torch.Tensor, list[torch.Tensor], Callable[[], None]]] = deque()
     for bucket in _buckets(gradients):

@@ -1,4 +1,4 @@
-"""One replica group in torchft's quorum, behind TorchTitan's `TorchFTManager` seam."""
+"""One replica group in torchft's quorum, as a TorchTitan `TorchFTManager`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ import torchft
 from torch.distributed.distributed_c10d import AllToAllOptions, ReduceOp
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY
-from torchtitan.experiments.torchft.config import FaultTolerance
+from torchtitan.config import Configurable
 from torchtitan.experiments.torchft.manager import TorchFTManager
 
+from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
+from torchtitan_rl_ft.trainer.errors import MinimumMismatch, NoQuorum
 from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.manager import Manager
@@ -47,18 +49,10 @@ def trainer_name(member: str) -> str:
     return f"trainer-{int(number)}" if number.isdigit() else name
 
 
-class NoQuorum(RuntimeError):
-    """Too few groups came together in time."""
-
-
-class MinimumMismatch(Exception):
-    """The lighthouse forms quorums that may not commit: it has another minimum than this group."""
-
-
 @dataclass(frozen=True)
 class Heal:
-    """How this group came to a peer's state: seconds until the quorum stood (lighthouse, process
-    group), of the transfer, and of copying it in place."""
+    """A completed heal, with the seconds spent forming the quorum and its process group,
+    transferring the state, and copying it into place."""
 
     source: str
     n_bytes: int
@@ -76,41 +70,28 @@ class Quorum:
     """The groups that train this step."""
 
     participants: int
-    rank: int | None  # this group's place among them; None: takes no part
-    quorum_id: int  # as the lighthouse numbers it
-    members: list[str] = field(default_factory=list)
-    healed: bool = False  # this group just took a peer's state
-    must_heal: bool = False  # it was behind
-    heal: Heal | None = None  # how it went
+    rank: int | None  # of this group; None if it does not take part
+    quorum_id: int  # the lighthouse's
+    members: list[str] = field(default_factory=list)  # "<replica name>:<process id>", by rank
+    must_heal: bool = False  # this group was behind
+    heal: Heal | None = None  # set if it has loaded a peer's state
+
+    @property
+    def replica_names(self) -> list[str]:
+        return [member.split(":")[0] for member in self.members]
 
 
 class ReplicaGroup(TorchFTManager):
     """TorchTitan's manager with our timeouts, transport and rendezvous.
 
-    The quorum is synchronous: after `start_quorum` this group is healed and takes part, nothing
-    of a peer's state arrives later in the step, and no state is read while FSDP computes. That
-    costs one round trip to the lighthouse per step and closes the races of the asynchronous mode.
+    The quorum is synchronous: when `start_quorum` returns, this group is healed and takes part.
+    No state is sent or received while FSDP computes. That costs one round trip to the lighthouse
+    per step and avoids the races of torchft's asynchronous mode.
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(FaultTolerance):
-        replica_groups: int = 2
-        ranks_per_group: int = 1
-        heartbeat_interval_ms: int = 100
-        heartbeat_timeout_ms: int = 5000
-        join_timeout_ms: int = 1000
-        quorum_tick_ms: int = 50
-        lighthouse_min_replicas: int = 0
-        quorum_timeout_s: int = 300
-        quorum_retries: int = 299
-        connect_timeout_s: int = 20
-        manager_timeout_s: int = 60
-        max_commit_retries: int = 20
-        heal_address: str = ""
-        heal_port: int = 0
-        heal_warn_share: float = 0.5
-        outer_lr: float = 0.7
-        outer_momentum: float = 0.9
+    class Config(FaultToleranceSection, Configurable.Config):  # pyrefly: ignore[bad-override]
+        """The job's `[fault_tolerance]` section, which includes TorchTitan's keys."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -129,32 +110,29 @@ class ReplicaGroup(TorchFTManager):
         """Called periodically during a long wait for a quorum; it raises to give up."""
 
         self.quorum_id = 0
-        """Of the last quorum, as the lighthouse numbers it."""
+        """The lighthouse's id of the last quorum."""
+
         self.collective_failed = False
-        """In the last attempt, a sum over the groups, or forming their process group."""
-        if config.enable:
-            # No manager yet: one that beats without asking for a quorum counts against the
-            # majority. `join` makes it, once the group is ready to train.
-            _require_lighthouse()
+        """Whether an error was reported in the last attempt, before its vote."""
 
     @property
     def enabled(self) -> bool:
         return self.config.enable
 
     def get_dp_info(self, dp_degree: int, dp_rank: int) -> tuple[int, int]:
-        """A batch belongs to a step: replica groups never enter data parallelism."""
+        """Replica groups split the batch anew in each step, so they are no mesh dimension."""
         return dp_degree, dp_rank
 
     def maybe_set_all_reduce_hook(self, model_parts: list[torch.nn.Module]) -> None:
-        """Gradients are summed after the last micro-batch instead (trainer/replica/gradients.py)."""
+        """Gradients are summed once, after the last micro-batch (gradients.py)."""
 
-    def take_place(self, replica_id: int) -> None:
-        """Be this group from now on; before `join`."""
+    def set_replica_id(self, replica_id: int) -> None:
+        """For a promoted standby. Call it before `join`."""
         self.replica_id = self.config.replica_id = replica_id
 
-    def join(self, state: LiveState, token: str, step: int, batches_committed: int) -> None:
-        """Build the manager and announce this group. `step`: commits that its state holds;
-        `batches_committed`: groups that took part in them, in sum."""
+    def join(self, state: LiveState, secret: str, step: int, batches_committed: int) -> None:
+        """Build torchft's manager. Call it only when the group is ready to train: a manager that
+        sends heartbeats without asking for a quorum counts against the majority."""
         if not self.enabled:
             return
         c = self.config
@@ -163,11 +141,11 @@ class ReplicaGroup(TorchFTManager):
         rank = int(os.environ.get("RANK", "0"))
         self._transport = StateTransport(
             host,
-            token,
+            secret,
             timeout,
             advertised=c.heal_address,
             port=c.heal_port,
-            place=c.replica_id * c.ranks_per_group + rank,
+            port_offset=c.replica_id * c.ranks_per_group + rank,
         )
         with loopback.manager_server():
             self._manager = self._build_manager(host, timeout)
@@ -230,8 +208,7 @@ class ReplicaGroup(TorchFTManager):
         return [trainer_name(m) for m in latest.replica_ids if self._leases.has_ended(m)]
 
     def set_step(self, step: int, batches_committed: int | None = None) -> None:
-        """Tell torchft how many commits this state holds; 0 makes the next quorum heal it. Its
-        count of batches stays as it is where none is given."""
+        """Tell torchft how many commits this state holds. Step 0 makes the next quorum heal it."""
         if self._manager is not None:
             if batches_committed is None:
                 batches_committed = self._manager.batches_committed()
@@ -239,17 +216,16 @@ class ReplicaGroup(TorchFTManager):
             self._manager.load_state_dict(state)
 
     def start_quorum(self) -> Quorum:
-        """Wait for a quorum and, when behind, take a peer's state. What went wrong with the process
-        group or the state is in `errored` and refuses this attempt.
+        """Wait for a quorum, and heal if this group is behind. A failure of the process group or of
+        the transfer goes to `errored` and refuses this attempt.
 
-        Raises NoQuorum when none forms within the limits, MinimumMismatch when one is too small to
-        commit, and what copying a peer's state raises.
+        Raises NoQuorum, MinimumMismatch, or the error from loading a peer's state.
         """
         if self._manager is None:
             alone = [replica_name(self.config.replica_id)]
             return Quorum(participants=1, rank=0, quorum_id=0, members=alone)
         started_s = time.monotonic()
-        self._ask()
+        self._request_quorum()
         assert self._client is not None and self._client.latest is not None
         latest = self._client.latest
         self.quorum_id = latest.lighthouse_quorum_id
@@ -268,31 +244,28 @@ class ReplicaGroup(TorchFTManager):
             rank=self._manager.participating_rank(),
             quorum_id=latest.lighthouse_quorum_id,
             members=list(latest.replica_ids),
-            healed=healed,
             must_heal=must_heal,
-            heal=self._healed(started_s) if healed else None,
+            heal=self._last_heal(started_s) if healed else None,
         )
 
-    def _ask(self) -> None:
+    def _request_quorum(self) -> None:
         assert self._manager is not None and self._client is not None
         self._client.latest = None
         started_s = time.monotonic()
         try:
             self._manager.start_quorum(allow_heal=True)
         except (RuntimeError, TimeoutError) as e:
-            if self._client.latest is not None:  # it stood; what failed came after
+            if self._client.latest is not None:  # the quorum formed, and something else failed
                 raise
             c, waited_s = self.config, time.monotonic() - started_s
-            ranks = "every rank of this group, " if c.ranks_per_group > 1 else ""
             raise NoQuorum(
                 f"no quorum within fault_tolerance.quorum_timeout_s = {c.quorum_timeout_s}, "
-                f"quorum_retries = {c.quorum_retries} (after {waited_s:.1f} s: {e}): the "
-                f"lighthouse ({os.environ.get(LIGHTHOUSE_ENV)}) has to be up, {ranks}and as many "
-                "groups as fault_tolerance.lighthouse_min_replicas says, or min_replica_size = "
-                f"{c.min_replica_size} where that is 0"
+                f"quorum_retries = {c.quorum_retries} (after {waited_s:.1f} s: {e}): check that "
+                f"the lighthouse ({os.environ.get(LIGHTHOUSE_ENV)}), every rank of this group and "
+                f"at least min_replica_size = {c.min_replica_size} group(s) are running"
             ) from e
 
-    def _healed(self, started_s: float) -> Heal:
+    def _last_heal(self, started_s: float) -> Heal:
         assert self._transport is not None and self._transport.transfer is not None
         transfer = self._transport.transfer
         return Heal(
@@ -306,7 +279,7 @@ class ReplicaGroup(TorchFTManager):
     def all_reduce(self, tensor: torch.Tensor) -> Callable[[], None]:
         """Start the sum of `tensor` over the groups, in place; returns its wait.
 
-        A failure never raises: it is kept and refuses the commit.
+        A failure does not raise; it goes to `errored` and refuses the commit.
         """
         if self._manager is None:
             return lambda: None
@@ -335,8 +308,9 @@ class ReplicaGroup(TorchFTManager):
         self._broken |= not completed
 
     def _disconnect(self, manager: torchft.Manager) -> None:
-        """Pass a failure on. In gloo's ring only the neighbours of a dead group see an error; the
-        rest wait for them until their timeout. The refusal makes all form a new process group."""
+        """Close the connections after a failure. In gloo's ring only the neighbors of a dead group
+        see an error, and the others would wait for them until the timeout. The refused vote makes
+        all groups form a new process group."""
         if (error := self.errored()) is not None and isinstance(manager._pg, InterruptibleGloo):
             error.__traceback__ = None  # its frames hold the work, which keeps the sockets open
             manager._pg.shutdown()
@@ -351,7 +325,7 @@ class ReplicaGroup(TorchFTManager):
         return wrapped.original_exception if wrapped is not None else None
 
     def should_commit(self, local: bool) -> bool:
-        """The group's vote: True only when every rank says so and enough groups take part."""
+        """True only if `local` is true on every rank and enough groups take part."""
         if self._manager is None:
             return local
         self.collective_failed = self._manager.errored() is not None
@@ -363,13 +337,13 @@ class ReplicaGroup(TorchFTManager):
         return self._manager.should_commit()
 
     def leave(self) -> None:
-        """Release the lease and stop beating, so that the other groups do not wait for us."""
+        """Release the lease and stop the heartbeat, so that other groups do not wait for it."""
         if self._renewal is not None:
             self._renewal.release()
             self._renewal = None
         if self._manager is not None:
             self._manager.shutdown(wait=False)
-            # Its sockets and threads must not outlive it: the process may begin again.
+            # Free its sockets and threads, because the trainer may restart in this process.
             self._manager._pg.abort()
             self._manager = self._client = None
 
@@ -383,10 +357,3 @@ def _process_group(config: ReplicaGroup.Config, ended: Callable[[], list[str]]) 
     raise ValueError(
         f"fault_tolerance.process_group {config.process_group!r} is not one of gloo, nccl"
     )
-
-
-def _require_lighthouse() -> None:
-    if not os.environ.get(LIGHTHOUSE_ENV):
-        raise RuntimeError(
-            f"no lighthouse: {LIGHTHOUSE_ENV} is not set and the run folder names none that is up"
-        )

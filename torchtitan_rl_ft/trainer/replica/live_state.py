@@ -1,9 +1,9 @@
-"""The training state as it is now: what a donor offers and a joiner takes.
+"""The live training state, which a donor group sends and a healing group loads.
 
-Stock TorchTitan offers an optimizer state cached at start (a joiner then trains with a stale
-learning rate for ever) and calls `model.state_dict()` while FSDP is in the middle of a forward
-(which crashes the healthy group). Here references to the local shards are taken once, between
-steps everything is read live, and loading copies in place.
+TorchTitan sends an optimizer state that it cached at the start, so a healed group keeps a stale
+learning rate. It also calls `model.state_dict()` during FSDP's forward pass, which crashes the
+donor. This class keeps references to the local shards, reads them between steps, and loads in
+place.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class LiveState:
         progress: Progress,
         outer: Callable[[], dict[str, torch.Tensor]] = dict,
     ) -> None:
-        """`outer`: live shards of the outer optimizer's state, in semi-synchronous training."""
+        """`outer` returns the local shards of the outer optimizer's state, in semi-sync."""
         self._parameters: dict[str, torch.Tensor] = {}
         for i, part in enumerate(model_parts):
             for name, tensor in [*part.named_parameters(), *part.named_buffers()]:
@@ -70,7 +70,7 @@ class LiveState:
         return [t for o in self._optimizers for t in self._optimizer_tensors(o).values()]
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """What all groups hold alike at equal step, by name."""
+        """The tensors that are equal in all groups at the same step, by name."""
         found = dict(self._parameters)
         for i, optimizer in enumerate(self._optimizers):
             found |= {
@@ -95,7 +95,7 @@ class LiveState:
         self._progress.load_progress(json.loads(state["progress"]))
 
     def reset_optimizer(self) -> None:
-        """Back to the state before the first step: no moments, scheduler at 0."""
+        """Zero the optimizer state and rewind the scheduler to step 0."""
         with torch.no_grad():
             for optimizer in self._optimizers:
                 for tensor in self._optimizer_tensors(optimizer).values():

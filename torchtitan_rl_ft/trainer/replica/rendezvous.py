@@ -45,9 +45,9 @@ class RendezvousClient:
     def _quorum(self, **kwargs: Any) -> QuorumView:
         result = self._client._quorum(**kwargs)
         members = (tuple(result.replica_ids), result.quorum_id)
-        # Others have committed without us, so they had another quorum in between and come anew to
-        # this one, though a restarted lighthouse may have counted up to its old id. At step 0 it
-        # is us who want a peer's state, and their process group is the old one.
+        # If the others committed without this group, they were in another quorum meanwhile and
+        # will rendezvous again, even if a restarted lighthouse has reused the old id. At step 0
+        # this group has only asked to be healed, and the others keep their process group.
         step = kwargs.get("step", 0)
         missed = 0 < step < result.max_step
         if members != self._members or missed:

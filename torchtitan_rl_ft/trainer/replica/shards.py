@@ -1,11 +1,41 @@
-"""What a rank holds of a distributed tensor."""
+"""A rank's part of its replica group: its data-parallel position and its tensor shards."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import dataclass
+
 import torch
+import torch.distributed as dist
 from torch.distributed.tensor import DTensor
+
+
+@dataclass(frozen=True)
+class DataParallel:
+    """This rank's position among the data-parallel ranks of its replica group."""
+
+    rank: int = 0
+    degree: int = 1
+    group: dist.ProcessGroup | None = None
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this rank contributes the values that count once per group. Its tensor-parallel
+        peers are leaders too, because each of them sums over the groups separately."""
+        return self.rank == 0
+
+    def sum(self, vector: torch.Tensor) -> None:
+        if self.degree > 1:
+            dist.all_reduce(vector, group=self.group)
 
 
 def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     """The part of a parameter, gradient or optimizer tensor on this rank, not a copy."""
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor
+
+
+def all_finite(tensors: Iterable[torch.Tensor]) -> bool:
+    """Whether this rank's shards are finite. A norm that overflows counts as not finite."""
+    shards = [local_shard(t.detach()) for t in tensors]
+    norms = torch._foreach_norm([shard for shard in shards if shard.numel()])
+    return bool(torch.isfinite(torch.stack(norms)).all()) if norms else True

@@ -1,10 +1,10 @@
 """How a healing group fetches the state of a living one.
 
 torchft's HTTP transport listens on all interfaces, asks for no credentials and unpickles what it
-receives. This one binds one host, wants the run's token, and loads tensors and plain values only.
-The donor copies its state before it serves it, so a joiner that freezes in the middle of a
-transfer never holds the donor up. It sends the structure and then one tensor at a time, and frees
-each tensor once every joiner has it.
+receives. This one binds one host, requires the run's secret, and loads only tensors and plain
+values. The donor copies its state before serving it, so a joiner that freezes during a transfer
+never blocks the donor. It sends the structure and then one tensor at a time, and frees each tensor
+once every joiner has it.
 """
 
 from __future__ import annotations
@@ -47,27 +47,27 @@ class Transfer:
 class StateTransport(CheckpointTransport[Any]):
     """Serves the state of one step at `http://host:port/state/<step>`.
 
-    `advertised`: host or host:port at which other groups reach this server, where that is not
-    where it listens. Fixed ports are those of the job's first rank, this one's are `place` higher.
-    `timeout` bounds a whole transfer, not only its silences.
+    `advertised` is the host or host:port at which other groups reach this server, if that differs
+    from where it listens. `port_offset` is added to fixed ports, so that each rank has its own.
+    `timeout` limits a whole transfer.
     """
 
     def __init__(
         self,
         host: str,
-        token: str,
+        secret: str,
         timeout: timedelta,
         *,
         advertised: str = "",
         port: int = 0,
-        place: int = 0,
+        port_offset: int = 0,
     ) -> None:
         """Raises OSError when the port is taken."""
         self.transfer: Transfer | None = None  # the last state that was fetched
-        self._token = token
+        self._secret = secret
         self._staged: tuple[int, list[Any]] | None = None
         self._unserved = 0  # joiners that have not asked for the staged state yet
-        self._attempts = 0  # of the donor that are over
+        self._attempts = 0  # the donor's finished attempts
         self._changed = threading.Condition()
         self._timeout_s = timeout.total_seconds()
         transport = self
@@ -86,11 +86,11 @@ class StateTransport(CheckpointTransport[Any]):
             def log_message(self, format: str, *args: Any) -> None:
                 logger.debug(format, *args)
 
-        self._server = ThreadingHTTPServer((host, port and port + place), Handler)
+        self._server = ThreadingHTTPServer((host, port and port + port_offset), Handler)
         self._server.daemon_threads = True
         listening = self._server.server_address[1]
         name, _, first = advertised.partition(":")
-        reached = int(first) + place if first else listening
+        reached = int(first) + port_offset if first else listening
         self._address = f"http://{name or host}:{reached}/state/"
         logger.info(
             "other groups fetch this group's state at %s (listening on %s:%d)",
@@ -118,9 +118,8 @@ class StateTransport(CheckpointTransport[Any]):
             self._changed.notify_all()
 
     def disallow_checkpoint(self) -> None:
-        """The step is over. A reader in the middle keeps its copy; one that waits for an offer is
-        told that there is none: the donor's attempt has failed before, and while the reader waits
-        no quorum forms."""
+        """End the attempt. A transfer in progress keeps its copy. A joiner that is still waiting
+        gets an error, because no new quorum can form while it waits."""
         with self._changed:
             self._staged = None
             self._attempts += 1
@@ -130,7 +129,7 @@ class StateTransport(CheckpointTransport[Any]):
         """Raises OSError (unreachable, refused, too slow) or torch's unpickling error."""
         started_s, limit_s = time.monotonic(), timeout.total_seconds()
         request = urllib.request.Request(
-            f"{metadata}{step}", headers={"Authorization": f"Bearer {self._token}"}
+            f"{metadata}{step}", headers={"Authorization": f"Bearer {self._secret}"}
         )
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(request, timeout=limit_s) as body:
@@ -153,7 +152,7 @@ class StateTransport(CheckpointTransport[Any]):
     def _accept(self, request: BaseHTTPRequestHandler) -> deque[Any] | None:
         """Send the response's headers. Returns the parts of its body, or None after an error."""
         given = request.headers.get("Authorization", "")
-        if not hmac.compare_digest(given.encode(), f"Bearer {self._token}".encode()):
+        if not hmac.compare_digest(given.encode(), f"Bearer {self._secret}".encode()):
             request.send_error(401, "missing or wrong token")
             return None
         step = request.path.removeprefix("/state/")
@@ -179,8 +178,7 @@ class StateTransport(CheckpointTransport[Any]):
 
 
 class BoundedReader(io.RawIOBase):
-    """Reads `body` until a time of the monotonic clock: a sender that trickles is no slower to be
-    given up than a silent one."""
+    """Reads `body` until a monotonic deadline, so that a slow sender times out too."""
 
     def __init__(self, body: Any, end_s: float) -> None:
         self._body, self._end_s = body, end_s
@@ -192,8 +190,8 @@ class BoundedReader(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         """Raises TimeoutError after the end."""
         if time.monotonic() > self._end_s:
-            raise TimeoutError(f"state incomplete at its time limit, after {self.n_bytes} bytes")
-        # What has arrived, not all that is asked for: a large tensor takes its time.
+            raise TimeoutError(f"the state transfer timed out after {self.n_bytes} bytes")
+        # read1 returns what has arrived, so the deadline is checked within a large tensor too.
         data = self._body.read1(len(buffer))
         buffer[: len(data)] = data
         self.n_bytes += len(data)

@@ -22,10 +22,9 @@ import torch
 
 from torchtitan_rl_ft.trainer.replica.gradients import BUCKET_BYTES
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
-from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.replica.shards import all_finite, local_shard
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import PendingSum
-from torchtitan_rl_ft.trainer.step.attempt import all_finite
 
 
 @dataclass(frozen=True)

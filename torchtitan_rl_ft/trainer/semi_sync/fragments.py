@@ -40,14 +40,14 @@ def _by_module(names: list[str], modules: Sequence[Sequence[str]]) -> list[list[
     key = "fault_tolerance.module_fqns_per_model_fragment"
     found: list[list[str]] = [[] for _ in modules]
     for name in names:
-        holders = [
+        matches = [
             i
             for i, fqns in enumerate(modules)
             if any(name == fqn or name.startswith(f"{fqn}.") for fqn in fqns)
         ]
-        if not holders:
+        if not matches:
             raise ValueError(f"{key} names no module that holds {name}: its training would be lost")
-        found[holders[0]].append(name)
+        found[matches[0]].append(name)
     if [] in found:
         empty = modules[found.index([])]
         raise ValueError(

@@ -39,8 +39,8 @@ class OuterOptimizer:
             nesterov=momentum > 0,
         )
         if momentum > 0:
-            # torch makes them at the first step, as a copy of the gradient: zeros are the same,
-            # and healing and checkpoints find them from the start.
+            # torch creates the buffers at the first step. Zeros give the same result, and
+            # healing and checkpoints need the buffers from the start.
             for p in self._names.values():
                 self._sgd.state[p][MOMENTUM] = torch.zeros_like(p)
 
@@ -68,8 +68,6 @@ class OuterOptimizer:
         """This rank's shards of the momentum, live."""
         return {name: local_shard(buffer) for name, buffer in self.state_dict().items()}
 
-    # What a checkpoint holds (torch.distributed.checkpoint's Stateful) --------------------
-
     def state_dict(self) -> dict[str, Any]:
         if not self.has_state:
             return {}
@@ -86,7 +84,7 @@ class OuterOptimizer:
 def outer_optimizer(
     model_parts: list[torch.nn.Module], method: str, config: ReplicaGroup.Config
 ) -> OuterOptimizer:
-    """As configured. Raises ValueError when the fragments do not fit the model."""
+    """Raises ValueError when the fragments do not fit the model."""
     named = named_trainable(model_parts)
     sizes = {name: p.numel() for name, p in named.items()}
     names = fragments(sizes, config.num_fragments, config.module_fqns_per_model_fragment)

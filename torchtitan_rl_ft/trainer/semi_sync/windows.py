@@ -1,11 +1,10 @@
-"""One attempt at a window: inner steps on this group's share, outer sync, proof and vote.
+"""One attempt at a window of semi-synchronous training. To the loop, a window is one step.
 
-    opening (who has done what) -> inner steps on what this group owes -> sums over the groups of
-    the weighted deltas and of the coverage -> commit vote -> outer step
+    exchange status (who has trained what) -> inner steps on this group's remaining samples
+    -> all-reduce the weighted deltas and the coverage -> vote -> outer step
 
-To the step protocol a window is one step (trainer/loop.py). A refused attempt leaves the model
-at the base and the work on the shelf (window_work.py), so the next attempt goes on with
-it: what a lost group had done is all that is done again.
+After a refused attempt the model holds the base again and the group's work is stashed
+(window_work.py). The next attempt continues from it, so only a lost group's work is repeated.
 
 With streaming (fragment_stream.py) the groups' work is mixed, so a refused attempt is
 discarded. Retries do not stream: a slow or flapping group can cost the others their work only once.
@@ -28,25 +27,20 @@ from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.rerun import fingerprint
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum
-from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.replica.shards import all_finite
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
-from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import FragmentStream
+from torchtitan_rl_ft.trainer.semi_sync.fragment_stream import FragmentStream, fragment_stream
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import OuterOptimizer
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import PendingSum, start_sum
-from torchtitan_rl_ft.trainer.semi_sync.window_plan import Opening, Plan
+from torchtitan_rl_ft.trainer.semi_sync.window_plan import Plan
 from torchtitan_rl_ft.trainer.semi_sync.window_work import WindowWork
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.attempt import (
-    Attempt,
-    Parts,
-    Result,
-    Work,
-    all_finite,
-    measure,
-)
+from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Work
 from torchtitan_rl_ft.trainer.step.coverage import CoverageError
+from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
@@ -54,286 +48,240 @@ SLOW_SHARE = 0.5  # of quorum_timeout_s: a joiner waits for as long as an attemp
 PEERS_LOST = "another rank of this group lost its peers"
 
 
-class WindowAttempt(Attempt):
-    """Instead of an `Attempt` where training is semi-synchronous."""
-
+class WindowAttempt:
     def __init__(
         self,
-        parts: Parts,
+        attempt: Attempt,
         *,
         link: GroupLink,
-        work: WindowWork,
         outer: OuterOptimizer,
-        norm: Callable[[], torch.Tensor],
         inner_update: Callable[[], None],
-        discard: Callable[[], None],
-        seed: Callable[[int], None],
-        sync_steps: int,
+        optimizer_tensors: Callable[[], list[torch.Tensor]],
         events: EventSink,
-        quantize: bool = False,
-        stream: FragmentStream | None = None,
     ) -> None:
-        """`parts.clip`: of an inner step's gradients; `norm`: of gradients, which are left as they
-        are. `inner_update`: one step of the inner optimizer. `seed`: the random numbers of an
-        inner step."""
-        super().__init__(dataclasses.replace(parts, clip=norm), reseed=lambda: seed(0))
-        self._link, self._window, self._outer, self._events = link, work, outer, events
-        self._clip_inner, self._inner_update = parts.clip, inner_update
-        self._discard, self._seed, self._sync_steps = discard, seed, sync_steps
-        self._quantize, self._stream = quantize, stream
-        self._worked_at: object = None  # the last window whose inner steps this group began
-        self._unfit_at: object = None  # the window in which this group's numbers went wrong
-        self._heal_wanted = self._warned = False
-
-    # The interface of an attempt --------------------------------------------------------
+        """`inner_update` steps the inner optimizer, and `optimizer_tensors` returns its state."""
+        self._attempt, self._group, self._config = attempt, attempt.group, attempt.group.config
+        self._link, self._outer, self._events = link, outer, events
+        self._inner_update = inner_update
+        self._window = WindowWork(attempt.parameters, optimizer_tensors)
+        self._stream = fragment_stream(attempt.parameters, outer, self._config)
+        self._started_window: object = None  # the last window in which this group began to train
+        self._non_finite_window: object = None  # the last one in which only this group diverged
+        self._heal_requested = self._warned = False
 
     def run(self, work: Work) -> Result:
-        """When the result is committed, parameters hold this group's own work until `apply`."""
-        started_mono_s = time.monotonic()
-        self._own_up(work)
-        self._window.open(_key(work), work.batch.n_samples, work.claim.n_recorded)
+        """After a commit, the parameters hold this group's own work until `outer_step`."""
+        started_s = time.monotonic()
+        if self._heal_requested and work.quorum.heal is None:
+            # There was no peer to heal from. At step 0, torchft would prefer an older state.
+            self._group.set_step(work.claim.version.step)
+        self._heal_requested = False
+        self._window.open(_key(work), work.batch.n_samples, work.claim.n_logprobs)
         try:
-            result = self._attempt(work)
+            result = self._train(work)
         except BaseException:
-            self._window.shelve()
+            self._window.stash()
             raise
         if not result.committed:
-            self._window.shelve()
-        self._watch(time.monotonic() - started_mono_s)
+            self._window.stash()
+        self._warn_if_slow(time.monotonic() - started_s)
         return result
 
-    def apply(self) -> None:
-        """The outer step: the base, moved by the mean that the groups agreed on. Gradients hold
-        the mean pseudo-gradient."""
+    def outer_step(self) -> None:
+        """Move the base by the groups' mean pseudo-gradient, which the gradients hold."""
         with self._stream.carry_over() if self._stream else contextlib.nullcontext():
-            self._window.settle()
+            self._window.close()
             self._outer.step()
 
     def abstain(self, batch: SealedBatch, quorum: Quorum) -> None:
-        vector = window_plan.abstention(
-            batch.n_samples, quorum.participants, speaks=self._placement.speaks
-        )
-        self._sum(vector)
+        """Make the other groups refuse the window before they train."""
+        size = window_plan.status_size(batch.n_samples, quorum.participants)
+        self._attempt.sum_over_ranks(coverage.abstain(size, leader=self._attempt.dp.is_leader))
         self._group.should_commit(False)
 
-    def equal_tensors(self) -> dict[str, torch.Tensor]:
-        """What all groups hold alike at equal step, by name: not the inner optimizer."""
+    def replicated_tensors(self) -> dict[str, torch.Tensor]:
+        """The tensors that are equal in all groups: the base and the outer optimizer's state."""
         names = self._outer.names()
-        held = zip(self._parameters, self._window.base(), strict=True)
+        bases = zip(self._attempt.parameters, self._window.base(), strict=True)
         outer = {f"outer {name}": t for name, t in self._outer.tensors().items()}
-        return {names[id(p)]: base for p, base in held} | outer
+        return {names[id(p)]: base for p, base in bases} | outer
 
-    def void(self) -> None:
-        """The model was given another state."""
-        self._window.void()
+    def reset(self) -> None:
+        """Forget the current window, because the model was healed or restored."""
+        self._window.forget()
         if self._stream is not None:
             self._stream.reset()
 
-    # Opening ----------------------------------------------------------------------------
-
-    def _own_up(self, work: Work) -> None:
-        """A group that asked to be healed but had no peer goes on as what it is: torchft must not
-        take its step for 0, or it would take an older state for newer."""
-        if self._heal_wanted and not work.quorum.healed:
-            self._group.set_step(work.claim.step)
-        self._heal_wanted = False
-
-    def _attempt(self, work: Work) -> Result:
-        rank, participants = work.quorum.rank, work.quorum.participants
-        assert rank is not None
-        self._enter("reduce")
-        plan, cause = self._open(work, rank)
+    def _train(self, work: Work) -> Result:
+        self._attempt.phases.enter("reduce")
+        plan, cause = self._agree_on_plan(work)
         if plan is None:
-            return self._refuse(cause)
-        self._worked_at = _key(work)
-        if not plan.keeps[rank]:
-            logger.warning("this group's work is void: another group did some of it too")
-            self._window.give_up()
-        todo = np.flatnonzero(plan.owner == rank)
+            return self._attempt.vote(Result(cause=cause))
+        self._started_window = _key(work)
+        if not plan.keeps[work.rank]:
+            logger.warning(
+                "discarding this group's inner steps: another group has the same samples"
+            )
+            self._window.discard()
         batches = window_plan.inner_batches(
-            todo, work.batch.lengths(), participants=participants, sync_steps=self._sync_steps
+            np.flatnonzero(plan.owner == work.rank),
+            work.batch.lengths(),
+            participants=work.quorum.participants,
+            sync_steps=self._config.sync_steps,
         )
         if self._stream is not None:
             if not plan.retry:
-                return self._streamed_attempt(self._stream, work, rank, plan, batches)
+                return self._train_streamed(self._stream, work, plan, batches)
             self._stream.reset()
-        flaw = ""
+        non_finite = ""
         for samples in batches:
-            flaw = self._inner_step(work.batch, samples) or flaw
-        return self._sync(work, rank, flaw, plan)
+            non_finite = self._inner_step(work.batch, samples) or non_finite
+        return self._sync(work, plan, non_finite)
 
-    def _streamed_attempt(
-        self, stream: FragmentStream, work: Work, rank: int, plan: Plan, batches: list[np.ndarray]
+    def _train_streamed(
+        self, stream: FragmentStream, work: Work, plan: Plan, batches: list[np.ndarray]
     ) -> Result:
         """A group with fewer batches than inner steps still takes part in every fragment's sync."""
         share = sum(map(len, batches)) / work.claim.n_samples
-        flaw = ""
+        non_finite = ""
         for i in stream.steps(self._window.base(), share, functools.partial(self._start_sum, work)):
             if not self._link.all_agree(self._group.errored() is None):
-                result = self._refuse(self._failure() or PEERS_LOST)
+                result = self._attempt.vote(Result(cause=self._attempt.failure() or PEERS_LOST))
                 break
             if i < len(batches):
-                flaw = self._inner_step(work.batch, batches[i]) or flaw
-            self._enter("reduce")
+                non_finite = self._inner_step(work.batch, batches[i]) or non_finite
+            self._attempt.phases.enter("reduce")
         else:
-            result = self._sync(work, rank, flaw, plan)
+            result = self._sync(work, plan, non_finite)
         if not result.committed:
             logger.warning("the streamed window was refused; restarting it from its base")
-            self._window.give_up()
+            self._window.discard()
             stream.reset()
         return result
 
-    def _refuse(self, cause: str) -> Result:
-        self._group.report_error(CoverageError(cause))
-        self._group.should_commit(False)
-        return Result(False, cause, False, None, 0.0)
-
-    def _failure(self) -> str:
-        """Why a collective of this attempt failed on this rank; empty if none did."""
-        error = self._group.errored()
-        return "" if error is None else f"{type(error).__name__}: {error}"
-
-    def _open(self, work: Work, rank: int) -> tuple[Plan | None, str]:
-        vector = window_plan.opening_vector(
+    def _agree_on_plan(self, work: Work) -> tuple[Plan | None, str]:
+        """Returns the plan, or None and the reason why there is none."""
+        vector = window_plan.status_vector(
             work.claim,
-            rank=rank,
+            rank=work.rank,
             participants=work.quorum.participants,
-            done=self._window.tally.done,
-            unfit=self._unfit_at == _key(work),
-            retry=self._worked_at == _key(work),
-            speaks=self._placement.speaks,
+            done=self._window.totals.done,
+            non_finite=self._non_finite_window == _key(work),
+            retry=self._started_window == _key(work),
+            leader=self._attempt.dp.is_leader,
         )
-        self._sum(vector)
-        opening, cause = self._read_opening(vector, work)
-        # One rank may have lost its peers and another not: inner steps are collectives of all.
-        if not self._link.all_agree(opening is not None) or opening is None:
+        self._attempt.sum_over_ranks(vector)
+        status, cause = None, self._attempt.failure()
+        if not cause:
+            try:
+                status = window_plan.read_status(vector, work.claim, work.quorum.participants)
+            except CoverageError as e:
+                cause = str(e)
+        # The sum may have failed on one rank only, and inner steps need all ranks of the group.
+        if not self._link.all_agree(status is not None) or status is None:
             return None, cause or PEERS_LOST
-        return window_plan.plan(opening, work.batch.lengths()), ""
-
-    def _read_opening(self, vector: torch.Tensor, work: Work) -> tuple[Opening | None, str]:
-        if cause := self._failure():
-            return None, cause
-        try:
-            return window_plan.read_opening(vector, work.claim, work.quorum.participants), ""
-        except CoverageError as e:
-            return None, str(e)
-
-    # Inner steps ------------------------------------------------------------------------
+        return window_plan.plan(status, work.batch.lengths()), ""
 
     def _inner_step(self, batch: SealedBatch, samples: np.ndarray) -> str:
-        """Train on `samples`; returns what was not finite, in which case nothing has changed and
-        the samples are still to be done."""
-        tally = self._window.tally
+        """Train on `samples`. If the loss or gradients are not finite, change nothing and return a
+        description; the samples then remain to be trained."""
+        attempt, totals = self._attempt, self._window.totals
         weight = float(_sum_by_sample(batch, batch.arrays["weights"])[samples].sum())
-        if weight > 0:  # else all their tokens are masked: nothing to learn from
-            self._seed(tally.inner_steps)
-            self._discard()
-            loss, stats, logprobs = self._forward(batch, samples, weight)
-            norm = float(self._clip_inner())
+        if weight > 0:  # otherwise all their tokens are masked
+            attempt.model.seed_step(totals.inner_steps)
+            attempt.model.discard()
+            attempt.phases.enter("forward_backward")
+            # Weights that sum to 1 give the gradient the same scale as in synchronous training.
+            arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}
+            views = prefix_views(batch, samples, attempt.dp.degree)
+            loss, logprobs = attempt.accumulate(dataclasses.replace(batch, arrays=arrays), views)
+            stats = attempt.loss.take_stats()
+            assert stats is not None
+            norm = float(attempt.model.clip_grad_norm())
             if not self._link.all_agree(math.isfinite(loss) and math.isfinite(norm)):
-                self._discard()
+                attempt.model.discard()
                 return f"an inner step's loss ({loss}) or gradients (norm {norm}) are not finite"
             self._inner_update()
-            tally.loss += loss * weight
-            tally.stats += stats
-            if tally.logprobs is not None and logprobs is not None:
-                tally.logprobs += logprobs
-        tally.done[samples] = True
-        tally.inner_steps += 1
+            totals.loss += loss * weight
+            totals.stats += stats.cpu()
+            if totals.logprobs is not None and logprobs is not None:
+                totals.logprobs += logprobs
+        totals.done[samples] = True
+        totals.inner_steps += 1
         return ""
 
-    def _forward(
-        self, batch: SealedBatch, samples: np.ndarray, weight: float
-    ) -> tuple[float, torch.Tensor, np.ndarray | None]:
-        """Gradients of the mean over `samples`: the batch's weights, of which they hold `weight`,
-        divided by it, so that an inner step is as long as a step of sync mode."""
-        scaled = dataclasses.replace(
-            batch, arrays={**batch.arrays, "weights": batch.arrays["weights"] / weight}
-        )
-        self._enter("forward_backward")
-        views = prefix_views(batch, samples, self._placement.degree)
-        total, logprobs = self._accumulate(scaled, views)
-        stats = self._loss.take_stats()
-        assert stats is not None
-        return total, stats.cpu(), logprobs
+    def _sync(self, work: Work, plan: Plan, non_finite: str) -> Result:
+        """The outer sync: all-reduce, proof and vote."""
+        if not self._link.all_agree(all_finite(self._attempt.parameters)):
+            non_finite = "parameters are not finite after the inner steps"
+            self._window.discard()
+        vector, diverged = self._all_reduce(work, non_finite=bool(non_finite))
+        # The samples of a non-finite inner step are missing from the proof, so report that first.
+        cause = ""
+        if diverged.any():
+            cause = f"{int(diverged.sum())} group(s): {non_finite or 'numbers are not finite'}"
+        result = self._attempt.vote(self._attempt.check(work, vector, clip=False, non_finite=cause))
+        # `numeric` implies that the sums succeeded on this rank. Rank 0 decides for its group.
+        peers_finite = any(not diverged[r] for r in plan.workers() if r != work.rank)
+        if self._link.ask(lambda: result.numeric and bool(diverged[work.rank]) and peers_finite):
+            # Suspect the machine before the samples: heal, and leave this window to the peers.
+            logger.warning("only this group's numbers are not finite; healing it from a peer")
+            self._non_finite_window, self._heal_requested = _key(work), True
+            self._window.discard()
+            self._group.set_step(0)
+        return result
 
-    def _work_is_finite(self) -> bool:
-        shards = [local_shard(p.detach()) for p in self._parameters]
-        return self._link.all_agree(all_finite(shards))
-
-    # Outer sync -------------------------------------------------------------------------
-
-    def _start_sum(self, work: Work, flat: torch.Tensor) -> PendingSum:
-        return start_sum(self._group, flat, work.quorum.participants, quantize=self._quantize)
-
-    def _sync(self, work: Work, rank: int, flaw: str, plan: Plan) -> Result:
-        if not self._work_is_finite():
-            flaw = "parameters are not finite after the inner steps"
-            self._window.give_up()
-        self._enter("reduce")
-        self._discard()
-        tally, claim = self._window.tally, work.claim
-        gradients = local_gradients(self._parameters)
-        if not flaw:
-            # All samples are done once, or the proof fails: the counts n_i sum to N.
-            share = float(tally.done.sum()) / claim.n_samples
+    def _all_reduce(self, work: Work, *, non_finite: bool) -> tuple[torch.Tensor, torch.Tensor]:
+        """Leave the mean pseudo-gradient in the gradients. Returns the summed coverage vector, and
+        for each group whether its numbers are not finite."""
+        attempt, totals, leader = self._attempt, self._window.totals, self._attempt.dp.is_leader
+        attempt.phases.enter("reduce")
+        attempt.model.discard()
+        gradients = local_gradients(attempt.parameters)
+        if not non_finite:
+            # The shares of all groups sum to 1, or else the proof fails.
+            share = float(totals.done.sum()) / work.claim.n_samples
             self._window.write_pseudo_gradients(gradients, share)
             if self._stream is not None:
                 self._stream.exclude_offsets(gradients, share)
-        own = measure(tally.loss, gradients, with_total=False)
-        by_parameter = {id(p): g for p, g in zip(self._parameters, gradients, strict=True)}
+        own = fingerprint(totals.loss, gradients, with_total=False)
         for fragment in self._outer.fragments:
-            shards = [by_parameter[id(p)] for p in fragment]
+            shards = local_gradients(fragment)
             sum_over_groups(shards, lambda flat: self._start_sum(work, flat).wait)
         vector = coverage.fill(
-            claim,
-            np.flatnonzero(tally.done) if self._placement.speaks else np.zeros(0, dtype=np.int64),
-            rank=rank,
+            work.claim,
+            np.flatnonzero(totals.done) if leader else np.zeros(0, dtype=np.int64),
+            rank=work.rank,
             nonce=work.nonce,
-            speaks=self._placement.speaks,
-            nonfinite=bool(flaw),
-            loss=tally.loss,
-            stats=tally.stats,
-            recorded=tally.logprobs,
-            row=self._row(work, own, {}),
+            leader=leader,
+            nonfinite=non_finite,
+            loss=totals.loss,
+            stats=totals.stats,
+            logprobs=totals.logprobs,
+            row=attempt.guards.table_row(work.step, work.quorum, own, {}),
         )
         flags = torch.zeros(work.quorum.participants, dtype=torch.float64)
-        flags[rank] = float(bool(flaw) and self._placement.speaks)
-        total = torch.cat([vector, flags])
-        self._sum(total)
-        vector, sick = total[: len(vector)], total[len(vector) :] > 0
-        # Samples of a step that was not finite are missing from the proof: that is not its fault.
-        found = f"{int(sick.sum())} group(s): {flaw or 'numbers are not finite'}"
-        result = self._vote(work, vector, found if sick.any() else "")
-        # The flags count only where the sums have not failed; one rank decides for its group.
-        others_well = any(not sick[r] for r in plan.workers() if r != rank)
-        alone = result.numeric and bool(sick[rank]) and others_well
-        if self._link.ask(lambda: alone):
-            self._part_with_bad_numbers(work)
-        return result
+        flags[work.rank] = float(non_finite and leader)
+        total = attempt.sum_over_ranks(torch.cat([vector, flags]))
+        return total[: len(vector)], total[len(vector) :] > 0
 
-    def _part_with_bad_numbers(self, work: Work) -> None:
-        """While others' numbers are finite the machine is suspect before the samples are: this
-        group leaves its work to the others, takes a peer's state, and sits the window out."""
-        logger.warning("this group's numbers are not finite, others' are: it is healed")
-        self._unfit_at, self._heal_wanted = _key(work), True
-        self._window.give_up()
-        self._group.set_step(0)
+    def _start_sum(self, work: Work, flat: torch.Tensor) -> PendingSum:
+        quantize = self._config.should_quantize
+        return start_sum(self._group, flat, work.quorum.participants, quantize=quantize)
 
-    def _watch(self, seconds: float) -> None:
-        limit_s = self._group.config.quorum_timeout_s * SLOW_SHARE
-        if seconds > limit_s and not self._warned:
+    def _warn_if_slow(self, seconds: float) -> None:
+        if seconds > self._config.quorum_timeout_s * SLOW_SHARE and not self._warned:
             self._warned = True
             cause = (
-                f"an attempt at a window took {seconds:.1f} s; a group that comes back waits for "
-                "its end in the quorum, so fault_tolerance.quorum_timeout_s = "
-                f"{self._group.config.quorum_timeout_s} should be more than twice as long"
+                f"a window took {seconds:.1f} s, and a restarted group waits that long to rejoin: "
+                f"set fault_tolerance.quorum_timeout_s = {self._config.quorum_timeout_s} to more "
+                "than twice that time"
             )
             self._events.emit(Kind.WARN, cause=cause)
 
 
-def _key(work: Work) -> tuple[int, str, str]:
-    return work.claim.step, work.claim.token, work.claim.digest
+def _key(work: Work) -> tuple[Version, str]:
+    return work.claim.version, work.claim.digest
 
 
 def _sum_by_sample(batch: SealedBatch, values: np.ndarray) -> np.ndarray:

@@ -1,0 +1,1 @@
+"""The parts of one training step, which trainer/loop.py calls in order."""

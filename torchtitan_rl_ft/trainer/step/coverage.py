@@ -1,14 +1,16 @@
 """The proof that a step trained each sample of its batch exactly once.
 
-Every participating rank fills a vector, the vectors are summed inside the group and over the
-groups, and every rank checks the same sum. A wrong split, a group on another batch, step or
-history, or a group that abstains makes the sum wrong for all, so all refuse the commit.
-Loss, metrics and anomaly flags ride along, so that all groups see the same numbers.
+Every rank fills a float64 vector, the vectors are summed over all ranks of all groups, and every
+rank checks the sum. A wrong split, a group on another batch, step or history, or a group that
+abstains makes the sum wrong for everyone, so all groups refuse the commit. The vector also carries
+the loss and the metrics, so that all groups see the same numbers:
+
+    | Slot | Stat | one count per sample | log-probs, for train dumps | the guards' table |
 """
 
 from __future__ import annotations
 
-import secrets
+import math
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -16,22 +18,21 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
+from torchtitan_rl_ft.version import Version
 
 HASH_BITS = 40  # 40-bit hashes of up to 8192 groups sum exactly in float64
 NONCE_BITS = 32
-OWNER = 1 << 20  # a sample's slot sums up (1 + OWNER * rank of the group) of all that trained it
+OWNER = 1 << 20  # a group adds 1 + OWNER * its rank to the count of each sample that it trains
 
 
 class Slot(IntEnum):
-    """Fixed slots, before the statistics and the per-sample counts."""
-
-    GROUPS = 0  # one per group that takes part
-    ABSTAINED = 1  # groups that only kept the collective alive
+    GROUPS = 0  # 1 for each group that takes part
+    ABSTAINED = 1  # 1 for each group that only joins the collective
     STEP = 2
-    STATE_HASH = 3
+    HISTORY_HASH = 3
     BATCH_HASH = 4
     NONCE = 5
-    NONFINITE = 6  # groups whose own loss or gradients were not finite
+    NONFINITE = 6  # 1 for each rank whose own loss or gradients are not finite
     LOSS = 7
 
 
@@ -39,58 +40,32 @@ HEAD = len(Slot) + len(Stat)
 
 
 class CoverageError(Exception):
-    """The sum over the groups does not prove the step."""
+    """The summed vector does not prove the step."""
 
 
 @dataclass(frozen=True)
 class Claim:
-    """What this group believes it is doing."""
+    """The weights and the batch that a group trains on, and the size of its vector."""
 
-    step: int
-    token: str
-    digest: str
+    version: Version
+    digest: str  # of the batch
     n_samples: int
-    n_recorded: int = 0
-    """Values that ride along, one per token, to be dumped by whoever commits."""
-    board: tuple[int, int] = (0, 0)
-    """Rows, one per data-parallel rank of all groups, and columns of numbers that every rank tells
-    all others (`Attempt.board` says which)."""
-
-    @property
-    def n_riders(self) -> int:
-        """Values after the per-sample counts."""
-        return self.n_recorded + self.board[0] * self.board[1]
+    n_logprobs: int = 0
+    table_shape: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What all groups agree on after the sum."""
+    """What all groups read from the sum."""
 
     groups: int
     nonce: int
     nonfinite: int
     loss: float
     stats: np.ndarray  # [len(Stat)] sums over all trained tokens
-    owners: np.ndarray  # [n_samples] rank in the quorum of the group that trained the sample
-    recorded: np.ndarray = field(default_factory=lambda: np.zeros(0))  # [n_recorded]
-    board: np.ndarray = field(default_factory=lambda: np.zeros((0, 0)))  # [ranks, columns]
-
-
-def draw_nonce() -> int:
-    return secrets.randbits(NONCE_BITS)
-
-
-def fold(text: str) -> int:
-    """The hex digest or token `text` as a HASH_BITS integer."""
-    raw = bytes.fromhex(text) if _is_hex(text) else text.encode()
-    return int.from_bytes(raw[: HASH_BITS // 8], "little")
-
-
-def _is_hex(text: str) -> bool:
-    try:
-        return len(bytes.fromhex(text)) >= HASH_BITS // 8
-    except ValueError:
-        return False
+    owners: np.ndarray  # [n_samples] quorum rank of the group that trained each sample
+    logprobs: np.ndarray = field(default_factory=lambda: np.zeros(0))
+    table: np.ndarray = field(default_factory=lambda: np.zeros((0, 0)))
 
 
 def fill(
@@ -99,89 +74,99 @@ def fill(
     *,
     rank: int,
     nonce: int,
-    speaks: bool,
+    leader: bool,
     nonfinite: bool,
     loss: float,
     stats: torch.Tensor | None,
-    recorded: np.ndarray | None = None,
+    logprobs: np.ndarray | None = None,
     row: tuple[int, np.ndarray] | None = None,
 ) -> torch.Tensor:
-    """This rank's vector, float64 [HEAD + n_samples + n_riders].
+    """This rank's vector.
 
-    `rank` is the group's in the quorum. `speaks`: exactly one rank of the group carries the
-    group's own slots. `row`: this rank's place on the board and its finite numbers [columns].
+    `rank` is the group's rank in the quorum. Only the group's `leader` fills the slots that count
+    once per group. `row` is the index and the values of this rank's row of the table.
     """
-    vector = np.zeros(HEAD + claim.n_samples + claim.n_riders)
-    if speaks:
-        state(vector, claim)
+    vector = np.zeros(HEAD + claim.n_samples + claim.n_logprobs + math.prod(claim.table_shape))
+    if leader:
+        write_claim(vector, claim)
         vector[Slot.NONCE] = nonce
     vector[Slot.NONFINITE] = float(nonfinite)
     vector[Slot.LOSS] = loss if np.isfinite(loss) else 0.0
     if stats is not None:
         numbers = stats.cpu().numpy()
         vector[len(Slot) : HEAD] = np.where(np.isfinite(numbers), numbers, 0.0)
-    np.add.at(vector, HEAD + samples, 1 + OWNER * rank)
-    start = HEAD + claim.n_samples
-    if recorded is not None:
-        vector[start : start + claim.n_recorded] = recorded
+    counts, all_logprobs, table = _sections(vector, claim)
+    np.add.at(counts, samples, 1 + OWNER * rank)
+    if logprobs is not None:
+        all_logprobs[:] = logprobs
     if row is not None:
-        place, numbers = row
-        at = start + claim.n_recorded + place * claim.board[1]
-        vector[at : at + claim.board[1]] = numbers
+        table[row[0]] = row[1]
     return torch.from_numpy(vector)
 
 
-def state(vector: np.ndarray, claim: Claim) -> None:
-    """Put one group's claim into its slots."""
-    vector[Slot.GROUPS] = 1
-    vector[Slot.STEP] = claim.step
-    vector[Slot.STATE_HASH] = fold(claim.token)
-    vector[Slot.BATCH_HASH] = fold(claim.digest)
-
-
-def require_one_state(v: np.ndarray, claim: Claim, participants: int) -> None:
-    """Raises CoverageError unless `participants` groups made this very claim in the sum `v`."""
-    if v[Slot.ABSTAINED]:
-        raise CoverageError(f"{int(v[Slot.ABSTAINED])} group(s) abstained")
-    if v[Slot.GROUPS] != participants:
-        raise CoverageError(f"{v[Slot.GROUPS]:g} of {participants} groups took part")
-    for slot, own, what in (
-        (Slot.STEP, claim.step, "step"),
-        (Slot.STATE_HASH, fold(claim.token), "history"),
-        (Slot.BATCH_HASH, fold(claim.digest), "batch"),
-    ):
-        if v[slot] != participants * own:
-            raise CoverageError(f"groups disagree on the {what}")
-
-
-def abstain(n_samples: int, *, speaks: bool, n_riders: int = 0) -> torch.Tensor:
-    """The vector of a group that may not train: it makes every group's check fail at once,
-    instead of letting the others wait for it until their timeout."""
-    vector = torch.zeros(HEAD + n_samples + n_riders, dtype=torch.float64)
-    vector[Slot.ABSTAINED] = float(speaks)
+def abstain(size: int, *, leader: bool) -> torch.Tensor:
+    """The vector of a group that may not train. It makes the check fail in every group."""
+    vector = torch.zeros(size, dtype=torch.float64)
+    vector[Slot.ABSTAINED] = float(leader)
     return vector
 
 
 def check(total: torch.Tensor, claim: Claim, participants: int) -> Outcome:
-    """Raises CoverageError unless the sum proves that `participants` groups on this very state,
-    step and batch trained every sample exactly once."""
-    v = total.cpu().numpy()
-    require_one_state(v, claim, participants)
-    counts, owners = v[HEAD : HEAD + claim.n_samples] % OWNER, v[HEAD : HEAD + claim.n_samples]
-    if not np.all(counts == 1):
-        wrong = np.flatnonzero(counts != 1)
+    """Raises CoverageError unless `participants` groups made the same claim and trained every
+    sample exactly once."""
+    vector = total.cpu().numpy().copy()
+    require_same_claim(vector, claim, participants)
+    samples, logprobs, table = _sections(vector, claim)
+    counts = samples % OWNER
+    if len(wrong := np.flatnonzero(counts != 1)):
         raise CoverageError(
             f"{len(wrong)} of {len(counts)} samples not trained exactly once (first: sample "
             f"{wrong[0]}, {counts[wrong[0]]:g} times)"
         )
-    riders = v[HEAD + claim.n_samples :]
     return Outcome(
         groups=participants,
-        nonce=int(v[Slot.NONCE]),
-        nonfinite=int(v[Slot.NONFINITE]),
-        loss=float(v[Slot.LOSS]),
-        stats=v[len(Slot) : HEAD].copy(),
-        owners=owners.astype(np.int64) // OWNER,
-        recorded=riders[: claim.n_recorded].copy(),
-        board=riders[claim.n_recorded :].reshape(claim.board).copy(),
+        nonce=int(vector[Slot.NONCE]),
+        nonfinite=int(vector[Slot.NONFINITE]),
+        loss=float(vector[Slot.LOSS]),
+        stats=vector[len(Slot) : HEAD],
+        owners=samples.astype(np.int64) // OWNER,
+        logprobs=logprobs,
+        table=table,
     )
+
+
+def write_claim(vector: np.ndarray, claim: Claim) -> None:
+    vector[Slot.GROUPS] = 1
+    vector[Slot.STEP] = claim.version.step
+    vector[Slot.HISTORY_HASH] = _short_hash(claim.version.history_id)
+    vector[Slot.BATCH_HASH] = _short_hash(claim.digest)
+
+
+def require_same_claim(total: np.ndarray, claim: Claim, participants: int) -> None:
+    """Raises CoverageError unless `total` is the sum of `participants` copies of this claim."""
+    if total[Slot.ABSTAINED]:
+        raise CoverageError(f"{int(total[Slot.ABSTAINED])} group(s) abstained")
+    if total[Slot.GROUPS] != participants:
+        raise CoverageError(f"{total[Slot.GROUPS]:g} of {participants} groups took part")
+    own = np.zeros(len(Slot))
+    write_claim(own, claim)
+    names = {Slot.STEP: "step", Slot.HISTORY_HASH: "history", Slot.BATCH_HASH: "batch"}
+    for slot, name in names.items():
+        if total[slot] != participants * own[slot]:
+            raise CoverageError(f"groups disagree on the {name}")
+
+
+def _sections(vector: np.ndarray, claim: Claim) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Views of the sample counts, the log-probs and the table."""
+    ends = [claim.n_samples, claim.n_samples + claim.n_logprobs]
+    counts, logprobs, table = np.split(vector[HEAD:], ends)
+    return counts, logprobs, table.reshape(claim.table_shape)
+
+
+def _short_hash(text: str) -> int:
+    """The first HASH_BITS of a batch digest or a history id."""
+    try:
+        raw = bytes.fromhex(text)
+    except ValueError:  # the history id of the initial weights is a word
+        raw = text.encode()
+    return int.from_bytes(raw[: HASH_BITS // 8], "little")

@@ -1,34 +1,171 @@
-"""How often a step may be refused before a group gives up."""
+"""How a group gets into step with the others: restore, quorum and heal, and refused attempts."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
+from torchtitan_rl_ft.journal.client import BeginAnswer
+from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.journal.records import Decision
+from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
+from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, TooManyRefusals
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
+from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup, trainer_name
+from torchtitan_rl_ft.trainer.step.attempt import Result, Work
+from torchtitan_rl_ft.trainer.step.ledger import RETRY_DELAY_S, GroupLedger
+from torchtitan_rl_ft.trainer.step.phases import PhaseClock
+from torchtitan_rl_ft.trainer.train_state import TrainState
+
+logger = logging.getLogger(__name__)
+
+SLOW_HEAL_S = 1.0  # a shorter transfer gets no warning, whatever its share of the heal
 
 
-class TooManyRefusals(Exception):
-    """The same members refused the same step again and again."""
+@dataclass(kw_only=True)
+class Recovery:
+    restore: Callable[[CheckpointRef | None], None]
+    """Loads a checkpoint, or the initial weights. Raises CheckpointDamaged."""
 
+    state: TrainState
+    group: ReplicaGroup
+    link: GroupLink
+    ledger: GroupLedger
+    guards: NumericGuards
+    phases: PhaseClock
+    events: EventSink
+    flight: FlightRecord | None = None
+    _last_refusal: tuple[int, list[str]] | None = None  # its step and members
+    _refusals: int = 0  # in a row, with that step and those members
+    _refused_members: list[str] = field(default_factory=list)  # until the next quorum
 
-@dataclass
-class Refusals:
-    """Counts refused commits in a row while step and members are unchanged.
+    def attach(self) -> None:
+        """Load the state that the ledger names for a new process, skipping damaged checkpoints."""
+        self.phases.enter("attach")
+        warned: set[str] = set()
+        while True:
+            answer = self.ledger.attach()
+            for reason in answer.skipped:
+                if reason not in warned:
+                    logger.warning("checkpoint skipped: %s", reason)
+                    self.events.emit(Kind.WARN, cause=f"checkpoint skipped: {reason}")
+            warned.update(answer.skipped)
+            if self._try_restore(answer.checkpoint):
+                return
 
-    A flapping joiner changes the members each time and must not end healthy groups; torchft's
-    own counter does not know them.
-    """
+    def form_quorum(self, *, force_heal: bool) -> Quorum:
+        """Join the next quorum, and heal from a peer if this group is behind. Raises HealFailed."""
+        if force_heal:
+            self.request_heal()
+        self.phases.enter("quorum")
+        from_step = self.state.step
+        quorum = self.group.start_quorum()
+        if quorum.must_heal and (error := self.group.errored()) is not None:
+            raise HealFailed(f"could not fetch the state of a peer: {error}") from error
+        if quorum.heal is not None:
+            self._report_heal(quorum.heal, from_step)
+        present = {trainer_name(m) for m in quorum.members}
+        left = [name for m in self._refused_members if (name := trainer_name(m)) not in present]
+        extra: dict[str, Any] = {"left": left} if left else {}
+        self._refused_members = []
+        self.events.emit(
+            Kind.QUORUM,
+            step=self.state.step + 1,
+            quorum_id=quorum.quorum_id,
+            participants=quorum.participants,
+            rank=quorum.rank,
+            members=quorum.replica_names,
+            **extra,
+        )
+        return quorum
 
-    limit: int
-    _key: tuple[int, tuple[str, ...]] = (-1, ())
-    _count: int = 0
+    def request_heal(self) -> None:
+        """Make the next quorum heal this group, and keep peers from healing from it."""
+        self.group.set_step(0)
 
-    def refused(self, step: int, members: list[str], cause: str) -> None:
-        """Raises TooManyRefusals with the last cause."""
-        key = (step, tuple(members))
-        self._count = self._count + 1 if key == self._key else 1
-        self._key = key
-        if self._count > self.limit:
+    def catch_up(self, answer: BeginAnswer) -> None:
+        """Follow the ledger's answer to a group that may not train: heal, restore or wait."""
+        if answer.decision is Decision.HEAL:
+            self.request_heal()
+        elif answer.decision is Decision.RESTORE and self._try_restore(answer.checkpoint):
+            self.group.set_step(self.state.step, self.state.batches_committed)
+        time.sleep(RETRY_DELAY_S)
+
+    def handle_refusal(self, work: Work, result: Result) -> None:
+        """Report a refused attempt. Raises WrongResult, NumericStop or TooManyRefusals if the step
+        must not be tried again."""
+        self._report_refusal(work, result)
+        if self.flight is not None and self.group.collective_failed:
+            self.flight.write_in_background()
+        corrupt = self.guards.on_refusal(work.step, work.quorum, result.comparison)
+        if not self.link.all_agree(not corrupt):  # one corrupt rank heals its whole group
+            self.request_heal()
+        if self.link.ask(lambda: result.numeric):
+            action = self.ledger.report_non_finite(work.step, work.batch.batch_id, result.cause)
+            if action == "stop":
+                raise NumericStop(f"step {work.step}: {result.cause}")
+        self._count_refusal(work.step, work.quorum.members, result.cause)
+
+    def _count_refusal(self, step: int, members: list[str], cause: str) -> None:
+        # The count starts over when the members change, so that a flapping joiner cannot end
+        # healthy groups. torchft's own counter ignores the members.
+        self._refusals = self._refusals + 1 if (step, members) == self._last_refusal else 1
+        self._last_refusal = step, members
+        if self._refusals > (limit := self.group.config.max_commit_retries):
             raise TooManyRefusals(
-                f"step {step} was refused {self._count} times by the same {len(members)} group(s); "
-                f"last cause: {cause}. The limit is fault_tolerance.max_commit_retries = "
-                f"{self.limit}"
+                f"step {step} was refused {self._refusals} times by the same {len(members)} "
+                f"group(s); last cause: {cause}. The limit is fault_tolerance.max_commit_retries = "
+                f"{limit}"
             )
+
+    def _try_restore(self, checkpoint: CheckpointRef | None) -> bool:
+        try:
+            self.restore(checkpoint)
+        except CheckpointDamaged as e:
+            assert checkpoint is not None
+            self.ledger.report_damaged(checkpoint.path, str(e))
+            return False
+        return True
+
+    def _report_refusal(self, work: Work, result: Result) -> None:
+        members = self._refused_members = work.quorum.members
+        dead = {f"trainer-{replica_id}" for replica_id in self.ledger.dead_groups()}
+        failing = [name for m in members if (name := trainer_name(m)) in dead]
+        self.events.emit(
+            Kind.REFUSE,
+            step=work.step,
+            cause=result.cause,
+            batch=work.batch.batch_id,
+            members=members,
+            failing=failing,
+        )
+        who = ", ".join(failing) or "no group known to be dead"
+        logger.warning("step %d refused: %s: %s", work.step, who, result.cause)
+
+    def _report_heal(self, heal: Heal, from_step: int) -> None:
+        self.events.emit(
+            Kind.HEAL,
+            step=self.state.step,
+            from_step=from_step,
+            source=heal.source,
+            bytes=heal.n_bytes,
+            quorum_s=round(heal.quorum_s, 4),
+            transfer_s=round(heal.transfer_s, 4),
+            load_s=round(heal.load_s, 4),
+        )
+        limit = self.group.config.heal_warn_share
+        if heal.transfer_s > SLOW_HEAL_S and heal.transfer_share > limit:
+            size_mb = heal.n_bytes / 1e6
+            cause = (
+                f"slow heal: the transfer of {size_mb:.1f} MB from {heal.source} took "
+                f"{heal.transfer_s:.1f} s ({size_mb / heal.transfer_s:.1f} MB/s), "
+                f"{heal.transfer_share:.0%} of the heal "
+                f"(fault_tolerance.heal_warn_share = {limit:g})"
+            )
+            self.events.emit(Kind.WARN, step=self.state.step, cause=cause)

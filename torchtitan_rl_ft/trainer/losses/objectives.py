@@ -1,0 +1,36 @@
+"""The per-token policy losses that `rl.loss` selects.
+
+Each returns a loss for every token, [B, S]. `PolicyLoss` adds the KL term, applies the weights and
+sums. The result must be finite for untrained tokens too, because their weight of 0 hides no NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+
+
+class TokenInputs(NamedTuple):
+    """Tensors of shape [B, S]. pi is the policy in training, mu the one that sampled the token."""
+
+    logprob: torch.Tensor  # log pi
+    advantage: torch.Tensor
+    ratio: torch.Tensor  # min(pi / mu, rl.ratio_cap)
+    clipped_ratio: torch.Tensor  # ratio, within 1 - rl.clip_ratio_low and 1 + rl.clip_ratio_high
+
+
+def grpo(t: TokenInputs) -> torch.Tensor:
+    """GRPO (arXiv 2402.03300, eq. 3) with PPO's clip (arXiv 1707.06347, eq. 7) and DAPO's two
+    widths (arXiv 2503.14476). The cap bounds the term for negative advantages, which the clip
+    leaves unbounded (arXiv 1912.09729)."""
+    return -torch.minimum(t.ratio * t.advantage, t.clipped_ratio * t.advantage)
+
+
+def tis(t: TokenInputs) -> torch.Tensor:
+    """The policy gradient with a truncated importance weight (arXiv 1802.01561, eq. 1)."""
+    return -t.ratio.detach() * t.advantage * t.logprob
+
+
+OBJECTIVES: dict[str, Callable[[TokenInputs], torch.Tensor]] = {"grpo": grpo, "tis": tis}

@@ -1,0 +1,163 @@
+"""A replica group's requests to the ledger. Rank 0 sends them, and every rank gets the answer."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.journal.client import (
+    BatchWaitTimeout,
+    BeginAnswer,
+    CommitAnswer,
+    LedgerClient,
+    Offer,
+    Ready,
+    Stop,
+)
+from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef
+from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
+from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.replica.group import Quorum
+from torchtitan_rl_ft.trainer.step.coverage import NONCE_BITS
+from torchtitan_rl_ft.trainer.step.phases import PhaseClock
+from torchtitan_rl_ft.trainer.train_state import TrainState
+from torchtitan_rl_ft.version import Version
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 20.0
+RETRY_DELAY_S = 0.2
+DEAD_GROUPS_DEADLINE_S = 0.5  # the answer only goes into a log line, and it delays recovery
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupLedger:
+    """All ranks of the group must make the same calls in the same order."""
+
+    client: LedgerClient
+    link: GroupLink
+    state: TrainState
+    phases: PhaseClock
+    events: EventSink
+    batch_wait_timeout_s: float
+    poll_s: float = POLL_S
+    """The length of one long poll. The other ranks wait for rank 0 in a collective meanwhile, so
+    it must be shorter than that collective's timeout."""
+
+    def attach(self) -> AttachAnswer:
+        """Ask which checkpoint a new process should load."""
+        return self.link.ask(self.client.attach)[0]
+
+    def report_damaged(self, path: str, reason: str) -> None:
+        self.link.ask(lambda: self.client.unusable(path, reason))
+
+    def wait_for_batch(self, on_publish: Callable[[], None]) -> Ready:
+        """Wait until the next batch is sealed. Raises RunStopped, BatchWaitTimeout.
+
+        Rollout may be waiting for weights that nobody has published, for example because a group
+        died after its commit. `on_publish` is called when the ledger gives this group that task.
+        """
+        deadline_s = time.monotonic() + self.batch_wait_timeout_s
+        self.phases.enter("waiting_for_batch")
+        while True:
+            match self.link.ask(self._poll):
+                case Stop(outcome=outcome, reason=reason):
+                    raise RunStopped(outcome, reason)
+                case Ready() as ready:
+                    return ready
+                case Offer(duties=tasks) if PUBLISH in tasks:
+                    if self.claim_task(PUBLISH):
+                        on_publish()
+                    else:
+                        time.sleep(RETRY_DELAY_S)
+                    self.phases.enter("waiting_for_batch")
+            if self.link.ask(lambda: time.monotonic() > deadline_s):
+                raise BatchWaitTimeout(
+                    f"no batch was sealed for step {self.state.step + 1} within "
+                    f"recovery.batch_wait_timeout_s = {self.batch_wait_timeout_s:g}"
+                )
+
+    def _poll(self) -> Ready | Offer | Stop | None:
+        version = self.state.version
+        try:
+            return self.client.next_batch(version.step, self.poll_s, version.history_id)
+        except BatchWaitTimeout as e:
+            logger.info("%s", e)
+            return None
+
+    def begin(self, quorum: Quorum) -> tuple[BeginAnswer, int]:
+        """Ask whether this group may train, and on which batch. Raises RunStopped.
+
+        Also returns the group's nonce, which makes the history id of the commit unique.
+        """
+
+        def request() -> tuple[BeginAnswer, int]:
+            answer = self.client.begin(
+                self.state.version,
+                self.state.tail,
+                participants=quorum.participants,
+                quorum_id=quorum.quorum_id,
+            )
+            return answer, secrets.randbits(NONCE_BITS)
+
+        answer, nonce = self.link.ask(request)
+        if answer.decision is Decision.STOP:
+            raise RunStopped(answer.outcome or "failed", answer.reason)
+        if answer.decision is not Decision.GO:
+            logger.warning("skipping this attempt (%s): %s", answer.decision, answer.reason)
+        return answer, nonce
+
+    def batch(self, ref: BatchRef) -> SealedBatch:
+        """Every rank downloads the batch itself."""
+        return self.client.batch(ref)
+
+    def report(self, record: CommitRecord, metrics: dict[str, float]) -> CommitAnswer | None:
+        """Report a commit. Returns None if the ledger is unreachable."""
+
+        def request() -> CommitAnswer | None:
+            try:
+                return self.client.committed(record, metrics)
+            except RoleUnreachable as e:
+                self.events.emit(Kind.WARN, cause=f"commit not reported: {e}", step=record.step)
+                return None
+
+        self.phases.enter("report")
+        reply = self.link.ask(request)
+        if reply is not None and reply.status == "refused":
+            logger.warning("the ledger refused step %d: %s", record.step, reply.reason)
+        return reply
+
+    def report_non_finite(self, step: int, batch_id: int, cause: str) -> str:
+        """Returns the ledger's decision: "retry", "drop" (the batch) or "stop" (the run)."""
+        return self.link.ask(lambda: self.client.refused(step, batch_id, cause, numeric=True))
+
+    def dead_groups(self) -> set[int]:
+        """Replica ids of the groups that are known to be dead. Empty on ranks other than 0."""
+        if not self.link.is_speaker:
+            return set()
+        try:
+            return self.client.dead_groups(DEAD_GROUPS_DEADLINE_S)
+        except (RoleUnreachable, RoleRefused):
+            return set()
+
+    def claim_task(self, task: str) -> bool:
+        """Ask to be the one group that publishes, or saves, the current version."""
+        granted, reason = self.link.ask(lambda: self.client.duty(task, self.state.version))
+        if not granted:
+            logger.info("this group does not %s step %d: %s", task, self.state.step, reason)
+        return granted
+
+    def finish_task(self, task: str, version: Version, result: dict[str, Any]) -> list[str]:
+        """Returns the paths of the checkpoints that may be removed."""
+        return self.link.ask(lambda: self.client.duty_done(task, version, result))
+
+    def policy_version(self) -> int | None:
+        """The number of the newest published policy."""
+        return self.link.ask(self.client.policy_version)

@@ -1,0 +1,44 @@
+"""The phase that a rank is in, for the event log, the hang detector and the ledger."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.phase_file import PhaseFile
+from torchtitan_rl_ft.journal.client import LiveBeats
+from torchtitan_rl_ft.trainer.train_state import TrainState
+
+
+class PhaseClock:
+    """Announces each phase and measures the time spent in it."""
+
+    def __init__(
+        self, state: TrainState, events: EventSink, file: PhaseFile, heartbeat: LiveBeats
+    ) -> None:
+        self.state, self.phase = state, "starting"
+        self._events, self._file, self._heartbeat = events, file, heartbeat
+        self._since_s = time.monotonic()
+        self._seconds: defaultdict[str, float] = defaultdict(float)
+
+    def enter(self, phase: str) -> None:
+        """Enter a phase of the next step. Entering the current phase again reports progress."""
+        step = self.state.step + 1
+        self._file.enter(phase, step)
+        if phase != self.phase:
+            self._count_time()
+            self.phase = phase
+            self._events.emit(Kind.PHASE, phase=phase, step=step)
+        self._heartbeat.update(self.state.version, phase)
+
+    def lap(self) -> dict[str, float]:
+        """Seconds per phase since the last call, including the current phase."""
+        self._count_time()
+        seconds, self._seconds = self._seconds, defaultdict(float)
+        return seconds
+
+    def _count_time(self) -> None:
+        now_s = time.monotonic()
+        self._seconds[self.phase] += now_s - self._since_s
+        self._since_s = now_s

@@ -1,0 +1,79 @@
+"""When a group publishes its weights. This is the only module that calls trainer/publishing/."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
+
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.journal.client import CommitAnswer
+from torchtitan_rl_ft.journal.protocol import PUBLISH
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.process.addresses import role_client
+from torchtitan_rl_ft.trainer.publishing.publisher import (
+    LiveWeights,
+    PolicyPublisher,
+    PublishSettings,
+    make_publisher,
+)
+from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+
+
+@dataclass(frozen=True)
+class WeightPublisher:
+    transport: PolicyPublisher
+    ledger: GroupLedger
+
+    def after_commit(self, reply: CommitAnswer) -> None:
+        """Publish if the ledger chose this group. Otherwise offer the same bytes as a second
+        source, if the transport can use one."""
+        if PUBLISH in reply.duties:
+            self.publish()
+        elif self.transport.every_group_offers:
+            version = self.ledger.state.version
+            self.ledger.phases.enter("publish")
+            self.transport.offer(version.step, version.history_id)
+
+    def publish(self) -> None:
+        """If serving is unreachable, the task expires and the ledger offers it again."""
+        version = self.ledger.state.version
+        self.ledger.phases.enter("publish")
+        try:
+            number = self.transport.publish(version.step, version.history_id)
+        except RoleUnreachable as e:
+            cause = f"publish failed: {e}"
+            self.ledger.events.emit(Kind.FAULT, cause=cause, step=version.step, subject="serving")
+            return
+        self.ledger.finish_task(PUBLISH, version, {"version": number})
+
+    def close(self) -> None:
+        self.transport.close()
+
+
+def build_transport(
+    rollout: RolloutSection,
+    model_parts: list[torch.nn.Module],
+    adapter: BaseStateDictAdapter,
+    link: GroupLink,
+    run: RunFolder,
+    *,
+    assets: Path,
+    replica_id: int,
+    sync: bool,
+) -> PolicyPublisher:
+    """`sync`: whether the next batch needs the new policy."""
+    settings = PublishSettings(
+        transport=rollout.weight_transport,
+        assets=assets,
+        buffer_bytes=rollout.publish_buffer_mb * 2**20,
+        replica_id=replica_id,
+        sync=sync,
+    )
+    serving = role_client(run, "serving", fail_with_job=True)
+    return make_publisher(settings, LiveWeights(model_parts, adapter), serving, link, run)
