@@ -2,7 +2,7 @@
 
     wait for a sealed batch <-------------------------------+
     quorum; heal from a peer if behind                      |
-    begin: the ledger names the batch ---- not this group --+
+    begin: the ledger names the batch --- may not train ----+
     forward, backward on this rank's samples                |
     all-reduce gradients and coverage                       |
     coverage proof: every sample exactly once?              |
@@ -133,7 +133,7 @@ class Loop:
         reply = self.ledger.report(record, metrics)
         if reply is None:  # the ledger is down; the next `begin` carries the record to it
             return
-        if reply.status == "refused":  # the run has gone on with another history
+        if reply.status == "refused":  # the run has continued on another history
             self.recovery.request_heal()
         else:
             self.publisher.after_commit(reply)

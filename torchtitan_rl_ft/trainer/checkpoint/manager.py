@@ -217,9 +217,8 @@ class RLCheckpointManager(CheckpointManager):
     def _create_checkpoint_id(self, step: int, folder: str = "") -> str:
         if self._load_path is not None:
             return str(self._load_path)
-        return str(
-            Path(folder or self.folder) / folder_name(step, self._coordinator.marker().token)
-        )
+        name = folder_name(step, self._coordinator.marker().token)
+        return str(Path(folder or self.folder) / name)
 
     # Saving -----------------------------------------------------------------------------
 

@@ -2,8 +2,7 @@
 
 TorchTitan sends an optimizer state that it cached at the start, so a healed group keeps a stale
 learning rate. It also calls `model.state_dict()` during FSDP's forward pass, which crashes the
-donor. This class keeps references to the local shards, reads them between steps, and loads in
-place.
+donor. This class reads the local shards between steps, and loads into them in place.
 """
 
 from __future__ import annotations
