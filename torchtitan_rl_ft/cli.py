@@ -19,12 +19,12 @@ from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.command_line import Override
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.config.help_texts import help_texts
+from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.help_texts import help_texts
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.config.session_identity import identify
-from torchtitan_rl_ft.config.toml_file import shipped
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import while_read
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder

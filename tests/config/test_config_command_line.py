@@ -6,7 +6,7 @@ import pytest
 
 from torchtitan_rl_ft.config.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.keys import load_schema
 
 
 def parse(*argv: str) -> dict[str, object]:

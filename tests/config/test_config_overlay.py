@@ -240,7 +240,7 @@ def test_groups_that_flat_keys_cannot_say_are_read_back_as_groups(tmp_path: Path
 def test_our_own_config_takes_every_key(tmp_path: Path) -> None:
     """Each key of each section has a place in the trainer's config."""
     from torchtitan_rl_ft.config import registry
-    from torchtitan_rl_ft.config.schema import load_schema
+    from torchtitan_rl_ft.config.schema.keys import load_schema
 
     found = read_values(registry.call("torchtitan_rl_ft", "base"))
     policy_keys = {"mode", "memory_budget", "debug", "preserve_rng_state", "determinism_check"}

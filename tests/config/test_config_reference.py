@@ -7,8 +7,8 @@ from pathlib import Path
 
 from test_config_start_state import TABLE
 
+from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.reference import with_tables
-from torchtitan_rl_ft.config.toml_file import shipped
 
 PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
 

@@ -7,29 +7,26 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib.metadata import EntryPoint
-from importlib.resources import files
 from pathlib import Path
 
 import pytest
 from config_jobs import job, no_registry
 
-from torchtitan_rl_ft.config import schema as schema_module
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.help_texts import help_texts
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.config.retired import RETIRED
-from torchtitan_rl_ft.config.schema import TITAN_SNAPSHOT, load_schema
+from torchtitan_rl_ft.config.schema import keys as schema_module
+from torchtitan_rl_ft.config.schema.help_texts import help_texts
+from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
+from torchtitan_rl_ft.config.schema.retired import RETIRED
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-
-CONFIG = files("torchtitan_rl_ft").joinpath("config")
 
 
 @pytest.mark.timeout(120)
 def test_the_snapshot_is_that_of_the_installed_torchtitan() -> None:
-    from torchtitan_rl_ft.config.titan_introspection import introspect, to_text
+    from torchtitan_rl_ft.config.schema.titan_introspection import introspect, to_text
 
-    assert CONFIG.joinpath(TITAN_SNAPSHOT).read_text() == to_text(introspect()), (
-        "write it anew: python -m torchtitan_rl_ft.config.titan_introspection"
+    assert TITAN_SNAPSHOT.read_text() == to_text(introspect()), (
+        "regenerate it: python -m torchtitan_rl_ft.config.schema.titan_introspection"
     )
 
 
@@ -38,8 +35,8 @@ def test_the_registry_snapshot_is_that_of_our_base() -> None:
     from torchtitan_rl_ft.config import registry
 
     found = registry.values_of(registry.call(registry.OWN_MODULE, registry.BASE))
-    assert json.loads(CONFIG.joinpath(registry.SNAPSHOT).read_text()) == found, (
-        "write it anew: python -m torchtitan_rl_ft.config.registry"
+    assert json.loads(registry.SNAPSHOT.read_text()) == found, (
+        "regenerate it: python -m torchtitan_rl_ft.config.registry"
     )
 
 

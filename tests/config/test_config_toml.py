@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.file_values import file_values
-from torchtitan_rl_ft.config.schema import load_schema
-from torchtitan_rl_ft.config.toml_file import (
+from torchtitan_rl_ft.config.loading.file_values import file_values
+from torchtitan_rl_ft.config.loading.toml_file import (
     TomlFile,
     key_lines,
     parse_toml,
     read_toml,
     shipped,
 )
+from torchtitan_rl_ft.config.schema.keys import load_schema
 
 DOCUMENT = '''\
 # a comment with [brackets] and "quotes"

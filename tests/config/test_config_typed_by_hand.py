@@ -9,10 +9,10 @@ from rich.console import Console
 from torchtitan_rl_ft.config import listing
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.toml_file import parse_toml
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.data import data_section
 from torchtitan_rl_ft.config.rules.job import Job, Machine
-from torchtitan_rl_ft.config.toml_file import parse_toml
 
 
 def resolved(tmp_path, text):

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchtitan_rl_ft.config.schema import load_schema
-from torchtitan_rl_ft.config.value_types import ValueType, WrongValue
+from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.value_types import ValueType, WrongValue
 
 
 @dataclass

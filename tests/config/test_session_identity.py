@@ -10,7 +10,7 @@ from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.rules.job import Machine
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.session_identity import differences, frozen, identify
 
 NO_CHECKPOINT = ("--checkpoint.no-enable", "--rollout.no-journal")

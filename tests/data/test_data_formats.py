@@ -13,7 +13,7 @@ import pytest
 from data_files import jsonl, pairs, source, sums, turn, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.data import json_rows
+from torchtitan_rl_ft.data.formats import json_rows
 
 PAIRS = [('A café, "large"\nor small?', "007"), ("When?", "2024-01-02")]
 ROWS = [{"question": q, "answer": a} for q, a in PAIRS]

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.command_line import Override, split_overrides
-from torchtitan_rl_ft.config.schema import load_schema
-from torchtitan_rl_ft.config.toml_file import shipped
+from torchtitan_rl_ft.config.loading.toml_file import shipped
+from torchtitan_rl_ft.config.schema.keys import load_schema
 
 ROLES = ("lighthouse", "serving", "rollout", "trainer", "inspector", "chaos")
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.file_paths import SHIPPED
+from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 
 JOB_FILE = "job.toml"
 _EXAMPLE = "smollm2_135m"

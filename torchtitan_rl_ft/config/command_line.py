@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.config.aliases import canonical, given_twice
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.retired import retired
-from torchtitan_rl_ft.config.schema import Key, Schema
-from torchtitan_rl_ft.config.value_types import WrongValue
+from torchtitan_rl_ft.config.schema.aliases import canonical, given_twice
+from torchtitan_rl_ft.config.schema.keys import Key, Schema
+from torchtitan_rl_ft.config.schema.retired import retired
+from torchtitan_rl_ft.config.schema.value_types import WrongValue
 
 # TorchTitan 0.3 has these without a section, and calls the profiling section after its class.
 _ALIASES = {

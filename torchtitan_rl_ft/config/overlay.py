@@ -14,7 +14,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import Sections
 
 # Sections whose field in the trainer config has another name, and those without a field.

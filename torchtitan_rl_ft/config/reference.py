@@ -9,10 +9,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from torchtitan_rl_ft.config.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE
-from torchtitan_rl_ft.config.help_texts import help_texts
 from torchtitan_rl_ft.config.listing import shown
-from torchtitan_rl_ft.config.schema import Section, load_schema
+from torchtitan_rl_ft.config.loading.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE
+from torchtitan_rl_ft.config.schema.help_texts import help_texts
+from torchtitan_rl_ft.config.schema.keys import Section, load_schema
 
 BEGIN = "<!-- keys: begin -->"
 END = "<!-- keys: end -->"

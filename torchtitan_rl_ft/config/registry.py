@@ -13,20 +13,19 @@ import importlib
 import json
 import subprocess
 import sys
-from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.config.file_paths import anchor_paths, folder_of
-from torchtitan_rl_ft.config.file_values import Values, file_values
-from torchtitan_rl_ft.config.schema import load_schema
-from torchtitan_rl_ft.config.toml_file import read_toml, shipped
+from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
+from torchtitan_rl_ft.config.loading.file_values import Values, file_values
+from torchtitan_rl_ft.config.loading.toml_file import read_toml, shipped
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 OWN_MODULE = "torchtitan_rl_ft"
 BASE = "base"
-SNAPSHOT = "registry_values.json"
+SNAPSHOT = Path(__file__).with_name("registry_values.json")
 CHILD_TIMEOUT_S = 120.0
 
 
@@ -37,7 +36,7 @@ def registry_values(module: str, function: str) -> Values:
     """
     if module != OWN_MODULE:
         return _from_child(module, function)
-    values = base_values()
+    values = json.loads(SNAPSHOT.read_text())
     if function == BASE:
         return values
     names = [name.removesuffix(".toml") for name in shipped()]
@@ -54,11 +53,6 @@ def registry_values(module: str, function: str) -> Values:
         if section != "job":
             values.setdefault(section, {}).update(keys)
     return values
-
-
-def base_values() -> Values:
-    """What our `base` sets, from the snapshot."""
-    return json.loads(files("torchtitan_rl_ft").joinpath("config").joinpath(SNAPSHOT).read_text())
 
 
 def _from_child(module: str, function: str) -> Values:
@@ -151,10 +145,9 @@ def main(argv: list[str]) -> int:
             return ExitCode.CONFIG
         print(json.dumps(values_of(config)))
         return ExitCode.DONE
-    target = Path(__file__).with_name(SNAPSHOT)
     values = values_of(call(OWN_MODULE, BASE))
-    target.write_text(json.dumps(values, indent=1, allow_nan=False) + "\n")
-    print(f"wrote {target}")
+    SNAPSHOT.write_text(json.dumps(values, indent=1, allow_nan=False) + "\n")
+    print(f"wrote {SNAPSHOT}")
     return ExitCode.DONE
 
 

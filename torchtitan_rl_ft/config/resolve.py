@@ -12,19 +12,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.config.added_keys import was_added
-from torchtitan_rl_ft.config.aliases import spelled
 from torchtitan_rl_ft.config.automatic import automatic_values, splittable_groups
 from torchtitan_rl_ft.config.command_line import Override, split_overrides
-from torchtitan_rl_ft.config.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE, TINY_MODEL_LIMITS
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.file_paths import anchor_paths, folder_of
-from torchtitan_rl_ft.config.file_values import Values, file_values
+from torchtitan_rl_ft.config.loading.data_defaults import (
+    DATA_DEFAULTS,
+    ROW_MULTIPLE,
+    TINY_MODEL_LIMITS,
+)
+from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
+from torchtitan_rl_ft.config.loading.file_values import Values, file_values
+from torchtitan_rl_ft.config.loading.toml_file import read_toml
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.added_keys import was_added
+from torchtitan_rl_ft.config.schema.aliases import spelled
+from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.config.toml_file import read_toml
-from torchtitan_rl_ft.config.value_types import WrongValue
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"

@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from torchtitan_rl_ft.config.added_keys import was_added
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.added_keys import was_added
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.run_folder import RunFolder

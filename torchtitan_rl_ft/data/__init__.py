@@ -1,5 +1,11 @@
-"""Users' data files as checked rows.
+"""Reads users' data files into checked rows.
 
-locate -> formats (json_rows, csv_rows, arrow_rows) -> layout -> scan -> dataset
-files     records with line numbers                    prompts   checks  random access
+    locate -> formats                   -> layout  -> scan   -> dataset
+    files     records with line numbers    prompts    checks    random access
+
+To add a file format, write a reader in `formats/` that yields a `records.Record` for each row
+(`formats/arrow_rows.py` is the shortest). In `formats/__init__.py`, list its suffixes in `FORMATS`
+and call it from `_read`. The other stages work on the records of any format.
+
+To detect another name for the prompt or the answer column, add it to the lists in `layout.py`.
 """

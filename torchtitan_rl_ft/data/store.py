@@ -85,7 +85,7 @@ def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) 
 def _input_hash(files: list[DataFile]) -> bytes:
     """Covers this package's source too: another version may read the same bytes differently."""
     digest = xxhash.xxh3_128()
-    for path in [*sorted(Path(__file__).parent.glob("*.py")), *(file.path for file in files)]:
+    for path in [*sorted(Path(__file__).parent.rglob("*.py")), *(file.path for file in files)]:
         with open(path, "rb") as f:
             while chunk := f.read(1 << 20):
                 digest.update(chunk)

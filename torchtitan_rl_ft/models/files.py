@@ -54,7 +54,7 @@ def weight_files(folder: Path) -> list[str]:
         return [WEIGHTS_FILE]
     files = read_json(index).get("weight_map")
     if not isinstance(files, dict) or not files:
-        raise ModelConfigError(f"{index} is no index of weights: it has no weight_map")
+        raise ModelConfigError(f"{index} is not an index of weights: it has no weight_map")
     for name in files.values():
         if not isinstance(name, str) or "/" in name or not name.endswith(".safetensors"):
             raise ModelConfigError(f"{index} names {name!r}, not a safetensors file beside it")

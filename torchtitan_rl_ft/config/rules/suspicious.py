@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.rules.exits import cannot_go_on
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.rules.journaling import LOAD, SUBSAMPLE, idle_dumps
 from torchtitan_rl_ft.config.rules.routing import idle_keys
-from torchtitan_rl_ft.config.schema import load_schema
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
 
 SEMI_SYNC_KEYS = (

@@ -7,13 +7,14 @@ import re
 import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass
-from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 import tomli
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+
+SHIPPED = Path(__file__).parents[2] / "configs"
 
 KeyPath = tuple[str, ...]
 
@@ -36,8 +37,7 @@ class TomlFile:
 
 def shipped() -> list[str]:
     """Names of the config files that come with the package."""
-    folder = files("torchtitan_rl_ft").joinpath("configs")
-    return sorted(f.name for f in folder.iterdir() if f.name.endswith(".toml"))
+    return sorted(file.name for file in SHIPPED.glob("*.toml"))
 
 
 def read_toml(name: str) -> TomlFile:
@@ -45,10 +45,8 @@ def read_toml(name: str) -> TomlFile:
     the package. Raises ConfigError when it is missing, unreadable or no TOML."""
     path = Path(name)
     try:
-        if path.parent == Path() and not path.exists() and name in shipped():
-            content = files("torchtitan_rl_ft").joinpath("configs", name).read_bytes()
-        else:
-            content = path.read_bytes()
+        is_shipped = name in shipped() and not path.exists()
+        content = (SHIPPED / name if is_shipped else path).read_bytes()
     except FileNotFoundError:
         known = shipped()
         raise ConfigError(

@@ -10,17 +10,17 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import entry_points
-from importlib.resources import files
+from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.schema.value_types import ValueType
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.config.value_types import ValueType
 
 ENTRY_POINT_GROUP = "torchtitan_rl_ft.sections"
 """`name = "module:Dataclass"` entries of this group add sections."""
 
-TITAN_SNAPSHOT = "titan_schema.json"
+TITAN_SNAPSHOT = Path(__file__).parents[1] / "titan_schema.json"
 
 
 @dataclass(frozen=True)
@@ -97,9 +97,8 @@ def load_schema() -> Schema:
 
 
 def _titan_sections() -> dict[str, Section]:
-    text = files("torchtitan_rl_ft").joinpath("config").joinpath(TITAN_SNAPSHOT).read_text()
     sections: dict[str, Section] = {}
-    for name, section in json.loads(text)["sections"].items():
+    for name, section in json.loads(TITAN_SNAPSHOT.read_text())["sections"].items():
         keys = {
             key: Key(name, key, ValueType.from_json(data["type"]), data["default"])
             for key, data in section["keys"].items()

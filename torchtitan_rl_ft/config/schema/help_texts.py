@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from torchtitan_rl_ft.config.schema import Section
+from torchtitan_rl_ft.config.schema.keys import Section
 
 # TorchTitan 0.2 spelled the optimizer with these keys; 0.3 has parameter groups instead.
 _OWN_WORDS = {

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from torchtitan_rl_ft.config.data import DataSection
-from torchtitan_rl_ft.config.export import ExportSection
-from torchtitan_rl_ft.config.observing import ObservabilitySection, OtelSection
 from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.export import ExportSection
+from torchtitan_rl_ft.config.sections.observability import ObservabilitySection, OtelSection
 from torchtitan_rl_ft.config.weights import WeightsSection
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchtitan_rl_ft.config.aliases import canonical, given_twice
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.config.retired import retired
-from torchtitan_rl_ft.config.schema import Schema, load_schema
-from torchtitan_rl_ft.config.toml_file import TomlFile
-from torchtitan_rl_ft.config.value_types import WrongValue
+from torchtitan_rl_ft.config.loading.toml_file import TomlFile
+from torchtitan_rl_ft.config.schema.aliases import canonical, given_twice
+from torchtitan_rl_ft.config.schema.keys import Schema, load_schema
+from torchtitan_rl_ft.config.schema.retired import retired
+from torchtitan_rl_ft.config.schema.value_types import WrongValue
 
 Values = dict[str, dict[str, Any]]
 """section -> key -> value."""

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from torchtitan_rl_ft.data.arrow_rows import MAGIC, read_arrow
-from torchtitan_rl_ft.data.csv_rows import read_csv
-from torchtitan_rl_ft.data.json_rows import looks_like_json, read_json
+from torchtitan_rl_ft.data.formats.arrow_rows import MAGIC, read_arrow
+from torchtitan_rl_ft.data.formats.csv_rows import read_csv
+from torchtitan_rl_ft.data.formats.json_rows import looks_like_json, read_json
 from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions, Record
 from torchtitan_rl_ft.data.text import detect_encoding, open_bytes, open_text
 

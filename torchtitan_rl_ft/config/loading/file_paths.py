@@ -6,10 +6,9 @@ import glob
 import os
 from pathlib import Path
 
-from torchtitan_rl_ft.config.file_values import Values
+from torchtitan_rl_ft.config.loading.file_values import Values
+from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 from torchtitan_rl_ft.config.plugin_spec import PluginSpec, reward_specs
-
-SHIPPED = Path(__file__).parent.parent / "configs"
 
 
 def folder_of(config_file: str) -> Path:

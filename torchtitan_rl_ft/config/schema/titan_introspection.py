@@ -2,7 +2,7 @@
 
 Errors in a TOML file must come before torch is imported, so the names, types and defaults of
 TorchTitan's keys are kept in a file. It is written by
-`python -m torchtitan_rl_ft.config.titan_introspection`; a test compares it with the installed
+`python -m torchtitan_rl_ft.config.schema.titan_introspection`; a test compares it with the installed
 TorchTitan.
 """
 
@@ -12,11 +12,10 @@ import dataclasses
 import json
 import typing
 from importlib.metadata import version
-from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.config.schema import TITAN_SNAPSHOT, default_of
-from torchtitan_rl_ft.config.value_types import ValueType
+from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, default_of
+from torchtitan_rl_ft.config.schema.value_types import ValueType
 
 AC_MODES = ("none", "selective", "full", "memory_budget")
 
@@ -96,6 +95,5 @@ def to_text(snapshot: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
-    target = Path(__file__).with_name(TITAN_SNAPSHOT)
-    target.write_text(to_text(introspect()))
-    print(f"wrote {target}")
+    TITAN_SNAPSHOT.write_text(to_text(introspect()))
+    print(f"wrote {TITAN_SNAPSHOT}")

@@ -1,0 +1,1 @@
+"""Reads the values of a job from its TOML file, and supplies the defaults for real data."""
