@@ -43,6 +43,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         args, overrides = parse(arguments)
+        if overrides and (hint := _WITHOUT_KEYS.get(args.command)):
+            raise ConfigError(f"`{args.command}` takes no --section.key arguments: {hint}")
         return _COMMANDS[args.command](args, overrides)
     except ConfigError as e:
         for problem in e.problems:
@@ -58,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
-    resolved = _resolve(args.file, args.run_folder, overrides, needed="a job to run")
+    resolved = _resolve(args.file, args.run_folder, overrides, command="run")
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
     if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
         _quick_checks(resolved, starting=True)
@@ -82,7 +84,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def role_module(role: str) -> str:
-    """Where the `main` of a role is. Faults come from outside: no role knows of their injector."""
+    """The module with a role's `main`. The fault injector lives outside `roles`."""
     return "torchtitan_rl_ft.chaos.role" if role == "chaos" else f"torchtitan_rl_ft.roles.{role}"
 
 
@@ -93,7 +95,7 @@ def _role_main(role: str, resolved: Resolved) -> int:
 def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.config import listing
 
-    resolved = _resolve(args.file, None, overrides, needed="a job to check")
+    resolved = _resolve(args.file, None, overrides, command="check")
     with while_read():
         listing.show(resolved)
     session = identify(resolved)
@@ -103,23 +105,16 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
         from torchtitan_rl_ft.commands.preview import check_inputs
         from torchtitan_rl_ft.config import deep_checks
 
-        report = deep_checks.run(resolved)
-        for warning in report.warnings:
-            _warn(warning)
-        if report.problems:
-            raise ConfigError(report.problems)
-        _say(report.summary)
+        _say(deep_checks.run(resolved))
         if _generates(resolved):
             _say(check_inputs(resolved, _warn))
-    _say("the configuration is good")
+    _say("the configuration is valid")
     return ExitCode.DONE
 
 
 def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands.init import JOB_FILE, write_job
 
-    if overrides:
-        raise ConfigError(f"torchtitan init takes no keys: edit {JOB_FILE} afterwards")
     written = write_job(args.folder)
     job = shlex.quote(str(args.folder / JOB_FILE))
     with while_read():
@@ -129,7 +124,7 @@ def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
-    resolved = _resolve(args.file, None, overrides, needed="a job to preview")
+    resolved = _resolve(args.file, None, overrides, command="preview")
     if problems := checks.check_inputs(resolved):
         raise ConfigError(problems)
     from torchtitan_rl_ft.commands.preview import preview, render
@@ -152,8 +147,6 @@ def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands.scale import scale
     from torchtitan_rl_ft.rpc.client import RoleUnreachable
 
-    if overrides:
-        raise ConfigError("torchtitan scale takes no keys: use --replica-groups and --engines")
     try:
         lines = scale(RunFolder(args.run), args.replica_groups, args.engines)
     except RoleUnreachable as e:
@@ -170,10 +163,7 @@ def _stop(args: argparse.Namespace, overrides: list[Override]) -> int:
     with _session_errors():
         target = _target(args.target, overrides)
         if target is None:
-            raise ConfigError(
-                "what to stop is named by a run folder or the id of a session: `torchtitan "
-                "status` lists them"
-            )
+            raise ConfigError("name a run folder or a session id; `torchtitan status` lists them")
         return status.main_stop(target)
 
 
@@ -186,22 +176,20 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
     elif overrides:
         folder = resolve_overrides(overrides).run_folder
     else:
-        folder = RunFolder(os.environ.get(RUN_ENV) or JobSection().dump_folder)
+        folder = _default_run_folder()
     if not folder.path.is_dir():
         raise ConfigError(f"{folder.path} is not a run folder: there is no such directory")
     if args.trace is not None:
         return report.main_trace(folder, args.trace, args.json)
     try:
-        tell = report.main_ledger if args.ledger else report.main_summary
-        return tell(folder, args.json)
+        show = report.main_ledger if args.ledger else report.main_summary
+        return show(folder, args.json)
     except JournalError as e:
         _say(f"error: {e}")
         return ExitCode.FAILED
 
 
 def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
-    if overrides:
-        raise ConfigError("torchtitan export takes the keys of the job in RUN: name none")
     from torchtitan_rl_ft.export.checkpoint import export_checkpoint
     from torchtitan_rl_ft.export.writer import ExportError
 
@@ -218,8 +206,6 @@ def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
 def _chaos(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.chaos import command
 
-    if overrides:
-        raise ConfigError("torchtitan chaos takes the keys of the job in RUN: name none")
     if args.record and len(args.lines) != 1:
         raise ConfigError("--record takes one file: torchtitan chaos --record RUN FILE")
     try:
@@ -237,7 +223,7 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.file is not None:
         overrides = [Override("job.config_file", args.file), *overrides]
     resolved = resolve_overrides(overrides)
-    if problems := checks.check_holders(resolved):
+    if problems := checks.check_weights(resolved):
         raise ConfigError(problems)
     with while_read():
         return doctor.main(resolved, args.json)
@@ -245,23 +231,26 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 @contextlib.contextmanager
 def _session_errors() -> Generator[None]:
-    """Raises ConfigError instead of what says that a session's files cannot be read."""
+    """Report an unreadable session as invalid input."""
     try:
         yield
     except SessionUnreadable as e:
         raise ConfigError(str(e)) from None
 
 
+def _default_run_folder() -> RunFolder:
+    return RunFolder(os.environ.get(RUN_ENV) or JobSection().dump_folder)
+
+
 def _target(name: str | None, overrides: list[Override]) -> Target | None:
-    """What `status` and `stop` are about; None when nothing is named and the default run folder
-    holds no job."""
+    """The target of `status` or `stop`. None if none is named and the default folder has no job."""
     from torchtitan_rl_ft.commands.status import Target
 
     if name is not None:
         return Target.of(name)
     if overrides:
         return Target.of_job(resolve_overrides(overrides))
-    default = RunFolder(os.environ.get(RUN_ENV) or JobSection().dump_folder)
+    default = _default_run_folder()
     return Target.of(str(default.path)) if default.resolved_config.exists() else None
 
 
@@ -304,15 +293,21 @@ _COMMANDS = {
     "export": _export,
     "chaos": _chaos,
 }
+_WITHOUT_KEYS = {
+    "init": "edit the job file afterwards",
+    "scale": "use --replica-groups and --engines",
+    "export": "it uses the configuration of RUN",
+    "chaos": "it uses the configuration of RUN",
+}
 
 
 # Parts --------------------------------------------------------------------------------------
 
 
 def _resolve(
-    file: str | None, run_folder: str | None, overrides: list[Override], needed: str
+    file: str | None, run_folder: str | None, overrides: list[Override], command: str
 ) -> Resolved:
-    """From the run folder when one is named, else from the file."""
+    """Read the configuration of the run folder if one is named, else resolve the file."""
     given = {o.path: o.value for o in overrides}
     named = given.get("job.config_file")
     if file is not None:
@@ -324,11 +319,11 @@ def _resolve(
         run_folder = os.environ.get(RUN_ENV)
     if run_folder is not None:
         if named is not None or "job.dump_folder" in given:
-            raise ConfigError("--run-folder brings its own configuration: name no other")
+            raise ConfigError("--run-folder cannot be combined with a file or --job.dump_folder")
         return Resolved.read(run_folder).with_overrides(overrides)
     if named is None and "job.module" not in given:
         raise ConfigError(
-            f"{needed} is named by a file: torchtitan run --job.config_file FILE "
+            f"no job was given: torchtitan {command} FILE "
             f"(shipped with the package: {', '.join(shipped())})"
         )
     return resolve_overrides(overrides)
@@ -339,8 +334,7 @@ def _generates(resolved: Resolved) -> bool:
 
 
 def _quick_checks(resolved: Resolved, *, starting: bool) -> None:
-    """Print notes and warnings, but not in a role of a job that has said them. Raises
-    ConfigError."""
+    """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
     report = checks.check(resolved, starting=starting)
     if ATTEMPT_ENV not in os.environ:
         for line in [*resolved.notes, *(f"warning: {w}" for w in report.warnings)]:

@@ -1,22 +1,22 @@
-# A role per container: Kubernetes keeps each up by itself, without a supervisor of ours.
+# One role per container. Kubernetes restarts each role, so the job needs no supervisor.
 #
 #   kubectl create secret generic torchtitan-rl-ft --from-literal=token=$(openssl rand -hex 24)
 #   kubectl apply -f examples/kubernetes/groups.yaml
 #
-# A group that ends (a fault, SIGTERM, code 75) is started again alone and heals from the others,
-# which go on. One that crashes at once is started after 10 s, 20 s, ... 5 min (CrashLoopBackOff).
-# Trainers and rollout end with 0 when the run is done; lighthouse and serving, which serve until
-# they are told to end, are sidecars: they do not keep the job from completing.
+# When a replica group exits (a fault, SIGTERM or code 75), Kubernetes restarts only its container.
+# The other groups keep training, and it heals from them. A group that keeps crashing is restarted
+# after 10 s, 20 s, ... 5 min (CrashLoopBackOff). The trainers and rollout exit with 0 when the run
+# is done. The lighthouse and serving never exit by themselves, so they are sidecars.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: torchtitan-rl-ft-groups
 spec:
-  backoffLimit: 1000            # every restart of a container counts, also at 75
+  backoffLimit: 1000            # every container restart counts, even after code 75
   template:
     spec:
       restartPolicy: OnFailure
-      shareProcessNamespace: true   # roles of one host know one another by pid
+      shareProcessNamespace: true   # roles on one host identify each other by pid
       terminationGracePeriodSeconds: 300
       initContainers:
         - &role

@@ -1,36 +1,36 @@
-# A job in one pod, started again until it is done.
+# A job in one pod, restarted until it is done.
 #
 #   kubectl apply -f examples/kubernetes/job.yaml
 #
-# SIGTERM (eviction, preemption, drain) goes to the first process of the container, which is the
-# supervisor: it comes to a step boundary, saves and ends with 75. No preStop hook is needed; an
-# image with a shell in front must `exec` the command, or the signal stays with the shell.
+# On eviction, preemption or drain, SIGTERM goes to the container's first process, the supervisor.
+# It saves at the next step boundary and exits with 75. No preStop hook is needed. If the image
+# starts a shell first, the shell must `exec` the command, or the supervisor gets no signal.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: torchtitan-rl-ft
 spec:
-  backoffLimit: 3            # faults (code 1, a node that dies); 75 and disruptions do not count
+  backoffLimit: 3            # counts failures (code 1, a dead node), not code 75 or disruptions
   podFailurePolicy:          # needs restartPolicy Never
     rules:
-      - action: FailJob      # a wrong configuration, a numeric stop: the next start ends the same
+      - action: FailJob      # invalid configuration or NaN: a restart would fail the same way
         onExitCodes:
           containerName: job
           operator: In
           values: [2, 3]
-      - action: Ignore       # saved, more to do: another pod goes on
+      - action: Ignore       # saved and exited early: a new pod resumes
         onExitCodes:
           containerName: job
           operator: In
           values: [75]
-      - action: Ignore       # the pod was taken away, whatever its code
+      - action: Ignore       # the pod was evicted, whatever its exit code
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
   template:
     spec:
       restartPolicy: Never
-      terminationGracePeriodSeconds: 300   # one step and one save
+      terminationGracePeriodSeconds: 300   # enough for one step and one checkpoint
       containers:
         - name: job
           image: registry.example/torchtitan-rl-ft:latest
@@ -40,7 +40,7 @@ spec:
             - --job.dump_folder=/runs/run-1
             - --recovery.exit_signal_handler
             - --recovery.auto_continue_train
-            - --rollout.retain_ttl=0       # nothing outlives a container
+            - --rollout.retain_ttl=0       # engines cannot outlive the container
           volumeMounts:
             - {name: runs, mountPath: /runs}
             - {name: shm, mountPath: /dev/shm}

@@ -3,9 +3,9 @@
 #
 #   sbatch examples/slurm/train.sbatch rl_ft.toml --job.dump_folder /shared/run-1 [--section.key ...]
 #
-# Before the time limit (and when preempted, see docs/schedulers.md) Slurm signals this shell, which
-# hands the signal on: the job comes to a step boundary, saves and ends with 75. Only that code is
-# requeued; a numeric stop (3) or a wrong configuration (2) is not.
+# Before the time limit, and on preemption (docs/schedulers.md), Slurm signals this shell, which
+# forwards the signal. The job saves at the next step boundary and exits with 75. Only that code is
+# requeued; an invalid configuration (2) or a stop on NaN (3) is not.
 #SBATCH --job-name=torchtitan-rl-ft
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
@@ -20,16 +20,16 @@ if [ $# -lt 1 ]; then
     exit 2
 fi
 
-# The node belongs to others after this job: no engines stay behind (rollout.retain_ttl).
+# Other jobs get the node next, so leave no engines running (rollout.retain_ttl).
 torchtitan run "$@" \
     --recovery.exit_signal_handler --recovery.auto_continue_train --rollout.retain_ttl 0 &
 job=$!
 trap 'kill -TERM "$job" 2>/dev/null' TERM
 
-# A signal interrupts `wait`; the job goes on until it has saved.
+# A signal interrupts `wait`; keep waiting until the job has saved and exited.
 while wait "$job"; code=$?; kill -0 "$job" 2>/dev/null; do :; done
 
 if [ "$code" -eq 75 ]; then
-    scontrol requeue "$SLURM_JOB_ID"  # the next start goes on in the same run folder
+    scontrol requeue "$SLURM_JOB_ID"  # the next start resumes from the same run folder
 fi
 exit "$code"

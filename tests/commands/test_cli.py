@@ -78,13 +78,14 @@ def test_a_bad_file_is_one_line_in_seconds_without_torch(
     [
         (["run", "missing.toml"], "config file missing.toml does not exist"),
         (["run", "rl_fft.toml"], "did you mean 'rl_ft.toml'"),
-        (["run"], "a job to run is named by a file"),
-        (["check"], "a job to check is named by a file"),
+        (["run"], "no job was given: torchtitan run FILE"),
+        (["check"], "no job was given: torchtitan check FILE"),
         (["run", "rl_ft.toml", "--rl.mod", "sync"], "command line: --rl.mod: unknown key rl.mod"),
         (["run", "rl_ft.toml", "--job.config_file", "rl_ft_debug.toml"], "two config files"),
-        (["run", "rl_ft.toml", "--run-folder", "x"], "--run-folder brings its own configuration"),
+        (["run", "rl_ft.toml", "--run-folder", "x"], "--run-folder cannot be combined with a file"),
         (["run", "--run-folder", "x"], "x/config.resolved.json does not exist"),
         (["run", "rl_ft.toml", "--rl.mode", "async"], "max_policy_age must be at least 1"),
+        (["chaos", "x", "kill rollout", "--rl.seed", "1"], "`chaos` takes no --section.key"),
         (["help", "rol"], "unknown section [rol]; did you mean 'rl'?"),
     ],
 )
@@ -138,7 +139,7 @@ def test_the_quick_check_shows_values_with_their_origins(tmp_path: Path) -> None
     assert rows["fault_tolerance.enable"].startswith("true\trl_ft.toml:")
     assert rows["fault_tolerance.group_size"].startswith("2\tautomatic: ")
     assert rows["debug.deterministic"] == "false\tdefault"
-    assert "the configuration is good" in done.stderr
+    assert "the configuration is valid" in done.stderr
 
 
 def test_python_m_is_the_same_command(tmp_path: Path) -> None:
@@ -226,7 +227,7 @@ def test_the_full_check_is_done_in_time(tmp_path: Path) -> None:
     assert time.monotonic() - start < FULL_S
     assert done.returncode == ExitCode.DONE, done.stderr
     assert "model qwen3 8B: 8,190,735,360 parameters in 36 layers" in done.stderr
-    assert "warning: the model directory is not there yet" in done.stderr
+    assert "warning: the model directory does not exist yet" in done.stderr
     assert "gets reward 1" in done.stderr
     assert os.listdir(tmp_path) == ["data"]
 
@@ -248,7 +249,7 @@ def test_the_tiny_jobs_pass_the_full_check(
     [
         (
             ["--checkpoint.keep_latest_k", "1"],
-            "[checkpoint] is refused: We need to maintain at least 2",
+            "[checkpoint] is invalid: We need to maintain at least 2",
         ),
         (["--rl.reward", "no.such:reward"], "importing no.such: ModuleNotFoundError"),
         (
@@ -259,8 +260,11 @@ def test_the_tiny_jobs_pass_the_full_check(
             ["--model.flavor", "8C", "--model.hf_assets_path", "nowhere"],
             "[model]: model.flavor '8C': TorchTitan's qwen3 has no such flavor",
         ),
-        (["--optimizer.name", "Adan"], "[optimizer] is refused: Optimizer Adan not added"),
-        (["--module", "llama3", "--config", "llama3_debugmodel"], "no config of the RL trainer"),
+        (["--optimizer.name", "Adan"], "[optimizer] is invalid: Optimizer Adan not added"),
+        (
+            ["--module", "llama3", "--config", "llama3_debugmodel"],
+            "not an RLFaultTolerantTrainer.Config",
+        ),
     ],
 )
 def test_the_full_check_finds_what_needs_torchtitan(

@@ -12,6 +12,9 @@ from config_jobs import GOOD, job
 from torchtitan_rl_ft.config.checks import Report, check
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.job import Machine
+from torchtitan_rl_ft.config.schema.help_texts import help_texts
+from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 
 
 def machine(*absent: str) -> Machine:
@@ -43,13 +46,13 @@ def words(text: str) -> list[str]:
 
 
 BROKEN = [
-    # what a run shows of itself
+    # observability
     ("--otel.endpoint localhost:4318", ["otel.endpoint", "http://127.0.0.1:4318"]),
     ("--otel.endpoint http://collector:port", ["otel.endpoint", "OTLP/HTTP"]),
     ("--observability.profile_steps 99-101", ["profile_steps", "training.steps"]),
     ("--observability.profile_steps 3-2", ["profile_steps", "ends before it begins"]),
     ("--observability.profile_steps 0-2", ["profile_steps", "count from 1"]),
-    ("--observability.profile_steps 1,2", ["profile_steps", "no range of steps"]),
+    ("--observability.profile_steps 1,2", ["profile_steps", "not a range of steps"]),
     (
         "--observability.profile_steps 1 --profiling.enable_profiling",
         ["profile_steps", "profiling.enable_profiling"],
@@ -57,7 +60,7 @@ BROKEN = [
     ("--observability.profile_engines", ["profile_engines", "profile_steps is empty"]),
     ("--observability.ettr_window_s 0", ["observability.ettr_window_s must be positive"]),
     ("--observability.ettr_sample_s -1", ["observability.ettr_sample_s must be positive"]),
-    ("--observability.status_port 65536", ["observability.status_port", "ports lie between"]),
+    ("--observability.status_port 65536", ["observability.status_port", "must be a port"]),
     ("--otel.export_interval_s 0", ["otel.export_interval_s must be positive"]),
     # replica groups
     ("--fault_tolerance.min_replica_size 0", [f"{FT}.min_replica_size", f"{FT}.replica_groups"]),
@@ -247,6 +250,7 @@ BROKEN = [
         "--recovery.exit_interval 7 --rollout.debug_mode rollout_only",
         ["recovery.exit_interval = 7", "rollout.debug_mode = 'rollout_only'"],
     ),
+    ("--rollout.keep_serving --rollout.retain_ttl 0", ["no effect with rollout.retain_ttl"]),
     ("--recovery.max_numeric_refusals 0", ["recovery.max_numeric_refusals"]),
 ]
 
@@ -261,14 +265,14 @@ NOT_RESUMABLE = [
     *(
         (
             f"--checkpoint.exclude_from_loading {names}",
-            [f"'{name}'", "checkpoint.exclude_from_loading", "rollout.journal", why],
+            [f"including '{name}'", "checkpoint.exclude_from_loading", "rollout.journal"],
         )
-        for names, name, why in (
-            ("optimizer", "optimizer", "does not continue"),
-            ("model", "model", "does not continue"),
-            ("lr_scheduler,optimizer", "lr_scheduler", "does not continue"),
-            ("train_state", "train_state", "all random numbers follow from"),
-            ("rng", "rng", "would not go on"),
+        for names, name in (
+            ("optimizer", "optimizer"),
+            ("model", "model"),
+            ("lr_scheduler,optimizer", "lr_scheduler"),
+            ("train_state", "train_state"),
+            ("rng", "rng"),
         )
     ),
 ]
@@ -287,7 +291,7 @@ def test_a_broken_rule_names_its_keys(report: Reporter, argv: str, parts: list[s
 
 
 @pytest.mark.parametrize(("argv", "parts"), NOT_RESUMABLE, ids=[c[0] for c in NOT_RESUMABLE])
-def test_a_journal_needs_checkpoints_to_go_on_with(
+def test_a_journal_needs_checkpoints_to_resume_from(
     report: Reporter, argv: str, parts: list[str]
 ) -> None:
     problems = report(*words(argv)).problems
@@ -295,7 +299,7 @@ def test_a_journal_needs_checkpoints_to_go_on_with(
     assert report(*words(argv), "--rollout.no-journal").problems == []
 
 
-def test_a_state_that_no_checkpoint_holds_is_refused_with_what_was_meant(report: Reporter) -> None:
+def test_an_unknown_checkpoint_part_is_refused_with_a_suggestion(report: Reporter) -> None:
     (problem,) = report("--checkpoint.exclude_from_loading", "rngs").problems
     assert "not 'rngs'" in problem and "did you mean 'rng'" in problem
 
@@ -320,7 +324,7 @@ def test_a_stateless_optimizer_needs_no_state(report: Reporter) -> None:
     group = '[{"pattern": ".*", "optimizer_name": "SGD", "optimizer_kwargs": {"lr": 0.1%s}}]'
     assert report("--optimizer.param_groups", group % "", *excluded).problems == []
     moving = report("--optimizer.param_groups", group % ', "momentum": 0.9', *excluded)
-    assert "'optimizer' does not continue the journal" in moving.problems[0]
+    assert "the whole checkpoint, including 'optimizer'" in moving.problems[0]
 
 
 SEMI_SYNC = [
@@ -389,6 +393,14 @@ def test_semi_sync_is_accepted(report: Reporter, argv: str) -> None:
     assert report(*words(f"--fault_tolerance.enable {argv}")).problems == []
 
 
+@pytest.mark.parametrize("path", NO_EFFECT)
+def test_a_key_without_effect_is_accepted_and_its_help_says_so(report: Reporter, path: str) -> None:
+    key = load_schema().find(path)
+    assert report(f"--{path}={key.default}") == Report([], [])
+    section = load_schema().sections[key.section]
+    assert help_texts(section)[key.name].startswith("Accepted, no effect")
+
+
 def test_mismatched_minimums_are_refused_with_one_group(report: Reporter) -> None:
     found = report(
         *words("--fault_tolerance.replica_groups 1 --fault_tolerance.min_replica_size 2")
@@ -448,7 +460,10 @@ SUSPICIOUS = [
     (f"--{FT}.semi_sync_method diloco --{FT}.fragment_sync_delay 1", "overlaps no transfer"),
     ("--recovery.role_max_restarts 0", "recovery.role_max_restarts"),
     ("--weights.ucx_devices all", "weights.ucx_devices"),
-    ("--weights.holders 2 --rollout.weight_transport disk", "no effect: holders"),
+    (
+        "--weights.holders 2 --rollout.weight_transport disk",
+        "no effect with rollout.weight_transport",
+    ),
     ("--checkpoint.interval 1000", "checkpoint.interval"),
     ("--rl.start_fraction 0.5", "rl.start_fraction"),
     ("--fault_tolerance.no-enable --fault_tolerance.replica_groups 1", f"{FT}.enable"),
@@ -470,7 +485,7 @@ def test_a_batch_is_lowered_to_the_nearest_that_the_layout_can_split(
     lower = [*odd, "--recovery.decrease_batch_size_if_needed"]
     found = report(*lower)
     assert not found.problems
-    assert any("smaller than was asked for" in w and "from 15" in w for w in found.warnings)
+    assert any("smaller than requested" in w and "from 15" in w for w in found.warnings)
     made = job(tmp_path, GOOD, *lower)
     assert made.get("rl.groups_per_step") == 14
     again = made.with_overrides([])
@@ -521,7 +536,7 @@ def test_a_missing_interpreter_is_refused(report: Reporter) -> None:
 )
 def test_secrets_are_refused_and_not_repeated(report: Reporter, argv: list[str]) -> None:
     (problem,) = report(*argv).problems
-    assert "no secret belongs into a configuration" in problem
+    assert "secrets do not belong in a configuration" in problem
     assert "hunter2" not in problem
 
 
@@ -538,7 +553,7 @@ def test_every_shipped_file_passes(report: Reporter, name: str) -> None:
     assert check(resolve(["--job.config_file", name]), MACHINE).problems == []
 
 
-def test_a_missing_package_is_one_error_with_its_cure(report: Reporter) -> None:
+def test_a_missing_package_is_one_error_with_its_remedy(report: Reporter) -> None:
     on = machine("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
     assert not report(on=on).problems
     [problem] = report("--otel.endpoint", "http://127.0.0.1:4318", on=on).problems

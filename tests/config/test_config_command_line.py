@@ -71,11 +71,11 @@ def test_the_last_of_two_wins() -> None:
         (["--training.steps"], "--training.steps: expected int, got nothing"),
         (["--job.description", "--rl.mode"], "for a value that starts with --, write --job.desc"),
         (["--rl.mode", "synk"], "did you mean 'sync'"),
-        (["--training.no-steps"], "training.steps is no flag, it takes a value: int"),
+        (["--training.no-steps"], "training.steps is not a flag; it takes int"),
         (["--fault_tolerance.no-enable=true"], "takes no value"),
-        (["--override.imports", "x"], r"\[override\] is not understood here: .* ignores"),
-        (["--experimental.custom_import", "x"], r"\[experimental\] is not understood here"),
-        (["--training.dataset", "c4"], "training.dataset is not understood here: .*data_source"),
+        (["--override.imports", "x"], r"\[override\] is not supported: .* ignores"),
+        (["--experimental.custom_import", "x"], r"\[experimental\] is not supported"),
+        (["--training.dataset", "c4"], "training.dataset is not supported: .*data_source"),
     ],
 )
 def test_errors_name_the_argument(argv: list[str], message: str) -> None:
@@ -84,7 +84,7 @@ def test_errors_name_the_argument(argv: list[str], message: str) -> None:
     assert all(p.startswith("command line: --") for p in e.value.problems)
 
 
-def test_every_problem_is_told_at_once() -> None:
+def test_every_problem_is_reported_at_once() -> None:
     with pytest.raises(ConfigError) as e:
         split_overrides(load_schema(), ["--rl.mod", "sync", "--rl.kl_coef", "x"])
     assert len(e.value.problems) == 2

@@ -10,9 +10,10 @@ from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.groups import engine_groups
-from torchtitan_rl_ft.config.placement import engine_devices, exceeded
+from torchtitan_rl_ft.config.placement import engine_devices
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.rules.job import Machine
+from torchtitan_rl_ft.config.rules.groups import placement
+from torchtitan_rl_ft.config.rules.job import Job, Machine
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 
 MACHINE = Machine(exists=lambda path: "missing" not in path, find_program=lambda name: name)
@@ -56,14 +57,14 @@ def test_tables_become_groups_and_say_how_many_engines_there_are(tmp_path: Path)
 
 
 BROKEN = [
-    ([group(name="a"), group(name="a")], "[0] has this name already: rollout.groups[1].name = 'a'"),
+    ([group(name="a"), group(name="a")], "[0] already has this name: rollout.groups[1].name = 'a'"),
     ([group(name="a b")], "rollout.groups[0].name = 'a b'"),
     ([group(name="a", engines=0)], "rollout.groups[0].engines = 0"),
     ([group(name="a", nodes_per_engine=0)], "rollout.groups[0].nodes_per_engine = 0"),
     ([group(name="a", nodes_per_engine=2)], "the 1 ranks of an engine"),
     ([PREFILL], "a prefill group needs a decode group: rollout.groups[0].role"),
     ([DECODE], "a decode group needs a prefill group: rollout.groups[0].role"),
-    ([PREFILL, DECODE, group(name="x", role="prefill")], "there is one prefill group at most"),
+    ([PREFILL, DECODE, group(name="x", role="prefill")], "only one prefill group is allowed"),
     ([REFERENCE], "no group serves the policy"),
     ([group(name="a"), group(name="f", role="frozen")], "rollout.groups[1].model = ''"),
     (
@@ -79,7 +80,7 @@ BROKEN = [
         [group(name="a"), group(name="policy", role="frozen", model="/m")],
         "rollout.groups[1].name = 'policy'",
     ),
-    ([group(name="a", engine_args=["--api-key=k"])], "rollout.groups[0].engine_args: no secret"),
+    ([group(name="a", engine_args=["--api-key=k"])], "rollout.groups[0].engine_args contains"),
 ]
 
 
@@ -88,7 +89,7 @@ def test_a_broken_table_is_named(tmp_path: Path, groups: list[str], message: str
     problems = check(resolved(tmp_path, *groups), MACHINE).problems
     found = [p for p in problems if message in p]
     assert found, problems
-    assert "job.toml" in found[0] or "no secret" in found[0]
+    assert "job.toml" in found[0] or "secrets do not belong" in found[0]
 
 
 @pytest.mark.parametrize(
@@ -119,7 +120,7 @@ def test_groups_replace_the_engines_of_a_registry_function(tmp_path: Path) -> No
     assert check(made, MACHINE).problems == []
 
 
-def test_the_floor_counts_engines_that_serve_the_policy(tmp_path: Path) -> None:
+def test_min_engines_counts_engines_that_serve_the_policy(tmp_path: Path) -> None:
     made = resolved(tmp_path, group(name="a"), REFERENCE, more="min_engines = 2\n")
     problems = check(made, MACHINE).problems
     assert len(problems) == 1
@@ -135,12 +136,12 @@ def test_the_floor_counts_engines_that_serve_the_policy(tmp_path: Path) -> None:
     [(1, 2, False), (2, 2, False), (4, 2, True), (3, 2, True)],
 )
 def test_colocated_trainers_do_not_exceed_the_devices_of_the_engines(
-    trainer: int, engines: int, refused: bool
+    tmp_path: Path, trainer: int, engines: int, refused: bool
 ) -> None:
-    problem = exceeded(trainer, engines)
-    assert (problem is not None) == refused
-    if problem is not None:
-        assert f"take {trainer} devices, the engines hold {engines}" in problem
+    argv = [f"--fault_tolerance.replica_groups={trainer}", f"--rollout.engines={engines}"]
+    made = job(tmp_path, GOOD + 'placement = "colocated"\n', *argv)
+    message = f"need {trainer} devices, but the engines have {engines}"
+    assert [message in p for p in placement(Job(made, MACHINE))] == [True] * refused
 
 
 @pytest.mark.parametrize(
@@ -158,7 +159,7 @@ def test_the_rule_of_a_job(tmp_path: Path, placement: str, groups: int, refused:
     problems = check(made, MACHINE).problems
     assert bool(problems) == refused, problems
     if refused:
-        assert "colocated trainers take 4 devices, the engines hold 2" in problems[0]
+        assert "colocated trainers need 4 devices, but the engines have 2" in problems[0]
         assert "fault_tolerance.replica_groups = 4" in problems[0]
 
 
@@ -176,7 +177,7 @@ def test_devices_follow_the_parallel_degrees_of_each_group() -> None:
 def test_external_engines_are_not_colocated(tmp_path: Path) -> None:
     text = GOOD + 'placement = "colocated"\nexternal_urls = ["http://h:1"]\n'
     problems = check(resolved(tmp_path, text=text), MACHINE).problems
-    assert any("do not give their memory up" in p for p in problems), problems
+    assert any("external engines do not free memory" in p for p in problems), problems
 
 
 DOCS = Path(__file__).parents[2] / "docs" / "configuration.md"

@@ -88,11 +88,11 @@ def test_the_config_shares_nothing_with_the_job(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[checkpoint]\nkeep_latest_k = 1\n", r"\[checkpoint\] is refused: We need to maintain"),
+        ("[checkpoint]\nkeep_latest_k = 1\n", r"\[checkpoint\] is invalid: We need to maintain"),
         ("[checkpoint]\ninterval = 0\n", r"\[checkpoint\] .*interval.*job.toml:2"),
-        ("[compile]\nenable_async_tensor_parallel = true\n", r"\[compile\] is refused: Async TP"),
-        ("[debug]\nbatch_invariant = true\n", "TorchTitan refuses the configuration: Batch-inv"),
-        ('[activation_checkpoint]\nmode = "memory_budget"\n', "TorchTitan refuses .* compile"),
+        ("[compile]\nenable_async_tensor_parallel = true\n", r"\[compile\] is invalid: Async TP"),
+        ("[debug]\nbatch_invariant = true\n", "TorchTitan rejects the configuration: Batch-inv"),
+        ('[activation_checkpoint]\nmode = "memory_budget"\n', "TorchTitan rejects .* compile"),
     ],
 )
 def test_what_torchtitan_refuses_is_one_clear_error(
@@ -141,7 +141,9 @@ def test_flat_keys_on_several_groups_are_ambiguous(tmp_path: Path) -> None:
         for p in ("bias", ".*")
     ]
     base = trainer(optimizer=OptimizersContainer.Config(param_groups=groups))
-    with pytest.raises(ConfigError, match="optimizer.lr fits one parameter group.*'bias', '.*'"):
+    with pytest.raises(
+        ConfigError, match="optimizer.lr needs a single parameter group.*'bias', '.*'"
+    ):
         overlaid(tmp_path, "[optimizer]\nlr = 0.5\n", base)
 
 
@@ -170,7 +172,7 @@ def test_another_optimizer_drops_what_only_the_former_knew(tmp_path: Path) -> No
     base = trainer(optimizer=OptimizersContainer.Config(param_groups=[group]))
     config = overlaid(tmp_path, '[optimizer]\nname = "AdamW"\n', base)
     assert kwargs(config) == {"lr": 0.5, "betas": (0.9, 0.95), "eps": 1e-8, "weight_decay": 0.1}
-    with pytest.raises(ConfigError, match="beta1 and beta2 mean nothing to .*'DistMuon'"):
+    with pytest.raises(ConfigError, match="beta1 and beta2 do not apply to .*'DistMuon'"):
         overlaid(tmp_path, '[optimizer]\nname = "DistMuon"\nbeta1 = 0.5\n')
 
 
@@ -199,7 +201,7 @@ def test_keys_of_the_policy(tmp_path: Path) -> None:
     assert overlaid(tmp_path, text, base).activation_checkpoint.preserve_rng_state is False
     with pytest.raises(ConfigError, match="FullAC.Config has no 'memory_budget'"):
         overlaid(tmp_path, "[activation_checkpoint]\nmemory_budget = 0.3\n", base)
-    with pytest.raises(ConfigError, match="means nothing without activation checkpoints"):
+    with pytest.raises(ConfigError, match="needs activation checkpointing"):
         overlaid(
             tmp_path,
             "[activation_checkpoint]\ndebug = true\n",

@@ -16,7 +16,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
 def test_the_tables_of_keys_are_current() -> None:
     page = PAGE.read_text()
     assert page == with_tables(page), (
-        "write them anew: python -m torchtitan_rl_ft.config.reference docs/configuration.md"
+        "regenerate them: python -m torchtitan_rl_ft.config.reference docs/configuration.md"
     )
 
 

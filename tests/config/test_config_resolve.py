@@ -120,7 +120,7 @@ def test_enable_by_file_and_by_command_line_are_the_same(tmp_path: Path) -> None
     assert by_file.sections == by_command.sections
 
 
-def test_group_size_is_resolved_and_told_never_zero(tmp_path: Path) -> None:
+def test_group_size_is_resolved_and_reported(tmp_path: Path) -> None:
     found = job(tmp_path, "[fault_tolerance]\nenable = true\nreplica_groups = 3\n")
     assert found.sections.fault_tolerance.group_size == 3
     assert any(note.startswith("fault_tolerance.group_size = 3") for note in found.notes)
@@ -149,15 +149,15 @@ def test_none_can_be_written(tmp_path: Path, value: str) -> None:
     [
         ("[training]\n\nstepz = 1\n", "3: unknown key training.stepz; did you mean 'training.ste"),
         ("[trainin]\nsteps = 1\n", r"1: unknown section \[trainin\]; did you mean 'training'"),
-        ("steps = 1\n", r"1: steps stands outside of a \[section\]; did you mean 'training.steps'"),
+        ("steps = 1\n", r"1: steps is outside any \[section\]; did you mean 'training.steps'"),
         ('[training]\nsteps = "1"\n', "2: training.steps: expected int, got str '1'"),
         ('[rl]\nmode = "asink"\n', "2: rl.mode: expected one of .*; did you mean 'async'"),
         ("[rl]\nseq_len = 1\n", "2: unknown key rl.seq_len; did you mean 'training.seq_len'"),
-        ("[float8]\nx = 1\n", r"1: TorchTitan's \[float8\] is not understood here: quantized"),
-        ("[experimental]\n", r"1: TorchTitan's \[experimental\] is not understood here"),
-        ('[training]\ndataset = "c4"\n', "2: TorchTitan's training.dataset is not understood"),
-        ("[job]\nprint_config = true\n", "2: TorchTitan's job.print_config .*now debug.print_co"),
-        ('[job]\nconfig_file = "x"\n', "2: job.config_file would name this very file"),
+        ("[float8]\nx = 1\n", r"1: TorchTitan's \[float8\] is not supported: quantized"),
+        ("[experimental]\n", r"1: TorchTitan's \[experimental\] is not supported"),
+        ('[training]\ndataset = "c4"\n', "2: TorchTitan's training.dataset is not supported"),
+        ("[job]\nprint_config = true\n", "2: TorchTitan's job.print_config .*use debug.print_co"),
+        ('[job]\nconfig_file = "x"\n', "2: job.config_file is for the command line"),
         (
             '[[optimizer.param_groups]]\npattern = ".*"\noptimizer_nam = "AdamW"\n',
             r"1: optimizer.param_groups\[0\]: unknown key 'optimizer_nam'; did you mean",
@@ -172,7 +172,7 @@ def test_errors_name_key_file_line_and_near_miss(tmp_path: Path, text: str, mess
     assert e.value.problems[0].startswith(f"{tmp_path / 'job.toml'}:")
 
 
-def test_every_problem_of_a_file_is_told_at_once(tmp_path: Path) -> None:
+def test_every_problem_of_a_file_is_reported_at_once(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as e:
         job(tmp_path, "[rl]\nmode = 1\nmod = 1\n[trainer]\n")
     assert len(e.value.problems) == 3
@@ -220,8 +220,8 @@ log_freq = 1
     assert found.get("profiling.save_traces_folder") == "profile_trace"
 
 
-def test_what_is_no_override_is_refused() -> None:
-    with pytest.raises(ConfigError, match="'--steps' is no --section.key"):
+def test_an_argument_that_is_not_a_key_is_refused() -> None:
+    with pytest.raises(ConfigError, match="'--steps' is not of the form --section.key"):
         resolve(["--steps"])
 
 
@@ -270,7 +270,7 @@ def test_a_damaged_resolved_file_is_one_clear_error(
     assert path in str(e.value)
 
 
-def test_a_file_of_another_version_may_be_looked_at(tmp_path: Path) -> None:
+def test_a_file_of_another_version_can_be_read_for_a_report(tmp_path: Path) -> None:
     path = job(tmp_path, "[rl]\nkl_coef = 0.5\n", "--dump_folder", str(tmp_path / "run")).write()
     data = json.loads(path.read_text())
     del data["values"]["observability"], data["origins"]["observability.status_port"]

@@ -32,15 +32,17 @@ def test_a_gateway_takes_no_prefill_and_decode_groups(tmp_path: Path) -> None:
         f'\n[[rollout.groups]]\nname = "{r}"\nrole = "{r}"\n' for r in ("prefill", "decode")
     )
     text = rollout(GOOD.replace("engines = 2\n", ""), 'router = "smg"') + groups
-    assert any("does not join prefill" in p for p in check(job(tmp_path, text), MACHINE).problems)
+    assert any(
+        "does not support prefill" in p for p in check(job(tmp_path, text), MACHINE).problems
+    )
 
 
 URL_PROBLEMS = [
-    ("127.0.0.1:30000", "is no address of an engine: http://host:port"),
-    ("http://127.0.0.1", "is no address"),
-    ("ftp://host:1", "is no address"),
-    ("http://host:99999", "is no URL"),
-    ("http://user:pw@host:1", "no secret belongs into a configuration"),
+    ("127.0.0.1:30000", "must have the form http://host:port"),
+    ("http://127.0.0.1", "must have the form"),
+    ("ftp://host:1", "must have the form"),
+    ("http://host:99999", "is not a valid URL"),
+    ("http://user:pw@host:1", "secrets do not belong in a configuration"),
     ("http://host:1/generate", "has a path"),
 ]
 
@@ -56,7 +58,7 @@ def test_a_bad_address_is_refused(tmp_path: Path, url: str, problem: str) -> Non
 def test_an_address_is_named_once(tmp_path: Path) -> None:
     made = job(tmp_path, rollout(GOOD, 'external_urls = ["http://a:1", "http://a:1/"]'))
     [found] = check(made, MACHINE).problems
-    assert "is named twice" in found
+    assert "is listed twice" in found
 
 
 def test_external_engines_alone_are_enough_and_what_starts_engines_is_ignored(
@@ -66,10 +68,8 @@ def test_external_engines_alone_are_enough_and_what_starts_engines_is_ignored(
     made = job(tmp_path, rollout(EXTERNAL_ONLY, urls + "\nengine_max_restarts = 9"))
     report = check(made, MACHINE)
     assert report.problems == []
-    assert any(
-        "never started: ignored" in w and "engine_max_restarts" in w for w in report.warnings
-    )
+    assert any("has no effect" in w and "engine_max_restarts" in w for w in report.warnings)
     none = job(tmp_path, EXTERNAL_ONLY)
-    assert any("needs external ones" in p for p in check(none, MACHINE).problems)
+    assert any("needs at least one engine" in p for p in check(none, MACHINE).problems)
     too_many = job(tmp_path, rollout(EXTERNAL_ONLY, urls.replace("= 2", "= 3")))
     assert any("min_engines" in p for p in check(too_many, MACHINE).problems)

@@ -47,7 +47,7 @@ def test_table(state: tuple[bool, bool, bool], starts: tuple[Start, Start]) -> N
 
 
 @pytest.mark.parametrize("state", [s for s, starts in TABLE.items() if starts[0] is REFUSE])
-def test_a_refusal_says_how_to_mend_it(state: tuple[bool, bool, bool]) -> None:
+def test_a_refusal_says_how_to_fix_it(state: tuple[bool, bool, bool]) -> None:
     reason = decide(found(*state), wish(False)).reason
     assert "recovery.auto_continue_train = true" in reason
     assert "job.dump_folder" in reason

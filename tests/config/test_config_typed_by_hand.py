@@ -7,12 +7,10 @@ from data_files import write
 from rich.console import Console
 
 from torchtitan_rl_ft.config import listing
-from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.checks import check, check_inputs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.toml_file import parse_toml
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.data import data_section
-from torchtitan_rl_ft.config.rules.job import Job, Machine
 
 
 def resolved(tmp_path, text):
@@ -61,12 +59,12 @@ def test_values_are_listed_in_an_ascii_locale(tmp_path, terminal):
     ("line", "message"),
     [
         ("eval_fraction = 10", "below 1"),
-        ("max_row_bytes = 0", "size limit"),
+        ("max_row_bytes = 0", "1 byte to 1 GiB"),
         ('encoding = "klingon"', "unknown text encoding"),
         (r'system_prompt = "Use \boxed{}"', "single quotes"),
         (r'eval_path = "data\test.csv"', "single quotes"),
     ],
 )
 def test_rules_of_the_data_section(tmp_path, line, message):
-    (problem,) = data_section(Job(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}'), Machine()))
+    (problem,) = check_inputs(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}'))
     assert message in problem and "job.toml:3" in problem

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -38,7 +39,7 @@ ANNOTATIONS = [
 def test_annotations_are_understood_and_survive_json(annotation: Any, text: str) -> None:
     kind = ValueType.of(annotation)
     assert str(kind) == text
-    assert ValueType.from_json(kind.to_json()) == kind
+    assert msgspec.json.decode(msgspec.json.encode(kind), type=ValueType) == kind
 
 
 @pytest.mark.parametrize("annotation", [int | str, set[int], object])

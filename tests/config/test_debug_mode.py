@@ -101,8 +101,8 @@ def test_a_relative_template_is_in_the_run_folder():
         ("dump.pt", "must contain {rollout_id}"),
         ("{step}.st", "must contain {rollout_id}"),
         ("{rollout_id}/{step}.st", "not {step}"),
-        ("{rollout_id.st", "cannot be read"),
-        ("{rollout_id:q}", "cannot be read"),
+        ("{rollout_id.st", "not a valid format string"),
+        ("{rollout_id:q}", "not a valid format string"),
     ],
 )
 def test_a_template_that_names_no_file_per_rollout(tmp_path, template, said):
@@ -174,10 +174,10 @@ def test_dumps_without_effect_are_a_warning(tmp_path):
         "{rollout_id}",
     ]
     report = check(job(tmp_path, GOOD, *argv), MACHINE)
-    assert report.problems == [] and "no effect in this mode" in report.warnings[0]
+    assert report.problems == [] and "no effect with rollout.debug_mode" in report.warnings[0]
     argv = ["--rollout.debug_mode", "rollout_only", "--rollout.save_debug_train_data", DUMPS]
     report = check(job(tmp_path, GOOD, *argv), MACHINE)
-    assert report.problems == [] and "no effect in this mode" in report.warnings[0]
+    assert report.problems == [] and "no effect with rollout.debug_mode" in report.warnings[0]
 
 
 def test_debug_modes_need_no_checkpoints(tmp_path):

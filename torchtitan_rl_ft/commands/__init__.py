@@ -1,1 +1,1 @@
-"""Parts of the `torchtitan` command: its arguments, and the commands that set a job up."""
+"""Parts of the `torchtitan` command: its arguments, and the subcommands with code of their own."""

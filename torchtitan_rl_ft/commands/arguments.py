@@ -13,21 +13,29 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 
 ROLES = ("lighthouse", "serving", "rollout", "trainer", "inspector", "chaos")
 
+WIDTH = 96
+DEFAULT_RUN = "default: the job.dump_folder of --job.config_file, else ./outputs/rl_ft"
+
 DESCRIPTION = "RL post-training on TorchTitan that does not stop when machines do."
 
 EPILOG = """\
-exit codes: 0 done; 1 failed, a restart may help; 2 wrong configuration; 3 stopped on numeric
-grounds; 4 wrong results; 75 saved, start again to go on; 130 interrupted. 2, 3 and 4 are not worth
-a restart here.
+exit codes:
+    0  done
+    1  failed; a restart may help
+    2  invalid configuration or input; a restart will not help
+    3  stopped on NaN or infinite values; a restart will not help
+    4  replica groups computed different results; restart on other hardware
+   75  saved and exited early; start again to resume
+  130  interrupted
 """
 
 RUN_DESCRIPTION = """\
-Run a job: lighthouse, serving with its engines, rollout and trainers, until it is done.
-With --role, run one role of a job in this process.
+Run a job until it is done: the lighthouse, serving with its engines, rollout and the trainers.
 
-Every key is set by --section.key VALUE (or =VALUE; a flag by --section.key or --section.no-key),
-which goes over FILE, which goes over the registry function job.module:job.config, which goes over
-the defaults. `torchtitan help SECTION` explains the keys of a section.
+Set any key with --section.key VALUE or --section.key=VALUE, and a flag with --section.key or
+--section.no-key. The command line overrides FILE, which overrides the registry function
+(job.module and job.config), which overrides the defaults. `torchtitan help SECTION` explains the
+keys of a section.
 """
 
 
@@ -56,160 +64,178 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(
         title="commands", dest="command", required=True, metavar="COMMAND"
     )
-    sections = textwrap.fill("sections: " + ", ".join(load_schema().sections), 96)
-    files = "configs shipped with the package: " + ", ".join(shipped())
-    common = {
-        "epilog": f"{sections}\n{files}",
-        "formatter_class": argparse.RawDescriptionHelpFormatter,
-        "allow_abbrev": False,
-    }
-    file_help = "TOML file: a path, or the name of a shipped one (same as --job.config_file)"
+    for add in (_setup_commands, _run_commands, _result_commands):
+        add(commands)
+    return parser
 
-    run = commands.add_parser("run", help="run a job", description=RUN_DESCRIPTION, **common)
-    run.add_argument("file", nargs="?", metavar="FILE", help=file_help)
-    run.add_argument("--role", choices=ROLES, help="run only this role, in this process")
-    run.add_argument(
-        "--run-folder",
-        metavar="DIR",
-        help="take the configuration of the job that runs in DIR (its config.resolved.json)",
+
+def _command(
+    commands: Any, name: str, summary: str, description: str, *, keys: bool = True
+) -> argparse.ArgumentParser:
+    """`keys`: the command takes --section.key arguments, so its help lists the sections."""
+    sections = textwrap.fill("sections: " + ", ".join(load_schema().sections), WIDTH)
+    files = textwrap.fill("configs shipped with the package: " + ", ".join(shipped()), WIDTH)
+    return commands.add_parser(
+        name,
+        help=summary,
+        description="\n\n".join(textwrap.fill(part, WIDTH) for part in description.split("\n\n")),
+        epilog=f"{sections}\n{files}" if keys else None,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
     )
+
+
+def _add_file(command: argparse.ArgumentParser) -> None:
+    text = "the job's TOML file: a path or the name of a shipped file (same as --job.config_file)"
+    command.add_argument("file", nargs="?", metavar="FILE", help=text)
+
+
+def _add_json(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--json", action="store_true", help="print all details as JSON")
+
+
+def _setup_commands(commands: Any) -> None:
+    init = _command(
+        commands,
+        "init",
+        "write an example job to edit",
+        "Write job.toml, data.jsonl and reward.py to DIR. Existing files are never overwritten.",
+        keys=False,
+    )
+    init.add_argument("folder", metavar="DIR", type=Path, help="the folder to write to")
+
+    preview = _command(
+        commands,
+        "preview",
+        "show a job's data as the model sees it, and try its reward",
+        "Show the number of rows, the first prompt after the chat template, and token lengths "
+        "against the limits. Starts no engine.",
+    )
+    _add_file(preview)
+    preview.add_argument("--response", metavar="TEXT", help="score TEXT against the first row")
+    _add_json(preview)
+
+    check = _command(
+        commands,
+        "check",
+        "check a configuration without starting anything",
+        "Print every value with its origin and check the values. Then build TorchTitan's config "
+        "and the model (without weights), open the data, and call the reward once.",
+    )
+    _add_file(check)
+    check.add_argument("--quick", action="store_true", help="check only the values")
+
+    doctor = _command(
+        commands,
+        "doctor",
+        "check this machine, and say how to fix what does not work",
+        "Check this machine's libraries, weight transports, networks, ports, memory and "
+        "permissions. Exits with 1 if something needs fixing.",
+    )
+    _add_file(doctor)
+    _add_json(doctor)
+
+    keys = commands.add_parser("help", help="explain the configuration keys of a section")
+    keys.add_argument("section", nargs="?", metavar="SECTION", help="default: list all keys")
+
+
+def _run_commands(commands: Any) -> None:
+    run = _command(commands, "run", "run a job", RUN_DESCRIPTION)
+    _add_file(run)
+    run.add_argument("--role", choices=ROLES, help="run only this role, in this process")
+    run.add_argument("--run-folder", metavar="DIR", help="use the configuration stored in DIR")
     run.add_argument(
         "--keep-serving",
         action="store_true",
-        help="keep serving and its engines after Ctrl-C too (rollout.keep_serving)",
+        help="keep serving and its engines running after Ctrl-C (rollout.keep_serving)",
     )
 
-    check = commands.add_parser(
-        "check",
-        help="check a configuration without starting anything",
-        description="Print every value with its origin, then check them: rules between keys, "
-        "TorchTitan's config, the model on the meta device, the data, and one call of the reward.",
-        **common,
+    target = f"a run folder or a session id; {DEFAULT_RUN}"
+    status = _command(
+        commands,
+        "status",
+        "show the state of a job and its serving session",
+        "Show the state of a job and its serving session. If there is no TARGET and no default "
+        "run folder, list your sessions on this machine.",
     )
-    check.add_argument("file", nargs="?", metavar="FILE", help=file_help)
-    check.add_argument("--quick", action="store_true", help="only the rules between keys")
+    status.add_argument("target", nargs="?", metavar="TARGET", help=target)
+    _add_json(status)
 
-    _add_setup_commands(commands, common, file_help)
-    _add_session_commands(commands, common)
+    scale = _command(
+        commands,
+        "scale",
+        "grow or shrink a running job, and retry its parked processes",
+        "Change the size of the job in RUN, and retry its parked roles and engines now. Replica "
+        "groups leave at a step boundary. The batch size stays the same.",
+        keys=False,
+    )
+    scale.add_argument("run", metavar="RUN", help="a run folder")
+    scale.add_argument("--replica-groups", type=int, metavar="N", help="replica groups to run")
+    scale.add_argument("--engines", type=int, metavar="N", help="engines to run")
 
-    report = commands.add_parser(
+    chaos = _command(
+        commands,
+        "chaos",
+        "inject faults into a running job, or record a run's faults",
+        "Inject each LINE into the job in RUN, now or at the time that it names (docs/faults.md). "
+        "Prints the process that each fault hit, and waits until the last fault ends. Ctrl-C "
+        "lifts the faults that are still active.\n\n"
+        'Example: torchtitan chaos RUN "kill trainer-1" "stop rollout for 3 s"',
+        keys=False,
+    )
+    chaos.add_argument("run", metavar="RUN", help="a run folder; with --record also events.jsonl")
+    chaos.add_argument("lines", nargs="+", metavar="LINE", help="a fault; with --record, a file")
+    chaos.add_argument(
+        "--record", action="store_true", help="write the faults of RUN to a file, for chaos.replay"
+    )
+
+    stop = _command(
+        commands,
+        "stop",
+        "stop a job and its serving session",
+        "Stop a running job as Ctrl-C does, then stop its serving session.",
+    )
+    stop.add_argument("target", nargs="?", metavar="TARGET", help=target)
+
+
+def _result_commands(commands: Any) -> None:
+    report = _command(
+        commands,
         "report",
-        help="tell what a run came to, prove its accounts, make a trace of it",
-        description="Tell what the run in RUN came to so far: running, ended or crashed. With "
-        "--ledger, prove from its journal that each sample was trained exactly once in the history "
-        "that leads to the current parameters; the exit code is 1 when it was not.",
-        **common,
+        "summarize a run, audit its journal, or write its trace",
+        "Summarize the run in RUN, whether it is running, finished or crashed.",
     )
-    report.add_argument(
-        "run", nargs="?", metavar="RUN", help="a run folder; without it as for `status`"
-    )
+    report.add_argument("run", nargs="?", metavar="RUN", help=f"a run folder; {DEFAULT_RUN}")
+    _add_json(report)
     what = report.add_mutually_exclusive_group()
-    what.add_argument("--ledger", action="store_true", help="the accounts of the journal")
-    report.add_argument("--json", action="store_true", help="everything, as JSON")
+    what.add_argument(
+        "--ledger",
+        action="store_true",
+        help="verify from the journal that the current weights were trained on each sample "
+        "exactly once; exit with 1 if not",
+    )
     what.add_argument(
         "--trace",
         nargs="?",
         const="",
         metavar="FILE",
-        help="write a trace for ui.perfetto.dev (compressed when FILE ends in .gz); without FILE "
-        "RUN/trace.json.gz",
+        help="write a trace for ui.perfetto.dev, compressed if FILE ends in .gz (default: "
+        "RUN/trace.json.gz)",
     )
 
-    _add_export_command(commands)
-    _add_chaos_command(commands, common)
-
-    doctor = commands.add_parser(
-        "doctor",
-        help="tell what works on this machine, and how to mend what does not",
-        description="Tell what works on this machine: libraries, transports of weights, networks, "
-        "ports, memory, permissions. The exit code is 1 when something has to be mended.",
-        **common,
-    )
-    doctor.add_argument("file", nargs="?", metavar="FILE", help=file_help)
-    doctor.add_argument("--json", action="store_true", help="everything, as JSON")
-
-    helping = commands.add_parser("help", help="explain the keys of a section")
-    helping.add_argument("section", nargs="?", metavar="SECTION")
-    return parser
-
-
-def _add_setup_commands(commands: Any, common: dict[str, Any], file_help: str) -> None:
-    init = commands.add_parser("init", help="write a job, a data file and a reward to edit")
-    init.add_argument("folder", metavar="DIR", type=Path)
-
-    preview = commands.add_parser(
-        "preview",
-        help="show a job's data as the model sees it, and try its reward",
-        description="Show the number of rows, the first prompt after the chat template, and token "
-        "lengths against the limits. Starts no engine.",
-        **common,
-    )
-    preview.add_argument("file", nargs="?", metavar="FILE", help=file_help)
-    preview.add_argument("--response", metavar="TEXT", help="score TEXT against the first row")
-    preview.add_argument("--json", action="store_true", help="print one JSON object")
-
-
-def _add_session_commands(commands: Any, common: dict[str, Any]) -> None:
-    target_help = (
-        "a run folder, or the id of a session; without it the run folder of --job.config_file, "
-        "else the default one"
-    )
-    status = commands.add_parser(
-        "status",
-        help="tell how a job and its serving session are",
-        description="Tell how a job and its serving session are. Without TARGET and without a run "
-        "folder at the default place: all sessions of this user on this machine.",
-        **common,
-    )
-    status.add_argument("target", nargs="?", metavar="TARGET", help=target_help)
-    status.add_argument("--json", action="store_true", help="everything, as JSON")
-
-    scale = commands.add_parser(
-        "scale",
-        help="grow or shrink a running job, and retry what is parked",
-        description="Change the size of the job that runs in RUN, and retry its parked roles and "
-        "engines now. Groups leave at a step boundary; the batch size stays the same.",
-        allow_abbrev=False,
-    )
-    scale.add_argument("run", metavar="RUN", help="a run folder")
-    scale.add_argument("--replica-groups", type=int, metavar="N", help="trainer groups to run")
-    scale.add_argument("--engines", type=int, metavar="N", help="engines to run")
-
-    stop = commands.add_parser(
-        "stop",
-        help="end a job and its serving session",
-        description="End a running job as Ctrl-C does, then what is left of its serving session.",
-        **common,
-    )
-    stop.add_argument("target", nargs="?", metavar="TARGET", help=target_help)
-
-
-def _add_export_command(commands: Any) -> None:
-    export = commands.add_parser(
+    export = _command(
+        commands,
         "export",
-        help="write a checkpoint of a run as a Hugging Face model",
-        description="Write a kept checkpoint of a running, finished or crashed run to OUT.",
+        "write a checkpoint of a run as a Hugging Face model",
+        "Write a checkpoint of a running, finished or crashed run to OUT.",
+        keys=False,
     )
     export.add_argument("run", metavar="RUN", type=Path, help="a run folder")
     export.add_argument("out", metavar="OUT", type=Path, help="the model folder to write")
     export.add_argument("--step", type=int, metavar="N", help="default: the newest checkpoint")
-    export.add_argument("--dtype", choices=("float32", "bfloat16", "float16"))
+    export.add_argument(
+        "--dtype",
+        choices=("float32", "bfloat16", "float16"),
+        help="default: checkpoint.export_dtype if it is set, else the training dtype",
+    )
     export.add_argument("--model", type=Path, metavar="DIR", help="the initial model, if it moved")
-
-
-def _add_chaos_command(commands: Any, common: dict[str, Any]) -> None:
-    chaos = commands.add_parser(
-        "chaos",
-        help="inject faults into a running job, or record those of a run",
-        description="Inject each LINE into the job that runs in RUN, now or at the moment that it "
-        "names (docs/faults.md), tell whom it hit, and wait until the last one is over. Ctrl-C "
-        'lifts what is held. Like: torchtitan chaos RUN "kill trainer-1" "stop rollout for 3 s"',
-        **common,
-    )
-    chaos.add_argument("run", metavar="RUN", help="a run folder; with --record also events.jsonl")
-    chaos.add_argument("lines", nargs="+", metavar="LINE", help="a fault; with --record: FILE")
-    chaos.add_argument(
-        "--record",
-        action="store_true",
-        help="write the faults that RUN has had to FILE, for chaos.replay",
-    )

@@ -21,11 +21,11 @@ def write_job(folder: Path) -> list[Path]:
         **{folder / n: (SHIPPED / _TASK / n).read_text() for n in ("data.jsonl", "reward.py")},
     }
     if existing := [str(path) for path in contents if os.path.lexists(path)]:
-        raise ConfigError(f"init would overwrite {', '.join(existing)}: name another folder")
+        raise ConfigError(f"init would overwrite {', '.join(existing)}: choose another folder")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for path, text in contents.items():
             path.write_text(text)
     except OSError as e:
-        raise ConfigError(f"cannot write to {folder}: {e.strerror}: name another folder") from e
+        raise ConfigError(f"cannot write to {folder}: {e.strerror}: choose another folder") from e
     return list(contents)

@@ -35,7 +35,7 @@ from torchtitan_rl_ft.rollout.settings import load_tokenizer
 Warn = Callable[[str], None]
 
 MEASURED_ROWS = 1000
-"""Token lengths are measured on at most so many rows, spread evenly over the data."""
+"""Token lengths are measured on at most this many rows, spread evenly over the data."""
 
 
 def preview(resolved: Resolved, response: str | None, warn: Warn) -> dict[str, Any]:

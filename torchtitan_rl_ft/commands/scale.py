@@ -1,4 +1,4 @@
-"""`torchtitan scale`: ask a job's supervisor for another size."""
+"""`torchtitan scale`: asks a job's supervisor to change the job's size."""
 
 from __future__ import annotations
 

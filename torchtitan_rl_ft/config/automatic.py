@@ -1,4 +1,4 @@
-"""Values that follow from others when nobody has set them. Pure."""
+"""Values that are derived from other keys when the user has not set them."""
 
 from __future__ import annotations
 
@@ -7,26 +7,19 @@ from collections.abc import Mapping
 from typing import Any
 
 from torchtitan_rl_ft.config.debug_mode import DEFAULT_DUMPS, DebugMode
+from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 
 
 def automatic_values(
     values: dict[str, dict[str, Any]], origins: dict[str, str]
 ) -> dict[str, tuple[Any, str]]:
-    """ "section.key" -> (value, why)."""
+    """Maps "section.key" to its value and the key that it was derived from."""
     ft = values["fault_tolerance"]
     found: dict[str, tuple[Any, str]] = {}
     if ft["enable"]:
-        if ft["group_size"] == 0:
-            # TorchTitan multiplies by it: 0 would be a data-parallel world of none.
-            found["fault_tolerance.group_size"] = (
-                ft["replica_groups"],
-                "fault_tolerance.replica_groups",
-            )
-        if ft["lighthouse_min_replicas"] == 0:
-            found["fault_tolerance.lighthouse_min_replicas"] = (
-                ft["min_replica_size"],
-                "fault_tolerance.min_replica_size",
-            )
+        for path, entry in NO_EFFECT.items():
+            if entry.equals and ft[path.partition(".")[2]] == 0:
+                found[path] = (ft[entry.equals.partition(".")[2]], entry.equals)
         if origins["training.disable_cuda_graphs"] == "default":
             found["training.disable_cuda_graphs"] = (True, "fault_tolerance.enable")
     elif origins["fault_tolerance.replica_groups"] == "default":
@@ -34,13 +27,13 @@ def automatic_values(
     rollout = values["rollout"]
     if rollout["groups"] and origins["rollout.engines"].startswith(("default", "registry ")):
         engines = sum(g.get("engines", 1) for g in rollout["groups"] if g.get("role") != "frozen")
-        found["rollout.engines"] = (engines, "rollout.groups, those that serve the policy")
+        found["rollout.engines"] = (engines, "rollout.groups, without frozen groups")
     return found | _debug_values(rollout, origins)
 
 
 def splittable_groups(values: Mapping[str, Mapping[str, Any]]) -> int | None:
-    """With recovery.decrease_batch_size_if_needed: the largest smaller `rl.groups_per_step` whose
-    batch the layout can split. None: nothing to change, or the rules have to refuse the batch."""
+    """With recovery.decrease_batch_size_if_needed, the next lower `rl.groups_per_step` whose batch
+    divides evenly. None if the batch already divides, or if no smaller one does."""
     rl, ft = values["rl"], values["fault_tolerance"]
     groups, samples = rl["groups_per_step"], rl["samples_per_prompt"]
     if not values["recovery"]["decrease_batch_size_if_needed"] or groups < 1 or samples < 1:
@@ -62,7 +55,7 @@ def data_parallel_parts(
 
 
 def _debug_values(rollout: dict[str, Any], origins: dict[str, str]) -> dict[str, tuple[Any, str]]:
-    """The mode that dumps to load imply, and where dumps are when nobody said it."""
+    """Dumps to load imply train_only, and a debug mode implies a default path for its dumps."""
     mode, load = rollout["debug_mode"], rollout["load_debug_rollout_data"]
     if load and mode == DebugMode.NONE:
         return {"rollout.debug_mode": (DebugMode.TRAIN_ONLY.value, "load_debug_rollout_data")}

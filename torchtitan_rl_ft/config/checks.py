@@ -1,6 +1,4 @@
-"""Every rule between the keys of a job. Each problem names its keys, their values and origins, and
-the rule. All of them need only the resolved values; what needs TorchTitan is in `deep_checks.py`.
-"""
+"""Runs the rules in `rules/` on a job. They do not import torch; `deep_checks.py` does."""
 
 from __future__ import annotations
 
@@ -9,18 +7,17 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules import (
     data,
-    exits,
+    engines,
     groups,
     journaling,
     learning,
     model,
     observing,
+    recovery,
     replica_groups,
-    routing,
-    service,
     sizes,
-    standby,
     suspicious,
+    unused_keys,
     weights,
 )
 from torchtitan_rl_ft.config.rules.job import Job, Machine
@@ -28,43 +25,39 @@ from torchtitan_rl_ft.config.rules.job import Job, Machine
 INPUT_RULES = (learning.plug_ins, model.model_directory, data.data_section)
 
 RULES = (
+    Job.declared_ranges,
     replica_groups.torchft_installed,
     replica_groups.replica_groups,
     replica_groups.timeouts,
-    replica_groups.quorum,
     replica_groups.semi_sync,
     sizes.parallelism,
     sizes.batch,
     sizes.lengths,
-    learning.policy_age,
     learning.algorithm,
+    learning.optimizer,
     *INPUT_RULES,
-    learning.training,
-    learning.numeric_guards,
-    service.serving,
-    routing.router,
-    routing.external_engines,
+    engines.serving,
+    engines.secrets,
+    engines.router,
+    engines.external_engines,
     groups.engine_group_tables,
-    groups.floor,
+    groups.min_engines,
     groups.placement,
-    service.session,
-    service.health_times,
     journaling.resumable,
     journaling.saved_optimizer,
     journaling.dump_files,
     journaling.debug_modes,
-    service.recovery,
-    exits.exits,
-    service.watching,
-    standby.standby_trainers,
-    service.chaos,
-    service.secrets,
-    observing.pages,
+    recovery.early_exits,
+    recovery.standby_trainers,
+    recovery.phase_timeouts,
+    recovery.numeric_guards,
+    recovery.chaos,
     weights.transport,
     weights.holders,
     observing.otel,
     observing.metric_sinks,
     observing.profiles,
+    unused_keys.problems,
 )
 
 
@@ -74,23 +67,20 @@ class Report:
     warnings: list[str] = field(default_factory=list)
 
 
-def check_holders(resolved: Resolved, machine: Machine | None = None) -> list[str]:
-    """Broken rules of [weights] alone: what `torchtitan doctor` reads."""
-    return list(weights.holders(Job(resolved, machine or Machine())))
+def check_weights(resolved: Resolved) -> list[str]:
+    """The problems in [weights], for `torchtitan doctor`."""
+    job = Job(resolved, Machine())
+    return [*job.declared_ranges("weights"), *weights.holders(job)]
 
 
 def check_inputs(resolved: Resolved) -> list[str]:
-    """Broken rules of the model, the data and the plug-ins: what `torchtitan preview` reads."""
+    """The problems in the model, the data and the plug-ins, for `torchtitan preview`."""
     job = Job(resolved, Machine())
-    return [problem for rule in INPUT_RULES for problem in rule(job)]
+    return [*job.declared_ranges("data", "rl"), *(p for rule in INPUT_RULES for p in rule(job))]
 
 
 def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool = False) -> Report:
-    """Every broken rule, and what is legal but suspicious. Pure but for `machine`.
-
-    `starting`: the job is about to run here, so what it reads must be there.
-    """
+    """All problems and warnings. With `starting`, the job's input files must exist."""
     job = Job(resolved, machine or Machine(), starting)
     problems = [problem for rule in RULES for problem in rule(job)]
-    refused, ignored = suspicious.without_effect(job)
-    return Report([*problems, *refused], [*suspicious.suspicious(job), *ignored])
+    return Report(problems, [*suspicious.warnings(job), *unused_keys.warnings(job)])

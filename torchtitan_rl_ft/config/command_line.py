@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.schema.keys import Key, Schema
 from torchtitan_rl_ft.config.schema.retired import retired
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 
-# TorchTitan 0.3 has these without a section, and calls the profiling section after its class.
+# TorchTitan 0.3's spellings: these keys have no section, and [profiling] is called profiler.
 _ALIASES = {
     "module": "job.module",
     "config": "job.config",
@@ -33,7 +33,7 @@ class Override:
 def split_overrides(schema: Schema, argv: Sequence[str]) -> tuple[list[Override], list[str]]:
     """Take `--section.key value` (or `=value`, or a bare flag) out of `argv`.
 
-    Returns the overrides in order and what is left. `-` and `_` are the same in names;
+    Returns the overrides in order, and the other arguments. `-` and `_` are the same in names;
     `--section.no-key` is false for a flag. Raises ConfigError with every problem.
     """
     found: list[Override] = []
@@ -88,7 +88,7 @@ def _find(schema: Schema, name: str) -> tuple[Key, bool]:
     if key not in known and key.startswith("no_") and key[3:] in known:
         positive = known[key[3:]]
         if positive.type.base != "bool":
-            raise ConfigError(f"{positive.path} is no flag, it takes a value: {positive.type}")
+            raise ConfigError(f"{positive.path} is not a flag; it takes {positive.type}")
         return positive, True
     return schema.find(f"{section}.{key}"), False
 

@@ -1,9 +1,13 @@
-"""The `[data]` section. The text under each field is its help."""
+"""`[data]`: the prompts for training and evaluation."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated, Any
+
+from torchtitan_rl_ft.config.ranges import BELOW_ONE, Range
+
+_ROW_SIZES = Range(lambda x: 0 < x <= 1 << 30, "be from 1 byte to 1 GiB", "[1, 2^30]")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -15,8 +19,9 @@ class DataSection:
     eval_path: str = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
 
-    eval_fraction: float = 0.1
-    """Share of data.path to hold out when there is no eval_path; at most rl.eval_prompts rows."""
+    eval_fraction: Annotated[float, BELOW_ONE] = 0.1
+    """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows. Applies when
+    neither eval_path nor eval_split is set."""
 
     prompt_key: str = ""
     """Column with the prompt, as text or chat messages. Empty: detect it."""
@@ -32,7 +37,7 @@ class DataSection:
     """Arguments for the model's chat template, such as {enable_thinking = false}."""
 
     apply_chat_template: bool = True
-    """False: the model continues the prompt's text as it is."""
+    """Format prompts with the model's chat template. False: the model continues the raw text."""
 
     split: str = ""
     """Split of a folder or a Hugging Face data set to train on. Empty: train, or the only one."""
@@ -53,5 +58,5 @@ class DataSection:
     skip_bad_rows: bool = False
     """Leave out unusable rows with a warning instead of refusing the data."""
 
-    max_row_bytes: int = 1_048_576
-    """Size limit of one row with all its columns, as JSON."""
+    max_row_bytes: Annotated[int, _ROW_SIZES] = 1_048_576
+    """Maximum size of one row in bytes, with all its columns encoded as JSON."""

@@ -1,4 +1,4 @@
-"""What a debug mode leaves out of a job, and where dumps are. Pure."""
+"""The debug modes, which run half of a job, and the paths of their dump files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 
 FIELD = "rollout_id"
 DEFAULT_DUMPS = "rollouts/{rollout_id}.safetensors"
-"""Dumps of a debug mode that names none."""
+"""Where a debug mode keeps its dumps unless a path is given."""
 
 
 class DebugMode(StrEnum):
@@ -27,13 +27,12 @@ def debug_mode(rollout: RolloutSection) -> DebugMode:
 
 
 def journaling(rollout: RolloutSection) -> bool:
-    """Whether the job keeps the journal of its run folder: unless it is switched off, and never
-    in a debug mode. No other key plays a part."""
+    """Whether the job keeps a journal in its run folder. A debug mode never does."""
     return rollout.journal and debug_mode(rollout) is DebugMode.NONE
 
 
 def roles_of_trainers(rollout: RolloutSection) -> tuple[str, ...]:
-    """The roles that a trainer talks to, beside the lighthouse."""
+    """The roles that a trainer talks to, besides the lighthouse."""
     alone = debug_mode(rollout) is DebugMode.TRAIN_ONLY
     return ("rollout",) if alone else ("rollout", "serving")
 
@@ -50,9 +49,9 @@ def template_problem(template: str) -> str | None:
         if fields == {FIELD}:
             template.format(rollout_id=1)
     except ValueError as e:
-        return f"the template of dump files cannot be read ({e})"
+        return f"the dump path is not a valid format string ({e})"
     if FIELD not in fields:
-        return "the template of dump files must contain {rollout_id}"
+        return "the dump path must contain {rollout_id}"
     if others := fields - {FIELD}:
-        return f"the template of dump files knows {{rollout_id}} alone, not {{{min(others)}}}"
+        return f"the dump path may contain only {{rollout_id}}, not {{{min(others)}}}"
     return None

@@ -1,4 +1,4 @@
-"""What can only be checked with TorchTitan: its config, and the model on the meta device.
+"""Checks that need TorchTitan: they build its trainer config, and the model on the meta device.
 
 Imports torch; `torchtitan check` calls it after the rules of `checks.py` have passed.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import logging
 import tempfile
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,38 +17,24 @@ from torchtitan_rl_ft.config.model_folder import preview_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 
 
-@dataclass
-class DeepReport:
-    summary: str = ""
-    """One line on the model and its parameters."""
-
-    problems: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-
-
-def run(resolved: Resolved) -> DeepReport:
-    """Build the trainer config and the model without memory for its weights."""
-    report = DeepReport()
-    logging.disable(logging.WARNING)  # TorchTitan's, about configs that are not yet overlaid
+def run(resolved: Resolved) -> str:
+    """Returns a line that describes the model. Raises ConfigError."""
+    logging.disable(logging.WARNING)  # TorchTitan warns about configs that are not yet overlaid
     try:
         with tempfile.TemporaryDirectory(prefix="torchtitan-check-") as scratch:
-            report.summary = _check_model(resolved, trainer_config(resolved, Path(scratch)))
-    except ConfigError as e:
-        report.problems = e.problems
+            return _check_model(resolved, _trainer_config(resolved, Path(scratch)))
     finally:
         logging.disable(logging.NOTSET)
-    return report
 
 
-def trainer_config(resolved: Resolved, scratch: Path) -> Any:
-    """The trainer's config. A tiny model that the job would make in its run folder is made in
-    `scratch` instead. Raises ConfigError."""
+def _trainer_config(resolved: Resolved, scratch: Path) -> Any:
+    """The tiny model is created in `scratch`, not in the run folder. Raises ConfigError."""
     job = resolved.sections.job
     config = registry.call(job.module, job.config)
     if not hasattr(config, "fault_tolerance") or not hasattr(config, "rl"):
         raise ConfigError(
             f"{resolved.where('job.config')}: the registry function returns "
-            f"{type(config).__qualname__}, no config of the RL trainer"
+            f"{type(config).__qualname__}, not an RLFaultTolerantTrainer.Config"
         )
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError, build_model_spec
 
@@ -64,7 +49,7 @@ def trainer_config(resolved: Resolved, scratch: Path) -> Any:
 
 
 def _check_model(resolved: Resolved, config: Any) -> str:
-    """Build the model on the meta device and match it with the sizes. Raises ConfigError."""
+    """Build the model on the meta device and check the optimizer against it. Raises ConfigError."""
     import torch
 
     from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
@@ -72,7 +57,9 @@ def _check_model(resolved: Resolved, config: Any) -> str:
     model_config = config.model_spec.model
     pipeline = "parallelism.pipeline_parallel_degree"
     if resolved.get(pipeline) > 1 and config.model_spec.pipelining_fn is None:
-        raise ConfigError(f"this model cannot be pipelined: {resolved.where(pipeline)}")
+        raise ConfigError(
+            f"this model does not support pipeline parallelism: {resolved.where(pipeline)}"
+        )
     try:
         model_config.update_from_config(config=config)
         with torch.device("meta"):
@@ -88,7 +75,7 @@ def _check_model(resolved: Resolved, config: Any) -> str:
         for group in config.optimizer.param_groups:
             RLOptimizers._resolve_optimizer_factory(group.optimizer_name)
     except (ValueError, NotImplementedError) as e:
-        raise ConfigError(f"[optimizer] is refused: {e}") from None
+        raise ConfigError(f"[optimizer] is invalid: {e}") from None
     section = resolved.sections.model
     from_folder = section.hf_assets_path and section.flavor in ("tiny", "hf")
     name = section.hf_assets_path if from_folder else section.flavor

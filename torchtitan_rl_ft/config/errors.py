@@ -1,4 +1,4 @@
-"""What is wrong with a configuration, for people: one line per problem, each with its place."""
+"""Configuration errors: one line per problem."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used. Each problem says what, where and how to mend it."""
+    """The configuration cannot be used. Each problem says what, where and how to fix it."""
 
     def __init__(self, problems: str | Iterable[str]) -> None:
         self.problems = [problems] if isinstance(problems, str) else list(problems)

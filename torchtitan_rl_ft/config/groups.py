@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 
 POLICY = "policy"
-"""Names all groups that take the policy's versions; the default of a request."""
+"""Stands for all groups that serve the policy. A request that names no group goes there."""
 
 
 def engine_groups(rollout: RolloutSection) -> list[EngineGroup]:
@@ -16,10 +16,10 @@ def engine_groups(rollout: RolloutSection) -> list[EngineGroup]:
 
 
 def takes_versions(group: EngineGroup) -> bool:
-    """Whether engines of the group are given the policy's versions."""
+    """Whether the group's engines load each new policy version."""
     return group.role != "frozen"
 
 
 def policy_engines(groups: Sequence[EngineGroup]) -> int:
-    """Engines that are given the policy's versions."""
+    """The number of engines that serve the policy."""
     return sum(g.engines for g in groups if takes_versions(g))

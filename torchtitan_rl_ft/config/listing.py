@@ -1,4 +1,4 @@
-"""A job's values for people: each with its origin."""
+"""Prints a job's values with their origins, for `torchtitan check`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
 
 def show(resolved: Resolved, console: Console | None = None) -> None:
     """Print every value as `section.key`, value, origin: a table, or tab-separated lines when
-    the output is no terminal."""
+    the output is not a terminal."""
     console = console or Console()
     rows = [(path, shown(resolved.get(path)), origin) for path, origin in resolved.origins.items()]
     rows = [tuple(_encodable(cell, console.encoding) for cell in row) for row in rows]

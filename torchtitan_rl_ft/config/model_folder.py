@@ -101,8 +101,8 @@ def _install(resolved: Resolved) -> None:
     if target.exists() and not (installed and installed.satisfies(wanted)):
         holds = f"{installed.name} at {installed.revision}" if installed else "another model"
         raise ModelConfigError(
-            f"{target} holds {holds}: set [model] to what it was, or job.dump_folder to another "
-            "folder"
+            f"{target} holds {holds}: restore the earlier [model] values, or set "
+            "job.dump_folder to another folder"
         )
     if installed is None or not has_weights(target):
         model = installed or wanted

@@ -1,4 +1,4 @@
-"""The values of a job on a TorchTitan trainer config, and back. Needs TorchTitan, not before.
+"""Applies a job's values to a TorchTitan trainer config, and reads them back from one.
 
 The config is rebuilt level by level with `dataclasses.replace`, so that every `__post_init__`
 validates the new values.
@@ -15,21 +15,19 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.config.sections import Sections
 
 # Sections whose field in the trainer config has another name, and those without a field.
 _FIELDS = {"profiling": "profiler"}
 _WITHOUT_FIELD = {"job", "model", "data", "export", "observability", "otel", "chaos", "weights"}
 
-_FLAT_OPTIMIZER = ("name", "lr", "beta1", "beta2", "eps", "weight_decay")
+FLAT_OPTIMIZER = ("name", "lr", "beta1", "beta2", "eps", "weight_decay")
 
 
 def apply(trainer_config: Any, resolved: Resolved) -> Any:
-    """`trainer_config` with every value of the job that is not a default. Defaults stay as they
-    came from the registry function; its own values are applied again, to no effect. `model_spec`
-    is the caller's affair (it needs the model directory).
+    """A copy of `trainer_config` with every value of the job that is not a default. The caller sets
+    `model_spec`, which needs the model folder.
 
-    Raises ConfigError naming the section that TorchTitan refuses.
+    Raises ConfigError naming the section that TorchTitan rejects.
     """
     changes: dict[str, Any] = {"dump_folder": str(resolved.run_folder.path)}
     if path := resolved.sections.model.hf_assets_path:
@@ -45,7 +43,7 @@ def apply(trainer_config: Any, resolved: Resolved) -> Any:
 
 
 def read_values(trainer_config: Any) -> dict[str, dict[str, Any]]:
-    """What a trainer config holds in the keys of our schema: the inverse of `apply`."""
+    """The value of each key of the schema in a trainer config: the inverse of `apply`."""
     found: dict[str, dict[str, Any]] = {}
     for section in load_schema().sections.values():
         name = _FIELDS.get(section.name, section.name)
@@ -62,7 +60,7 @@ def read_values(trainer_config: Any) -> dict[str, dict[str, Any]]:
 
 
 def _set_values(resolved: Resolved) -> dict[str, dict[str, Any]]:
-    """section -> key -> value, of the keys that somebody decided."""
+    """The values that are not defaults, by section and key."""
     found: dict[str, dict[str, Any]] = {}
     for path, origin in resolved.origins.items():
         if origin != DEFAULT:
@@ -73,23 +71,23 @@ def _set_values(resolved: Resolved) -> dict[str, dict[str, Any]]:
 
 
 def refusing(build: Callable[[], Any], resolved: Resolved | None = None, section: str = "") -> Any:
-    """The result of `build`; what TorchTitan's validation raises becomes one ConfigError, with
-    the values of `section` and their origins."""
+    """Call `build`, and turn an error from TorchTitan's validation into a ConfigError that lists
+    the values of `section` with their origins."""
     try:
         return build()
     except (ValueError, TypeError, AssertionError) as e:
         message = " ".join(str(e).split())
         if resolved is None:
-            raise ConfigError(f"TorchTitan refuses the configuration: {message}") from e
+            raise ConfigError(f"TorchTitan rejects the configuration: {message}") from e
         given = [
             p for p, o in resolved.origins.items() if p.startswith(f"{section}.") and o != DEFAULT
         ]
         values = "; ".join(resolved.where(p) for p in given)
-        raise ConfigError(f"[{section}] is refused: {message} ({values})") from e
+        raise ConfigError(f"[{section}] is invalid: {message} ({values})") from e
 
 
 def _replaced(config: Any, values: dict[str, Any]) -> Any:
-    """`config` with `values`, dataclasses below it built from tables."""
+    """A copy of `config` with `values`."""
     known = {f.name for f in dataclasses.fields(config)}
     missing = [key for key in values if key not in known]
     if missing:
@@ -99,7 +97,7 @@ def _replaced(config: Any, values: dict[str, Any]) -> Any:
 
 
 def _built(hint: Any, value: Any) -> Any:
-    """Tables of a `list[Dataclass]` field as that dataclass."""
+    """Convert the tables of a `list[Dataclass]` field to that dataclass."""
     item = next(iter(typing.get_args(hint)), None)
     if isinstance(value, list) and item is not None and dataclasses.is_dataclass(item):
         return [typing.cast(type, item)(**v) if isinstance(v, dict) else v for v in value]
@@ -107,7 +105,7 @@ def _built(hint: Any, value: Any) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """Dataclasses and tuples as what TOML could hold."""
+    """Convert dataclasses to tables and tuples to lists."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {f.name: _plain(getattr(value, f.name)) for f in dataclasses.fields(value)}
     if isinstance(value, list | tuple):
@@ -123,7 +121,7 @@ def _plain(value: Any) -> Any:
 def _optimizer(config: Any, values: dict[str, Any]) -> Any:
     from torchtitan.components.optimizer import default_adamw
 
-    flat = {k: v for k, v in values.items() if k in _FLAT_OPTIMIZER}
+    flat = {k: v for k, v in values.items() if k in FLAT_OPTIMIZER}
     config = _replaced(config, {k: v for k, v in values.items() if k not in flat})
     if not flat:
         return config
@@ -131,15 +129,15 @@ def _optimizer(config: Any, values: dict[str, Any]) -> Any:
     if len(groups) != 1:
         patterns = ", ".join(repr(g.pattern) for g in groups)
         raise ValueError(
-            f"optimizer.{next(iter(flat))} fits one parameter group, and there are {len(groups)} "
-            f"({patterns}): set optimizer.param_groups"
+            f"optimizer.{next(iter(flat))} needs a single parameter group, but there are "
+            f"{len(groups)} ({patterns}): set optimizer.param_groups"
         )
     return dataclasses.replace(config, param_groups=[_regrouped(groups[0], flat)])
 
 
 def _regrouped(group: Any, flat: dict[str, Any]) -> Any:
-    """A parameter group with flat values. Another optimizer starts from its own settings: what
-    the former one was given (momentum, betas) need not fit it."""
+    """Apply flat keys to a parameter group. Changing the optimizer drops the settings that are
+    specific to the old one, such as momentum or betas."""
     from torchtitan.components.optimizer import default_adamw
 
     name = flat.get("name", group.optimizer_name)
@@ -153,14 +151,14 @@ def _regrouped(group: Any, flat: dict[str, Any]) -> Any:
             kwargs[key] = flat[key]
     if "beta1" in flat or "beta2" in flat:
         if name not in ("Adam", "AdamW"):
-            raise ValueError(f"optimizer.beta1 and beta2 mean nothing to optimizer.name = {name!r}")
+            raise ValueError(f"optimizer.beta1 and beta2 do not apply to optimizer.name = {name!r}")
         beta1, beta2 = kwargs.get("betas", (0.9, 0.95))
         kwargs["betas"] = (flat.get("beta1", beta1), flat.get("beta2", beta2))
     return dataclasses.replace(group, optimizer_name=name, optimizer_kwargs=kwargs)
 
 
 def _flat_optimizer(groups: list[dict[str, Any]], config: Any) -> dict[str, Any]:
-    """One catch-all group in 0.2's spelling where that loses nothing, else the groups."""
+    """The groups as flat keys if those can express them, else as `param_groups`."""
     if not groups:
         return {}
     kwargs = dict(groups[0]["optimizer_kwargs"])
@@ -168,7 +166,7 @@ def _flat_optimizer(groups: list[dict[str, Any]], config: Any) -> dict[str, Any]
     names = {"name": groups[0]["optimizer_name"], **kwargs}
     if betas is not None:
         names |= {"beta1": betas[0], "beta2": betas[1]}
-    if len(groups) == 1 and groups[0]["pattern"] == ".*" and set(names) <= set(_FLAT_OPTIMIZER):
+    if len(groups) == 1 and groups[0]["pattern"] == ".*" and set(names) <= set(FLAT_OPTIMIZER):
         return names
     return {"param_groups": groups}
 
@@ -192,7 +190,7 @@ def _mode_of(config: Any) -> str:
         if type(config) is cls or (config is None and cls is None):
             return mode
     raise ConfigError(
-        f"activation_checkpoint: {type(config).__qualname__} is none of TorchTitan's policies"
+        f"activation_checkpoint: {type(config).__qualname__} is not a TorchTitan policy"
     )
 
 
@@ -203,7 +201,7 @@ def _activation_checkpoint(config: Any, values: dict[str, Any]) -> Any:
     cls = type(config) if mode is None else _policies()[mode]
     if cls is None or config is None and mode is None:
         if values:
-            raise ValueError(f"{next(iter(values))!r} means nothing without activation checkpoints")
+            raise ValueError(f"{next(iter(values))!r} needs activation checkpointing, which is off")
         return None
     if not isinstance(config, cls):
         config = cls()
@@ -212,5 +210,3 @@ def _activation_checkpoint(config: Any, values: dict[str, Any]) -> Any:
 
 # Other packages' policies pass through untouched unless the job names a mode.
 _SPECIAL = {"optimizer": _optimizer, "activation_checkpoint": _activation_checkpoint}
-
-assert {f.name for f in dataclasses.fields(Sections)} >= _WITHOUT_FIELD

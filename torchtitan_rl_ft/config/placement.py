@@ -1,11 +1,11 @@
-"""Devices of engines and trainers, counted. Pure."""
+"""Counts the devices of engines and trainers."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from torchtitan_rl_ft.config.groups import engine_groups
-from torchtitan_rl_ft.config.sections import EngineGroup, FaultToleranceSection, RolloutSection
+from torchtitan_rl_ft.config.sections import FaultToleranceSection, RolloutSection
 
 _RANK_OPTIONS = (
     ("--tp-size", "--tensor-parallel-size", "--tp"),
@@ -28,9 +28,9 @@ def option(arguments: Sequence[str], names: Sequence[str]) -> str | None:
 
 
 def engine_ranks(arguments: Sequence[str]) -> int:
-    """Ranks, and so devices, of an engine with these arguments; over all its nodes.
+    """The ranks, and so devices, of an engine with these arguments, over all its nodes.
 
-    Raises ValueError when a degree is no number.
+    Raises ValueError when a degree is not a number.
     """
     ranks = 1
     for names in _RANK_OPTIONS:
@@ -40,35 +40,12 @@ def engine_ranks(arguments: Sequence[str]) -> int:
     return ranks
 
 
-def group_devices(rollout: RolloutSection, group: EngineGroup) -> int:
-    """Devices of all engines of a group."""
-    return group.engines * engine_ranks([*rollout.engine_args, *group.engine_args])
-
-
 def engine_devices(rollout: RolloutSection) -> int:
     """Devices of all engines that the job starts."""
-    return sum(group_devices(rollout, g) for g in engine_groups(rollout))
-
-
-def trainer_devices(ft: FaultToleranceSection) -> int:
-    """One for each rank of each replica group."""
-    return ft.replica_groups * ft.ranks_per_group
+    groups = engine_groups(rollout)
+    return sum(g.engines * engine_ranks([*rollout.engine_args, *g.engine_args]) for g in groups)
 
 
 def slot_ranks(ft: FaultToleranceSection, rollout: RolloutSection) -> dict[str, int]:
-    """Ranks of a trainer group and of an engine: what a slot weighs in ETTR."""
+    """The ranks of a replica group and of an engine, which are their weights in ETTR."""
     return {"trainer": ft.ranks_per_group, "engine": engine_ranks(rollout.engine_args)}
-
-
-def exceeded(trainer: int, engines: int) -> str | None:
-    """Why trainers on `trainer` devices cannot share those of the engines, or None.
-
-    Colocated trainers may grow smaller or stay, also when they reattach to a retained session;
-    they cannot have more devices than its engines hold.
-    """
-    if trainer <= engines:
-        return None
-    return (
-        f"colocated trainers take {trainer} devices, the engines hold {engines}: fewer ranks, or "
-        'rollout.placement = "separate"'
-    )

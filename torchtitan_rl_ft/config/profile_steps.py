@@ -8,12 +8,11 @@ _SPAN = re.compile(r"\s*(\d+)\s*(?:-\s*(\d+)\s*)?")
 
 
 def parse_steps(text: str) -> range:
-    """`"10-12"` and `"10"`, both ends included; empty for an empty text. Steps count from 1. Raises
-    ValueError."""
+    """Parse "10-12" (inclusive), "10" or "". Steps count from 1. Raises ValueError."""
     if not text.strip():
         return range(0)
     if (found := _SPAN.fullmatch(text)) is None:
-        raise ValueError(f'{text!r} is no range of steps: write "10-12", or "10"')
+        raise ValueError(f'{text!r} is not a range of steps: write "10-12", or "10"')
     first, last = int(found[1]), int(found[2] or found[1])
     if first < 1:
         raise ValueError("steps count from 1")

@@ -1,136 +1,164 @@
-"""The section `[recovery]`. The text under each field is its help (no torch here)."""
+"""`[recovery]`: restarts, early exits, hang detection and numeric guards."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated, Literal
+
+from torchtitan_rl_ft.config.ranges import (
+    POSITIVE_OR_NONE,
+    NonNegativeFloat,
+    NonNegativeInt,
+    Port,
+    PositiveFloat,
+    PositiveInt,
+    Range,
+)
+
+_ABOVE_ONE = Range(lambda x: x > 1, "be above 1", "> 1")
 
 
 @dataclass(kw_only=True, slots=True)
 class RecoverySection:
-    # Restarting -------------------------------------------------------------------------
+    # Restarts ---------------------------------------------------------------------------
     auto_continue_train: bool = False
-    """Resume from the newest complete checkpoint and the journal of the run folder."""
+    """Resume from the run folder's newest complete checkpoint and its journal. False: refuse a run
+    folder that holds an earlier run."""
 
     exit_on_missing_checkpoint: bool = False
-    """With auto_continue_train: refuse to start fresh."""
+    """With auto_continue_train, refuse to start when there is no checkpoint."""
 
-    role_max_restarts: int = 3
-    """Restarts of one role within role_restart_window_s before it is parked. 0: the first
-    failure of a trainer group or a required role ends the job."""
+    role_max_restarts: NonNegativeInt = 3
+    """Restarts of one role allowed within role_restart_window_s. After that the role is parked: the
+    job continues without it and retries it later. 0: the first failure of a replica group or a
+    required role ends the job."""
 
-    role_restart_window_s: float = 600.0
-    """See role_max_restarts."""
+    role_restart_window_s: PositiveFloat = 600.0
+    """Seconds over which role_max_restarts and inprocess_max_restarts are counted."""
 
-    parked_retry_s: float = 30.0
-    """Pause before a parked role or engine is tried again. It doubles up to eight times this."""
+    parked_retry_s: PositiveFloat = 30.0
+    """Seconds before a parked role or engine is retried. The delay doubles, up to eight times
+    this."""
 
-    below_minimum_timeout_s: float = 300.0
-    """How long parked processes may keep the job below fault_tolerance.min_replica_size or
-    rollout.min_engines, or without a required role, before it saves and ends."""
+    below_minimum_timeout_s: NonNegativeFloat = 300.0
+    """Seconds that parked processes may keep the job below fault_tolerance.min_replica_size or
+    rollout.min_engines, or without a required role. Then the job saves and exits."""
 
-    batch_wait_timeout_s: float = 600.0
-    """How long a trainer waits for a sealed batch before it ends."""
+    batch_wait_timeout_s: PositiveFloat = 600.0
+    """Seconds that a trainer waits for its next batch before it fails. It also limits the wait for
+    an unreachable serving role, and for a step boundary after SIGTERM."""
 
     save_optimizer: bool = True
-    """Keep the optimizer's state in checkpoints. False only for an optimizer without state."""
+    """Include the optimizer state in checkpoints. False is allowed only for SGD without
+    momentum."""
 
     partial_interval_tokens: int = 256
-    """Tokens of an unfinished trajectory between two writes to the journal, from which a restarted
-    rollout role goes on. 0: unfinished trajectories are not kept."""
+    """Write unfinished samples to the journal at least every this many tokens, so that a restarted
+    rollout role can continue them. 0: do not keep unfinished samples."""
 
     # Standby trainers -------------------------------------------------------------------
     standby: Literal["none", "spare", "from_rollout"] = "none"
-    """spare: warm trainer processes wait and take the place of a lost group. from_rollout: without
-    a spare, an engine's place is lent to the new trainer until it trains."""
+    """How a failed replica group is replaced. none: by a new process. spare: by a standby group
+    that waits on its own devices with the model built. from_rollout: by a standby process that
+    borrows an engine's devices (docs/faults.md)."""
 
-    standby_groups: int = 1
-    """Warm spare groups (standby "spare")."""
+    standby_groups: PositiveInt = 1
+    """Number of standby groups, with standby = "spare"."""
 
-    # Graceful exit (Primus's names and defaults) ------------------------------------------
+    # Early exit (names and defaults as in Primus) ---------------------------------------
     exit_signal_handler: bool = False
-    """At SIGTERM: save at the next step boundary and exit with the code to be requeued (75)."""
+    """On SIGTERM, save at the next step boundary and exit with code 75, which asks the scheduler to
+    requeue the job (docs/schedulers.md). False: SIGTERM stops the job immediately."""
 
-    exit_duration_in_mins: float | None = None
-    """Minutes after which the job saves at a step boundary and exits to be requeued."""
+    exit_duration_in_mins: Annotated[float | None, POSITIVE_OR_NONE] = None
+    """After this many minutes, save at the next step boundary and exit with code 75. None: no
+    limit."""
 
-    exit_interval: int | None = None
-    """Save and exit to be requeued after every step that this divides."""
+    exit_interval: Annotated[int | None, POSITIVE_OR_NONE] = None
+    """Save and exit with code 75 after every step that is a multiple of this. None: never."""
 
     adlr_autoresume: bool = False
-    """Look for a request to stop (autoresume_file) at an interval; alias autoresume."""
+    """Check periodically for autoresume_file. If it exists, save and exit with code 75. Alias:
+    autoresume."""
 
-    adlr_autoresume_interval: int = 1000
-    """Steps between two looks; alias autoresume_interval."""
+    adlr_autoresume_interval: PositiveInt = 1000
+    """Steps between checks for autoresume_file. Alias: autoresume_interval."""
 
     autoresume_file: str = ""
-    """The request to stop, a file. Empty: autoresume.request in the run folder."""
+    """File whose existence asks the job to exit. Empty: autoresume.request in the run folder."""
 
     disable_last_saving: bool = False
-    """No checkpoint at the natural last step. An early exit saves all the same."""
+    """Skip the checkpoint after the final step. An early exit still saves."""
 
-    # Monitoring (Primus's names and defaults) ---------------------------------------------
+    # Hang detection (names and defaults as in Primus) -----------------------------------
     enable_ft_package: bool = False
-    """Limits of their own for phases: phase_timeouts, and what calc_ft_timeouts has learned.
-    Without it every rank is watched all the same, by phase_timeout_s and
-    rank_silence_timeout_s."""
+    """Turn on per-phase timeouts: phase_timeouts and calc_ft_timeouts. phase_timeout_s and
+    rank_silence_timeout_s apply either way."""
 
     calc_ft_timeouts: bool = False
-    """With enable_ft_package: learn the limits of the phases from their observed durations; kept in
-    the run folder for its next start."""
+    """Learn each phase's timeout from its observed durations, and store it in the run folder for
+    the next start. Needs enable_ft_package."""
 
     phase_timeouts: list[str] = field(default_factory=list)
-    """With enable_ft_package: limits of phases in seconds, as reduce=20, or
-    first_forward_backward=120 for the time before a process has committed a step."""
+    """Timeouts of single phases as PHASE=SECONDS, such as reduce=20. A name like
+    first_forward_backward applies until the process has committed a step. Needs
+    enable_ft_package."""
 
-    phase_timeout_s: float = 600.0
-    """A rank that does not come forward in a phase for this long is ended. Phases in which it waits
-    for others (a batch, a quorum) have their own timeouts and a minute."""
+    phase_timeout_s: PositiveFloat = 600.0
+    """Seconds without progress in a phase after which a rank is killed. A rank that waits for a
+    batch or a quorum gets that wait's own timeout plus a minute instead."""
 
-    rank_silence_timeout_s: float = 60.0
-    """A rank that gives no sign of life for this long (stopped, or its interpreter held) is ended,
-    whatever its phase."""
+    rank_silence_timeout_s: PositiveFloat = 60.0
+    """Seconds without a heartbeat after which a rank or role is killed, in any phase. This catches
+    a process that is stopped, or blocked in a native call that holds the GIL."""
 
     run_workload_inspector_server: bool = False
-    """Serve phases, stacks and last events of every rank over HTTP, with the run's token."""
+    """Serve every rank's phase and stack traces, and the latest events, over HTTP. Requests need
+    the run's secret (docs/monitoring.md)."""
 
-    workload_inspector_port: int = 0
-    """Its port on loopback. 0: any; the address is in roles/."""
+    workload_inspector_port: Port = 0
+    """Loopback port of that server. 0: any free port; `torchtitan status` shows it."""
 
     inprocess_restart: bool = False
-    """After a failed step or a dead peer, start again inside the living process."""
+    """After a failed step or the death of another rank, restart the trainer inside its running
+    process, which is faster than starting a new one."""
 
-    inprocess_max_restarts: int = 3
-    """In-process restarts of a group within role_restart_window_s; then the process ends."""
+    inprocess_max_restarts: NonNegativeInt = 3
+    """In-process restarts of a rank allowed within role_restart_window_s. After that its process
+    exits and is restarted."""
 
-    # Numeric safety (Primus's names and defaults) -------------------------------------------
+    # Numeric guards (names and defaults as in Primus) -----------------------------------
     check_for_nan_in_loss_and_grad: bool = True
-    """Refuse a step whose loss or gradients are not finite on any rank."""
+    """Refuse a step if the loss or the gradients are NaN or infinite on any rank."""
 
-    max_numeric_refusals: int = 3
-    """Refusals of one batch on numeric grounds before the job stops."""
+    max_numeric_refusals: PositiveInt = 3
+    """Times that one batch may be refused for bad numbers before the job stops with exit code 3."""
 
     check_for_spiky_loss: bool = False
-    """Tell of a loss far from those of the steps before."""
+    """Report a loss spike (see anomaly_factor). The step still counts."""
 
     check_for_large_grads: bool = False
-    """Tell of a gradient norm far from those of the steps before, and of its parameter."""
+    """Report a spike in the gradient norm, with the parameter that contributes most. The step still
+    counts."""
 
-    anomaly_factor: float = 10.0
-    """How many times the largest of the steps before is spiky or large."""
+    anomaly_factor: Annotated[float, _ABOVE_ONE] = 10.0
+    """A value is a spike when it exceeds this multiple of the largest in the last 100 steps."""
 
-    anomaly_warmup_steps: int = 10
-    """Steps before anomalies are told."""
+    anomaly_warmup_steps: NonNegativeInt = 10
+    """Steps to observe before spikes are reported."""
 
     decrease_batch_size_if_needed: bool = False
-    """At start: shrink a batch that the layout cannot split to the nearest that it can."""
+    """At startup, lower rl.groups_per_step until the batch divides evenly among the data-parallel
+    ranks. False: refuse such a batch size."""
 
     rerun_mode: Literal["disabled", "validate_results", "report_stats"] = "disabled"
-    """Compute a step's result again on another group. validate_results: every rerun_interval
-    steps, and end a group whose result is wrong; report_stats: tell how results differ."""
+    """Recompute each group's share of a step on another group, to find faulty hardware.
+    validate_results: refuse a step whose results differ, and stop a group that stays wrong.
+    report_stats: only record the largest difference."""
 
-    rerun_interval: int = 1
-    """Steps between two reruns."""
+    rerun_interval: PositiveInt = 1
+    """Steps between recomputations by rerun_mode."""
 
-    replica_hash_interval: int = 0
-    """Steps between two comparisons of the groups' parameters, by hash. 0: never."""
+    replica_hash_interval: NonNegativeInt = 0
+    """Steps between comparisons of the groups' parameters by hash. A group that differs heals from
+    another. 0: never."""

@@ -1,7 +1,6 @@
-"""The tables of keys in docs/configuration.md, made from the sections themselves.
+"""Generates the tables of keys in docs/configuration.md. A test keeps them current.
 
-`python -m torchtitan_rl_ft.config.reference docs/configuration.md` writes them anew between the
-markers; a test compares them.
+python -m torchtitan_rl_ft.config.reference docs/configuration.md
 """
 
 from __future__ import annotations
@@ -12,7 +11,8 @@ from pathlib import Path
 from torchtitan_rl_ft.config.listing import shown
 from torchtitan_rl_ft.config.loading.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
-from torchtitan_rl_ft.config.schema.keys import Section, load_schema
+from torchtitan_rl_ft.config.schema.keys import Section, load_schema, section_of
+from torchtitan_rl_ft.config.sections import EngineGroup
 
 BEGIN = "<!-- keys: begin -->"
 END = "<!-- keys: end -->"
@@ -21,24 +21,25 @@ END = "<!-- keys: end -->"
 def tables() -> str:
     """One Markdown table for each section of this package, then the defaults with data.path."""
     own = [s for s in load_schema().sections.values() if s.dataclass is not None]
+    after_rollout = [s.name for s in own].index("rollout") + 1
+    own.insert(after_rollout, section_of("[rollout.groups]", EngineGroup))
     return "\n\n".join([*map(_table, own), _data_defaults()])
 
 
 def _data_defaults() -> str:
     rows = ["### Defaults with data.path", "", "| key | default |", "|---|---|"]
     rows += [f"| `{path}` | `{shown(value)}` |" for path, value in DATA_DEFAULTS.items()]
-    rows += [
-        f"| `training.seq_len` | both token limits, rounded up to a multiple of {ROW_MULTIPLE} |"
-    ]
-    return "\n".join(rows)
+    seq_len = f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}"
+    return "\n".join([*rows, f"| `training.seq_len` | {seq_len} |"])
 
 
 def _table(section: Section) -> str:
     texts = help_texts(section)
-    rows = [f"### [{section.name}]", "", "| key | type | default | |", "|---|---|---|---|"]
+    rows = [f"### [{section.name}]", "", "| key | type | default | meaning |", "|---|---|---|---|"]
     for key in section.keys.values():
-        default = shown(key.default)
-        cells = (f"`{key.name}`", str(key.type), f"`{default}`" if default else "", texts[key.name])
+        default = shown(key.default) if key.default is not None or key.type.optional else ""
+        kind = f"{key.type}, {key.range.notation}" if key.range else str(key.type)
+        cells = (f"`{key.name}`", kind, f"`{default}`" if default else "", texts[key.name])
         rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(rows)
 

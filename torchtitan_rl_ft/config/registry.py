@@ -1,9 +1,9 @@
-"""Values that a registry function sets: what `job.module`/`job.config` gives beneath the TOML.
+"""The values that the registry function `job.module:job.config` sets. The TOML file overrides them.
 
-A registry function returns a TorchTitan trainer config, and calling it imports torch. So the
-values of this package's `base` are kept in `registry_values.json`
-(`python -m torchtitan_rl_ft.config.registry` writes it anew, a test compares it); its other
-functions are `base` under a shipped file. Functions of other modules are called in a child process.
+A registry function returns a TorchTitan trainer config, so calling it imports torch. To avoid that,
+the values of this package's `base` are stored in `registry_values.json`. A test keeps the file
+current; `python -m torchtitan_rl_ft.config.registry` regenerates it. The package's other functions
+are `base` plus a shipped file. Functions of other modules are called in a child process.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def _from_child(module: str, function: str) -> Values:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         raise ConfigError(
-            f"{_named(module, function)}: no answer from the function within {CHILD_TIMEOUT_S:g} s"
+            f"{_named(module, function)}: the function did not return within {CHILD_TIMEOUT_S:g} s"
         ) from None
     lines = done.stdout.splitlines()
     if done.returncode == ExitCode.DONE and lines:
@@ -96,12 +96,14 @@ def call(module: str, function: str) -> Any:
     except (ImportError, ValueError) as e:
         raise ConfigError(f"{_named(module, function)}: {e}") from None
     if not dataclasses.is_dataclass(config):
-        raise ConfigError(f"{_named(module, function)}: returns {type(config).__name__}, no config")
+        raise ConfigError(
+            f"{_named(module, function)}: returns {type(config).__name__}, not a config"
+        )
     return config
 
 
 def _import(module: str) -> None:
-    """TorchTitan's lookup takes any import error for "no such module": show the real one.
+    """Report the real import error, which TorchTitan's lookup would call "no such module".
 
     Raises ConfigError.
     """
@@ -109,31 +111,22 @@ def _import(module: str) -> None:
         try:
             importlib.import_module(candidate)
             return
-        except ModuleNotFoundError as e:
-            missing = e.name or ""
-            if candidate != missing and not candidate.startswith(f"{missing}."):
-                raise ConfigError(f"job.module = {module!r}: importing {candidate}: {e}") from e
         except ImportError as e:
-            raise ConfigError(f"job.module = {module!r}: importing {candidate}: {e}") from e
+            absent = isinstance(e, ModuleNotFoundError) and f"{candidate}.".startswith(f"{e.name}.")
+            if not absent:
+                raise ConfigError(f"job.module = {module!r}: importing {candidate}: {e}") from e
 
 
 def values_of(config: Any) -> Values:
-    """What a trainer config holds in the keys of our schema, where it is not the default."""
+    """The values in a trainer config that differ from the schema's defaults."""
     from torchtitan_rl_ft.config.overlay import read_values
 
-    found = read_values(config)
-    schema = load_schema()
-    return {
-        section: kept
-        for section, keys in found.items()
-        if (
-            kept := {
-                name: value
-                for name, value in keys.items()
-                if value != schema.sections[section].keys[name].default
-            }
-        )
-    }
+    changed: Values = {}
+    for section, keys in read_values(config).items():
+        for name, value in keys.items():
+            if value != load_schema().sections[section].keys[name].default:
+                changed.setdefault(section, {})[name] = value
+    return changed
 
 
 def main(argv: list[str]) -> int:

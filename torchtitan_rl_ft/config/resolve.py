@@ -1,5 +1,5 @@
-"""One job, resolved: command line over TOML over registry function over defaults, each value
-with its origin. No torch here."""
+"""Resolves a job's configuration. The command line overrides the TOML file, which overrides the
+registry function, which overrides the defaults. Each value keeps its origin."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.loading.data_defaults import (
 )
 from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
-from torchtitan_rl_ft.config.loading.toml_file import read_toml
+from torchtitan_rl_ft.config.loading.toml_file import TomlFile, read_toml
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.aliases import spelled
@@ -38,7 +38,7 @@ REGISTRY = "registry "
 LOWERED = ", lowered so that the layout can split the batch, from "
 AUTOMATIC = "automatic: "
 CHOSEN = "chosen at the start: "
-"""For the whole job; it is not derived anew, as what is automatic is."""
+"""Decided once for the whole job. Unlike an automatic value, it is never derived again."""
 
 
 @dataclass(frozen=True)
@@ -53,8 +53,8 @@ class Resolved:
     "automatic: why" or "chosen at the start: why"."""
 
     missing: tuple[str, ...] = ()
-    """Keys that another version of this package has not written, or with another type: they have
-    their defaults here."""
+    """Keys that a file from another version of this package lacks or has with another type. They
+    have their defaults here."""
 
     sections: Sections = field(init=False)
     """This package's sections as dataclasses."""
@@ -74,29 +74,23 @@ class Resolved:
         object.__setattr__(self, "extra", {n: s for n, s in built.items() if n not in own})
 
     @property
-    def titan(self) -> Values:
-        """The values of TorchTitan's own sections."""
-        schema = load_schema()
-        return {n: v for n, v in self.values.items() if schema.sections[n].dataclass is None}
-
-    @property
     def run_folder(self) -> RunFolder:
         return RunFolder(self.sections.job.dump_folder)
 
     @property
     def version_note(self) -> str | None:
-        """What a reader of a job of another version should know."""
+        """A warning if the job was written by another version of this package."""
         if not self.missing:
             return None
         first = ", ".join(self.missing[:3]) + (", ..." if len(self.missing) > 3 else "")
         return (
             f"{self.run_folder.resolved_config} was written by another version of this package: "
-            f"{len(self.missing)} keys have their defaults here ({first})"
+            f"{len(self.missing)} keys are shown with their defaults ({first})"
         )
 
     @property
     def notes(self) -> list[str]:
-        """What was decided for the user, a line each."""
+        """One line for each value that was derived or chosen for the user."""
         return [
             f"{path} = {self.get(path)!r} ({origin})"
             for path, origin in self.origins.items()
@@ -109,7 +103,7 @@ class Resolved:
         return self.values[section][key]
 
     def given(self, path: str) -> bool:
-        """True when a person set the value, in the TOML or on the command line."""
+        """True when the user set the value, in the TOML or on the command line."""
         origin = self.origins[path]
         return origin not in (DEFAULT, DATA_DEFAULT) and not origin.startswith(
             (REGISTRY, AUTOMATIC, CHOSEN)
@@ -121,17 +115,15 @@ class Resolved:
 
     def with_overrides(self, overrides: Sequence[Override]) -> Resolved:
         """The same job with values from the command line on top."""
-        values, origins = copy.deepcopy(self.values), dict(self.origins)
-        _put_overrides(values, origins, overrides)
-        return _finished(values, origins)
+        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
+        draft.put_overrides(overrides)
+        return draft.finish()
 
     def with_choice(self, path: str, value: Any, why: str) -> Resolved:
-        """The same job with a value that was left to its start."""
-        values, origins = copy.deepcopy(self.values), dict(self.origins)
-        section, _, key = path.partition(".")
-        values[section][key] = value
-        origins[path] = f"{CHOSEN}{why}"
-        return Resolved(values, origins)
+        """The same job with a value that was chosen at startup, such as the weight transport."""
+        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
+        draft.put(path, value, f"{CHOSEN}{why}")
+        return Resolved(draft.values, draft.origins)
 
     def write(self, folder: RunFolder | None = None) -> Path:
         """Write `config.resolved.json` into the run folder and return its path."""
@@ -142,10 +134,12 @@ class Resolved:
 
     @classmethod
     def read(cls, path: str | Path, *, only_to_look: bool = False) -> Resolved:
-        """Read `config.resolved.json` (or a run folder that holds one). The folder of the file
-        is the run folder, wherever it was moved. `only_to_look`: what another version of this
-        package wrote is read too (see `missing`); nothing is started from that. Raises
-        ConfigError."""
+        """Read `config.resolved.json`, given the file or its folder. That folder becomes the run
+        folder, even if the run was moved. Raises ConfigError.
+
+        `only_to_look` also accepts a file from another version of this package (see `missing`).
+        Use the result to report on the run, never to start it.
+        """
         path = Path(path)
         if not path.is_file():
             path = RunFolder(path).resolved_config
@@ -163,7 +157,7 @@ class Resolved:
         if wrong and not (only_to_look and isinstance(values, dict)):
             raise ConfigError(f"{path}: {next(iter(wrong.values()))}")
         checked["job"]["dump_folder"] = str(path.resolve().parent)
-        known = {p: origins.get(p, DEFAULT) for p in _paths()}
+        known = {key.path: origins.get(key.path, DEFAULT) for key in load_schema().all_keys()}
         return cls(checked, known, tuple(wrong))
 
 
@@ -178,7 +172,7 @@ def resolve(
     """
     overrides, rest = split_overrides(load_schema(), argv)
     if rest:
-        raise ConfigError(f"command line: {rest[0]!r} is no --section.key")
+        raise ConfigError(f"command line: {rest[0]!r} is not of the form --section.key")
     return resolve_overrides(overrides, registry=registry)
 
 
@@ -187,76 +181,74 @@ def resolve_overrides(
     *,
     registry: Callable[[str, str], Values] = registry_values,
 ) -> Resolved:
-    """`resolve` for arguments that are parsed already."""
+    """`resolve` for arguments that are already parsed."""
     given = {o.path: o.value for o in overrides}
     name = given.get("job.config_file", "")
-    file = read_toml(name) if name else None
-    from_file = file_values(file) if file is not None else {}
+    file = read_toml(name) if name else TomlFile("", {}, {})
+    from_file = file_values(file)
     anchor_paths(from_file, folder_of(name))
-    values, origins = _defaults()
-    base = {
-        key: given.get(f"job.{key}", from_file.get("job", {}).get(key, values["job"][key]))
-        for key in ("module", "config")
-    }
-    origin = f"{REGISTRY}{base['module']}:{base['config']}"
-    for section, keys in registry(base["module"], base["config"]).items():
+    draft = _Draft({name: {} for name in load_schema().sections}, {})
+    for key in load_schema().all_keys():
+        draft.put(key.path, key.default, DEFAULT)
+    job = draft.values["job"] | from_file.get("job", {})
+    module, function = (given.get(f"job.{key}", job[key]) for key in ("module", "config"))
+    for section, keys in registry(module, function).items():
         for key, value in keys.items():
-            values[section][key] = value
-            origins[f"{section}.{key}"] = origin
+            draft.put(f"{section}.{key}", value, f"{REGISTRY}{module}:{function}")
     for section, keys in from_file.items():
         for key, value in keys.items():
-            assert file is not None
-            values[section][key] = value
             written = spelled(section, key, file.data[section])
-            origins[f"{section}.{key}"] = file.place(section, written)
-    _put_overrides(values, origins, overrides)
-    anchor_paths(values, Path.cwd())
-    if values["data"]["path"]:
-        _put_data_defaults(values, origins)
-    return _finished(values, origins)
+            draft.put(f"{section}.{key}", value, file.place(section, written))
+    draft.put_overrides(overrides)
+    anchor_paths(draft.values, Path.cwd())
+    if draft.values["data"]["path"]:
+        draft.put_data_defaults()
+    return draft.finish()
 
 
-def _put_data_defaults(values: Values, origins: dict[str, str]) -> None:
-    def put(path: str, value: Any) -> None:
-        if origins[path] in (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}"):
-            section, _, key = path.partition(".")
-            values[section][key], origins[path] = value, DATA_DEFAULT
+@dataclass
+class _Draft:
+    """The values and origins of a job while they are being merged."""
 
-    limits = {} if values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
-    for path, value in (DATA_DEFAULTS | limits).items():
-        put(path, value)
-    longest = values["rollout"]["max_prompt_tokens"] + values["rollout"]["max_response_tokens"]
-    put("training.seq_len", -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE)
+    values: Values
+    origins: dict[str, str]
 
-
-def _put_overrides(values: Values, origins: dict[str, str], overrides: Sequence[Override]) -> None:
-    for override in overrides:
-        section, _, key = override.path.partition(".")
-        values[section][key] = override.value
-        origins[override.path] = COMMAND_LINE
-
-
-def _finished(values: Values, origins: dict[str, str]) -> Resolved:
-    """Add what follows from the rest, anew when the rest has changed."""
-    schema = load_schema()
-    for path, origin in origins.items():
-        if origin.startswith(AUTOMATIC):
-            key = schema.find(path)
-            values[key.section][key.name] = copy.deepcopy(key.default)
-            origins[path] = DEFAULT
-    for path, (value, why) in automatic_values(values, origins).items():
+    def put(self, path: str, value: Any, origin: str) -> None:
         section, _, key = path.partition(".")
-        values[section][key] = value
-        origins[path] = AUTOMATIC + why
-    if (groups := splittable_groups(values)) is not None:
-        before = values["rl"]["groups_per_step"]
-        values["rl"]["groups_per_step"] = groups
-        origins["rl.groups_per_step"] += f"{LOWERED}{before}"
-    return Resolved(values, origins)
+        self.values[section][key] = copy.deepcopy(value)
+        self.origins[path] = origin
+
+    def put_overrides(self, overrides: Sequence[Override]) -> None:
+        for override in overrides:
+            self.put(override.path, override.value, COMMAND_LINE)
+
+    def put_data_defaults(self) -> None:
+        def put_default(path: str, value: Any) -> None:
+            if self.origins[path] in (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}"):
+                self.put(path, value, DATA_DEFAULT)
+
+        limits = {} if self.values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
+        for path, value in (DATA_DEFAULTS | limits).items():
+            put_default(path, value)
+        rollout = self.values["rollout"]
+        longest = rollout["max_prompt_tokens"] + rollout["max_response_tokens"]
+        put_default("training.seq_len", -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE)
+
+    def finish(self) -> Resolved:
+        """Derive the automatic values, replacing any that were derived earlier."""
+        for path, origin in self.origins.items():
+            if origin.startswith(AUTOMATIC):
+                self.put(path, load_schema().find(path).default, DEFAULT)
+        for path, (value, why) in automatic_values(self.values, self.origins).items():
+            self.put(path, value, AUTOMATIC + why)
+        if (groups := splittable_groups(self.values)) is not None:
+            path, before = "rl.groups_per_step", self.values["rl"]["groups_per_step"]
+            self.put(path, groups, f"{self.origins[path]}{LOWERED}{before}")
+        return Resolved(self.values, self.origins)
 
 
 def _built(cls: type, values: dict[str, Any]) -> Any:
-    """A section of its values; the tables of a list become what their annotation says."""
+    """Build a section's dataclass. The tables in a list become their annotated dataclass."""
     for name, hint in typing.get_type_hints(cls).items():
         item = next(iter(typing.get_args(hint)), None)
         is_list = typing.get_origin(hint) is list
@@ -265,37 +257,19 @@ def _built(cls: type, values: dict[str, Any]) -> Any:
     return cls(**values)
 
 
-def _paths() -> typing.Iterator[str]:
-    return (key.path for key in load_schema().all_keys())
-
-
-def _defaults() -> tuple[Values, dict[str, str]]:
-    sections = load_schema().sections
-    values = {
-        name: {k.name: copy.deepcopy(k.default) for k in section.keys.values()}
-        for name, section in sections.items()
-    }
-    return values, {path: DEFAULT for path in _paths()}
-
-
 def _checked(values: Any) -> tuple[Values, dict[str, str]]:
-    """Values of a resolved file, every known key, of its type; and by key what is wrong with
-    those that have their default here."""
-    checked: Values = {}
+    """Type-check the values of a resolved file. A key that is missing or invalid gets its default,
+    and an entry in the second result that says why."""
+    checked: Values = {name: {} for name in load_schema().sections}
     wrong = {}
-    for section in load_schema().sections.values():
-        checked[section.name] = {}
-        for key in section.keys.values():
-            try:
-                value = key.type.accept(values[section.name][key.name])
-            except (KeyError, TypeError):
-                value = copy.deepcopy(key.default)
-                if not was_added(key.path):
-                    wrong[key.path] = (
-                        f"{key.path} is missing: written by another version of this package?"
-                    )
-            except WrongValue as e:
-                value = copy.deepcopy(key.default)
-                wrong[key.path] = f"{key.path}: {e}"
-            checked[section.name][key.name] = value
-    return checked, wrong
+    for key in load_schema().all_keys():
+        value = copy.deepcopy(key.default)
+        try:
+            value = key.type.accept(values[key.section][key.name])
+        except (KeyError, TypeError):
+            if not was_added(key.path):
+                wrong[key.path] = "is missing: written by another version of this package?"
+        except WrongValue as e:
+            wrong[key.path] = f"is invalid: {e}"
+        checked[key.section][key.name] = value
+    return checked, {path: f"{path} {problem}" for path, problem in wrong.items()}

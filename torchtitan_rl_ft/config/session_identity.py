@@ -1,9 +1,7 @@
-"""Which serving session a job belongs to, and what a job that goes on with it may change.
+"""Which serving session a job belongs to, and which keys a job may change when it takes one over.
 
-Both are pure functions of the resolved configuration. The id must not depend on how the trainer is
-laid out, and engines that were kept must be the ones that the new configuration would start; so
-the identity is a short list in a fixed order, and changes are allowed by list: a key that nobody
-has thought of is frozen.
+The id must not depend on the trainer's layout. Retained engines must be the ones that the new
+configuration would start, so every key is frozen unless it is listed here as mutable.
 """
 
 from __future__ import annotations
@@ -13,14 +11,15 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.models.hub import is_hub_name
-from torchtitan_rl_ft.run_folder import RunFolder
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 MUTABLE_SECTIONS = frozenset(
     {
@@ -38,7 +37,7 @@ MUTABLE_SECTIONS = frozenset(
         "recovery",
     }
 )
-"""Sections that may change as a whole: layout, recompute, limits and sinks of trainers."""
+"""Sections in which every key may change."""
 
 MUTABLE_KEYS = frozenset(
     {
@@ -50,7 +49,7 @@ MUTABLE_KEYS = frozenset(
         "training.disable_cuda_graphs",
         "training.gc_freq",
         "training.gc_debug",
-        # When and where checkpoints are saved; not what the run started from.
+        # When and where checkpoints are saved. The initial checkpoint is frozen.
         "checkpoint.enable",
         "checkpoint.folder",
         "checkpoint.interval",
@@ -66,7 +65,7 @@ MUTABLE_KEYS = frozenset(
         "debug.print_config",
         "debug.save_config_file",
         "debug.spmd_typechecking",
-        # Number and limits of replica groups; not the semi-sync algorithm.
+        # Number and timeouts of replica groups. The semi-sync algorithm is frozen.
         "fault_tolerance.enable",
         "fault_tolerance.process_group",
         "fault_tolerance.process_group_timeout_ms",
@@ -90,8 +89,7 @@ MUTABLE_KEYS = frozenset(
         "rl.max_reward_failures",
         "rl.reward_timeout_s",
         "rl.reward_workers",
-        # Health times, the session's own keys, the trainer's publish buffer. Engines are the same
-        # ones, however weights come to them.
+        # Health checks, the session's own keys, and how weights reach the engines.
         "rollout.use_fault_tolerance",
         "rollout.health_check_first_wait",
         "rollout.health_check_interval",
@@ -106,46 +104,22 @@ MUTABLE_KEYS = frozenset(
     }
 )
 
-PATH_KEYS = frozenset(
-    {
-        "model.hf_assets_path",
-        "rl.kl_reference",
-        "rollout.data_dir",
-    }
-)
+PATH_KEYS = frozenset({"model.hf_assets_path", "rl.kl_reference", "rollout.data_dir"})
 """Compared as absolute paths."""
 
 _HASHED_SECTIONS = ("model", "rl", "rollout")
 
 
-class Job(Protocol):
-    """What of `config.resolve.Resolved` is looked at."""
-
-    @property
-    def values(self) -> Mapping[str, Mapping[str, Any]]: ...
-
-    @property
-    def sections(self) -> Sections: ...
-
-    @property
-    def run_folder(self) -> RunFolder: ...
-
-    def get(self, path: str) -> Any: ...
-
-    def given(self, path: str) -> bool: ...
-
-
 @dataclass(frozen=True)
 class Identity:
-    """A session's name, fit for a folder, and the rule that gave it."""
+    """A session's id, usable as a folder name, and the rule that produced it."""
 
     id: str
     rule: str
 
 
-def identify(job: Job) -> Identity:
-    """The first rule that applies, in the order of docs/architecture.md. A debug mode has a
-    session of its own: the one beside it is none of its business."""
+def identify(job: Resolved) -> Identity:
+    """A debug mode gets its own session, so that it never touches that of the normal job."""
     found = _first_rule(job)
     mode = debug_mode(job.sections.rollout)
     if mode is DebugMode.NONE:
@@ -153,7 +127,7 @@ def identify(job: Job) -> Identity:
     return Identity(f"{found.id}.{mode}", f"{found.rule}; rollout.debug_mode")
 
 
-def _first_rule(job: Job) -> Identity:
+def _first_rule(job: Resolved) -> Identity:
     rollout = job.sections.rollout
     if rollout.session_id:
         return Identity(rollout.session_id, "rollout.session_id")
@@ -183,8 +157,8 @@ def _absolute(path: str) -> str:
     return os.path.realpath(os.path.expanduser(path))
 
 
-def frozen(job: Job) -> dict[str, Any]:
-    """ "section.key" -> value of everything that a job which takes over the session must keep."""
+def frozen(job: Resolved) -> dict[str, Any]:
+    """The values, by "section.key", that a job must keep to take over the session."""
     found = {}
     for section, keys in job.values.items():
         if section in MUTABLE_SECTIONS:
@@ -204,7 +178,7 @@ def _is_local_path(path: str, value: Any) -> bool:
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """One text for each frozen key that is not the same in both, added and removed ones too."""
+    """One message for each frozen key that was changed, added or removed."""
     texts = []
     for path in sorted(old.keys() | new.keys()):
         if path not in new:

@@ -1,5 +1,5 @@
-"""How a job may start in its run folder. The decision is a pure function and a table
-(docs/configuration.md shows the same one)."""
+"""Whether a job starts fresh, resumes or is refused, given what its run folder holds.
+docs/configuration.md shows the decision as a table."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionUnreadable
 
-# The journal's names; configuration lies below it, so a test keeps them equal.
+# Copies of the journal's constants, which this layer cannot import. A test keeps them equal.
 CHECKPOINT_MARKER = "commit.json"
 JOURNAL_FILE = "journal.sqlite"
 
@@ -25,7 +25,7 @@ JOURNAL_FILE = "journal.sqlite"
 class Start(StrEnum):
     FRESH = "fresh"  # step 0
     RESUME = "resume"  # from checkpoint and journal, with new engines
-    REATTACH = "reattach"  # as resume, with the engines of the living session
+    REATTACH = "reattach"  # as resume, with the engines of the running session
     REFUSE = "refuse"
 
 
@@ -38,10 +38,10 @@ class Found:
     """At least one complete checkpoint."""
 
     journal: bool
-    """A journal that holds something."""
+    """A journal that is not empty."""
 
     session_alive: bool
-    """Something of the job's serving session lives: its owner, its serving role, an engine."""
+    """The serving session's owner, its serving role or one of its engines is running."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Wish:
     exit_on_missing_checkpoint: bool
     journaling: bool
     debugging: bool = False
-    """A debug mode: it has no history to go on with."""
+    """A debug mode, which never resumes."""
 
     @classmethod
     def of(cls, resolved: Resolved) -> Wish:
@@ -69,11 +69,10 @@ class Wish:
 class StartDecision:
     start: Start
     reason: str
-    """For people; how to mend it when refused."""
+    """For the user. A refusal includes the remedy."""
 
 
 def decide(found: Found, wish: Wish) -> StartDecision:
-    """Pure; see the table in docs/configuration.md."""
     where = f"run folder {found.path}"
     if wish.debugging or not wish.auto_continue:
         holds = [
@@ -81,20 +80,20 @@ def decide(found: Found, wish: Wish) -> StartDecision:
             for name, there in (
                 ("a checkpoint", found.checkpoint),
                 ("a journal", found.journal),
-                ("a living serving session", found.session_alive),
+                ("a running serving session", found.session_alive),
             )
             if there
         ]
         if not holds:
             return StartDecision(Start.FRESH, f"{where} holds no earlier run")
-        earlier = f"{where} holds {' and '.join(holds)} of an earlier run"
+        earlier = f"{where} holds {' and '.join(holds)} from an earlier run"
         if wish.debugging:
             return _refuse(
                 f"{earlier}, which a debug mode must not touch: set job.dump_folder to another "
                 "folder" + (" (or end the session: torchtitan stop)" if found.session_alive else "")
             )
         return _refuse(
-            f"{earlier}: set recovery.auto_continue_train = true to go on with it, or "
+            f"{earlier}: set recovery.auto_continue_train = true to resume it, or "
             "job.dump_folder to another folder"
             + ("; `torchtitan stop` ends the session" if found.session_alive else "")
         )
@@ -105,17 +104,17 @@ def decide(found: Found, wish: Wish) -> StartDecision:
         )
     if found.checkpoint and wish.journaling and not found.journal:
         return _refuse(
-            f"{where} holds a checkpoint but no journal, so the place of the checkpoint in its "
-            "history is unknown: give the checkpoint to a new job.dump_folder with "
+            f"{where} holds a checkpoint but no journal, so it is unknown which samples were "
+            "trained: load the checkpoint in a new job.dump_folder with "
             "checkpoint.initial_load_path, or set rollout.journal = false"
         )
     if found.session_alive:
-        return StartDecision(Start.REATTACH, f"{where}: going on with the living serving session")
+        return StartDecision(Start.REATTACH, f"{where}: reattaching to the running serving session")
     if found.checkpoint:
-        return StartDecision(Start.RESUME, f"{where}: from its newest complete checkpoint")
+        return StartDecision(Start.RESUME, f"{where}: resuming from its newest complete checkpoint")
     if found.journal and wish.journaling:
-        return StartDecision(Start.RESUME, f"{where}: its journal, from the initial weights")
-    return StartDecision(Start.FRESH, f"{where} holds nothing to go on with")
+        return StartDecision(Start.RESUME, f"{where}: resuming its journal from the initial model")
+    return StartDecision(Start.FRESH, f"{where} holds nothing to resume")
 
 
 def _refuse(reason: str) -> StartDecision:
@@ -123,8 +122,8 @@ def _refuse(reason: str) -> StartDecision:
 
 
 def observe(resolved: Resolved) -> Found:
-    """Look into the run folder of a job, which is empty when it does not exist, and for its
-    session. Raises SessionUnreadable."""
+    """Inspect a job's run folder and serving session. A missing folder counts as empty. Raises
+    SessionUnreadable."""
     folder = resolved.run_folder
     return Found(
         path=str(folder.path),
@@ -136,9 +135,11 @@ def observe(resolved: Resolved) -> Found:
 
 
 def living_serving(folder: RunFolder) -> RoleAddress | None:
-    """The serving role that lives in this folder. Not one of another host: it could not be reached
-    from here (roles listen on the loopback), and a host that is lost never takes its name back. Not
-    one that works in another folder: its name came here with a copy of that one."""
+    """The running serving role of this folder, if any.
+
+    A role on another host does not count: it listens on loopback, and a lost host never removes its
+    record. Nor does one whose record was copied here from another run folder.
+    """
     serving = folder.role("serving")
     if serving is None or serving.host != socket.gethostname() or not serving.alive():
         return None
@@ -153,7 +154,7 @@ def living_serving(folder: RunFolder) -> RoleAddress | None:
 
 
 def _has_checkpoint(folder: Path) -> bool:
-    # The marker is written last: a folder without it is a torn save.
+    # The marker is written last: a folder without it is an incomplete save.
     return any(folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
 
 
@@ -165,7 +166,7 @@ def _has_journal(path: Path) -> bool:
         with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=5.0)) as db:
             return bool(db.execute("SELECT EXISTS (SELECT 1 FROM groups)").fetchone()[0])
     except sqlite3.OperationalError as e:
-        # Created, but not even its tables: its writer was stopped at once.
+        # The writer was killed before it created the tables.
         return "no such table" not in str(e)
     except sqlite3.DatabaseError:
-        return True  # damaged: the journal itself says how to mend that
+        return True  # damaged: opening the journal reports the remedy

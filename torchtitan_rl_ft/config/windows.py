@@ -6,7 +6,7 @@ from torchtitan_rl_ft.config.sections import FaultToleranceSection, RLSection
 
 
 def in_windows(ft: FaultToleranceSection) -> bool:
-    """Whether training is semi-synchronous: groups step by themselves between outer syncs."""
+    """Whether training is semi-synchronous: groups step independently between outer syncs."""
     return ft.enable and ft.semi_sync_method is not None
 
 

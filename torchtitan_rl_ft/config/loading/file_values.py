@@ -1,4 +1,4 @@
-"""The typed values of a TOML file, or everything that is wrong with it."""
+"""Checks the values of a TOML file against the schema."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def file_values(file: TomlFile) -> Values:
         problems += wrong
     if "config_file" in values.get("job", {}):
         place = file.place("job", "config_file")
-        problems.append(f"{place}: job.config_file would name this very file; leave it out")
+        problems.append(f"{place}: job.config_file is for the command line; remove it here")
     if problems:
         raise ConfigError(problems)
     return values
@@ -41,7 +41,7 @@ def _section_values(
         return {}, [f"{place}: {message}"]
     if not isinstance(table, dict):
         hint = _stray_hint(schema, section)
-        return {}, [f"{place}: {section} stands outside of a [section]{hint}"]
+        return {}, [f"{place}: {section} is outside any [section]{hint}"]
     if section not in schema.sections:
         return {}, [f"{place}: unknown section [{section}]{near_miss(section, schema.sections)}"]
     values: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""A TOML file with the line of each key: tomli gives values, a small scan gives lines."""
+"""Reads a TOML file. tomli gives the values, and a small scanner finds the line of each key."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KeyPath = tuple[str, ...]
 @dataclass(frozen=True)
 class TomlFile:
     name: str
-    """The file as the user named it; stands in front of `:line` in messages."""
+    """The file as the user named it, for messages."""
 
     data: dict[str, Any]
     lines: dict[KeyPath, int]
@@ -41,8 +41,8 @@ def shipped() -> list[str]:
 
 
 def read_toml(name: str) -> TomlFile:
-    """Read a file: the path as given, else, for a bare name, the file of that name shipped with
-    the package. Raises ConfigError when it is missing, unreadable or no TOML."""
+    """Read the file `name`, or else the shipped file of that name. Raises ConfigError if it is
+    missing, unreadable or not TOML."""
     path = Path(name)
     try:
         is_shipped = name in shipped() and not path.exists()
@@ -110,36 +110,14 @@ _KEY_PART = re.compile(r'"((?:\\.|[^"\\])*)"|\'([^\']*)\'|([A-Za-z0-9_-]+)')
 
 
 def key_lines(text: str) -> dict[KeyPath, int]:
-    """Line (from 1) of each table header and key of a valid TOML text.
-
-    The items of an array of tables are numbered: ("optimizer", "param_groups", "0", "pattern").
-    """
+    """The line (from 1) on which each table header and key of valid TOML first appears."""
     lines: dict[KeyPath, int] = {}
     table: KeyPath = ()
-    items: dict[KeyPath, int] = {}
     for line, head, is_key in _statements(text):
-        if is_key:
-            lines.setdefault(table + _numbered(_parts(head), table, items), line)
-            continue
-        path = _parts(head)
-        if head.startswith("[["):
-            items[path] = items.get(path, -1) + 1
-        table = _numbered(path, (), items)
-        lines.setdefault(path, line)
-        lines.setdefault(table, line)
+        if not is_key:
+            table = _parts(head)
+        lines.setdefault(table + _parts(head) if is_key else table, line)
     return lines
-
-
-def _numbered(path: KeyPath, table: KeyPath, items: dict[KeyPath, int]) -> KeyPath:
-    """`path` below `table` with the current item number after each array of tables."""
-    if table:
-        return path
-    found: KeyPath = ()
-    for end, part in enumerate(path, start=1):
-        found += (part,)
-        if path[:end] in items:
-            found += (str(items[path[:end]]),)
-    return found
 
 
 def _statements(text: str) -> Iterator[tuple[int, str, bool]]:

@@ -1,1 +1,2 @@
-"""Rules between the keys of a job, by subject. Each is a function that yields what is wrong."""
+"""The rules that a configuration must obey, by subject. A rule is a function that takes a `Job` and
+yields one message per problem. `config/checks.py` lists them."""

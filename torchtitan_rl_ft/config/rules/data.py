@@ -1,4 +1,4 @@
-"""Rules of the `[data]` section that need no look at the files."""
+"""Rules of the `[data]` section that do not read the files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.rules.job import Job
 
-MAX_ROW_BYTES = 1 << 30
 # What TOML makes of "data\train.csv", "\boxed{}" and "\frac".
 _LOST_BACKSLASH = {
     "path": r"[\0-\x1f]",
@@ -19,10 +18,6 @@ _LOST_BACKSLASH = {
 
 def data_section(job: Job) -> Iterator[str]:
     data = job.resolved.sections.data
-    if not 0 <= data.eval_fraction < 1:
-        yield job.broken("the held-out share must be at least 0 and below 1", "data.eval_fraction")
-    if not 0 < data.max_row_bytes <= MAX_ROW_BYTES:
-        yield job.broken("the row size limit must be from 1 byte to 1 GiB", "data.max_row_bytes")
     if data.prompt_key and data.prompt_key == data.answer_key:
         yield job.broken(
             "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"

@@ -7,12 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from torchtitan_rl_ft.config.groups import POLICY, engine_groups, policy_engines, takes_versions
-from torchtitan_rl_ft.config.placement import (
-    engine_devices,
-    engine_ranks,
-    exceeded,
-    trainer_devices,
-)
+from torchtitan_rl_ft.config.placement import engine_devices, engine_ranks
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.sections import EngineGroup
 
@@ -24,12 +19,8 @@ def engine_group_tables(job: Job) -> Iterator[str]:
     if not rollout.groups:
         return
     if job.resolved.given("rollout.engines"):
-        yield (
-            job.broken(
-                "the groups say how many engines there are: leave rollout.engines out",
-                "rollout.engines",
-            )
-            + f", {len(rollout.groups)} groups ({_origin(job)})"
+        yield job.broken(
+            f"{TABLE} sets the number of engines; leave rollout.engines out", "rollout.engines"
         )
     for i, group in enumerate(rollout.groups):
         yield from _one(job, i, group)
@@ -39,28 +30,19 @@ def engine_group_tables(job: Job) -> Iterator[str]:
 
 def _one(job: Job, i: int, group: EngineGroup) -> Iterator[str]:
     if not group.name or not all(c.isalnum() or c in "-_." for c in group.name):
-        yield _wrong(job, i, "name", "a name has letters, digits, and - _ . only")
+        yield _wrong(job, i, "name", "a name must consist of letters, digits, '.', '_' and '-'")
     for key in ("engines", "nodes_per_engine"):
         if getattr(group, key) < 1:
-            yield _wrong(job, i, key, "must be at least 1")
+            yield _wrong(job, i, key, f"{key} must be at least 1")
     if group.role == "frozen":
         if not group.model:
-            yield _wrong(job, i, "model", "a frozen group keeps a checkpoint of its own: name it")
+            yield _wrong(job, i, "model", "a frozen group needs its own model")
         elif not job.machine.exists(os.path.join(group.model, "config.json")):
             yield _wrong(job, i, "model", "there is no model directory with a config.json")
     elif group.model and not _same_path(group.model, job.resolved.get("model.hf_assets_path")):
-        yield _wrong(
-            job,
-            i,
-            "model",
-            f"a {group.role} group takes the policy's versions, so its model is the job's: leave "
-            "it out, or make the group frozen",
-        )
+        rule = f"a {group.role} group serves the job's model; remove model or make the group frozen"
+        yield _wrong(job, i, "model", rule)
     yield from _nodes(job, i, group)
-    for argument in group.engine_args:
-        if argument.partition("=")[0] in ("--api-key", "--admin-api-key"):
-            # The message does not repeat the secret.
-            yield f"{TABLE}[{i}].engine_args: no secret belongs into a configuration"
 
 
 def _nodes(job: Job, i: int, group: EngineGroup) -> Iterator[str]:
@@ -69,14 +51,14 @@ def _nodes(job: Job, i: int, group: EngineGroup) -> Iterator[str]:
     try:
         ranks = engine_ranks([*job.resolved.sections.rollout.engine_args, *group.engine_args])
     except ValueError as e:
-        yield _wrong(job, i, "engine_args", f"a parallel degree is no number ({e})")
+        yield _wrong(job, i, "engine_args", f"a parallel degree is not a number ({e})")
         return
     if ranks % group.nodes_per_engine:
         yield _wrong(
             job,
             i,
             "nodes_per_engine",
-            f"the {ranks} ranks of an engine (--tp-size x --pp-size) cannot be split evenly",
+            f"the {ranks} ranks of an engine (--tp-size x --pp-size) must divide by its nodes",
         )
 
 
@@ -84,16 +66,14 @@ def _names(job: Job, groups: Sequence[EngineGroup]) -> Iterator[str]:
     first: dict[str, int] = {}
     for i, group in enumerate(groups):
         if group.name in first:
-            yield _wrong(job, i, "name", f"{TABLE}[{first[group.name]}] has this name already")
+            yield _wrong(job, i, "name", f"{TABLE}[{first[group.name]}] already has this name")
         first.setdefault(group.name, i)
     i = first.get(POLICY)
     if i is None:
         return
     others = [g.name for g in groups if takes_versions(g) and g.name != POLICY]
     if not takes_versions(groups[i]) or others:
-        yield _wrong(
-            job, i, "name", "names all groups that take the policy's versions: choose another"
-        )
+        yield _wrong(job, i, "name", "this name is reserved for all policy groups together")
 
 
 def _roles(job: Job, groups: Sequence[EngineGroup]) -> Iterator[str]:
@@ -103,20 +83,18 @@ def _roles(job: Job, groups: Sequence[EngineGroup]) -> Iterator[str]:
         if i is not None and not roles[other]:
             yield _wrong(job, i, "role", f"a {one} group needs a {other} group")
         elif roles[one] > 1:
-            yield _wrong(job, i or 0, "role", f"there is one {one} group at most")
+            yield _wrong(job, i or 0, "role", f"only one {one} group is allowed")
     if not roles["regular"] and not roles["prefill"] and not roles["decode"]:
-        yield (
-            f"no group serves the policy: add one of role regular, or prefill and decode: "
-            f"{TABLE} ({_origin(job)})"
-        )
+        rule = "no group serves the policy; add a regular group, or a prefill and a decode group"
+        yield f"{rule}: {TABLE} ({job.resolved.origins[TABLE]})"
 
 
-def floor(job: Job) -> Iterator[str]:
+def min_engines(job: Job) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     engines = policy_engines(engine_groups(rollout)) + len(rollout.external_urls)
     if engines > 0 and not 1 <= rollout.min_engines <= engines:
         yield job.broken(
-            "the minimum must be between 1 and the number of engines that serve the policy",
+            "min_engines must be between 1 and the number of engines that serve the policy",
             "rollout.min_engines",
             "rollout.engines",
         )
@@ -127,33 +105,24 @@ def placement(job: Job) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if rollout.placement != "colocated":
         return
-    if rollout.external_urls:
-        yield job.broken(
-            "engines that somebody else owns do not give their memory up",
-            "rollout.placement",
-            "rollout.external_urls",
-        )
-    if rollout.standby_engines:
-        yield job.broken(
-            "a standby engine would hold devices that the trainer computes on",
-            "rollout.placement",
-            "rollout.standby_engines",
-        )
-    if job.resolved.sections.rl.mode != "sync":
-        yield job.broken(
-            "engines and trainer take turns, so rollouts cannot run ahead of training",
-            "rollout.placement",
-            "rl.mode",
-        )
+    for conflict, path, what in (
+        (rollout.external_urls, "rollout.external_urls", "external engines do not free memory"),
+        (rollout.standby_engines, "rollout.standby_engines", "standby engines keep their devices"),
+        (job.resolved.sections.rl.mode != "sync", "rl.mode", "this mode runs both at once"),
+    ):
+        if conflict:
+            rule = f"colocated trainers and engines take turns on the same devices, but {what}"
+            yield job.broken(rule, "rollout.placement", path)
     ft = job.resolved.sections.fault_tolerance
     try:
-        wanted, there = trainer_devices(ft), engine_devices(rollout)
+        available = engine_devices(rollout)
     except ValueError as e:
-        yield job.broken(f"a parallel degree is no number ({e})", "rollout.engine_args")
+        yield job.broken(f"a parallel degree is not a number ({e})", "rollout.engine_args")
         return
-    if (problem := exceeded(wanted, there)) is not None:
+    if (needed := ft.replica_groups * ft.ranks_per_group) > available:
         yield job.broken(
-            problem,
+            f"colocated trainers need {needed} devices, but the engines have {available}; use "
+            'fewer ranks, or placement = "separate"',
             "rollout.placement",
             "fault_tolerance.replica_groups",
             "fault_tolerance.ranks_per_group",
@@ -166,8 +135,4 @@ def _same_path(a: str, b: str) -> bool:
 
 def _wrong(job: Job, i: int, key: str, rule: str) -> str:
     value = getattr(job.resolved.sections.rollout.groups[i], key)
-    return f"{rule}: {TABLE}[{i}].{key} = {value!r} ({_origin(job)})"
-
-
-def _origin(job: Job) -> str:
-    return job.resolved.origins[TABLE]
+    return f"{rule}: {TABLE}[{i}].{key} = {value!r} ({job.resolved.origins[TABLE]})"

@@ -1,4 +1,4 @@
-"""What a rule looks at: the resolved job, the machine, and how a problem is worded."""
+"""The input of a rule, with helpers that word its messages."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.config.ranges import POSITIVE, Range
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.host.ports import LAST_PORT
+from torchtitan_rl_ft.config.schema.keys import load_schema
 
 
 def _has_module(name: str) -> bool:
     try:
         return importlib.util.find_spec(name) is not None
-    except ModuleNotFoundError:  # of a package above it
+    except ModuleNotFoundError:  # a parent package is missing
         return False
 
 
 @dataclass(frozen=True)
 class Machine:
-    """What the rules ask of the machine; tests give their own."""
+    """How the rules look for modules, files and programs."""
 
     has_module: Callable[[str], bool] = _has_module
     exists: Callable[[str], bool] = os.path.exists
@@ -33,27 +34,24 @@ class Job:
     resolved: Resolved
     machine: Machine
     starting: bool = False
-    """The job is about to start: what it reads must be there."""
+    """The job is about to start, so its input files must exist."""
 
     def broken(self, rule: str, *paths: str) -> str:
         """`rule: key = value (origin), key = value (origin)`."""
         return f"{rule}: {', '.join(self.resolved.where(p) for p in paths)}"
 
+    def within(self, allowed: Range, section: str, *keys: str) -> Iterator[str]:
+        for key in keys:
+            path = f"{section}.{key}"
+            value = self.resolved.get(path)
+            if value is not None and not allowed.contains(value):
+                yield self.broken(f"{path} must {allowed.rule}", path)
+
     def positive(self, section: str, *keys: str) -> Iterator[str]:
-        for key in keys:
-            path = f"{section}.{key}"
-            if not self.resolved.get(path) > 0:
-                yield self.broken(f"{path} must be positive", path)
+        return self.within(POSITIVE, section, *keys)
 
-    def not_negative(self, section: str, *keys: str) -> Iterator[str]:
-        for key in keys:
-            path = f"{section}.{key}"
-            if self.resolved.get(path) < 0:
-                yield self.broken(f"{path} must not be negative", path)
-
-    def port(self, section: str, key: str) -> Iterator[str]:
-        path = f"{section}.{key}"
-        if not 0 <= self.resolved.get(path) <= LAST_PORT:
-            yield self.broken(f"ports lie between 1 and {LAST_PORT}, 0: any", path)
-
-    # torchft ----------------------------------------------------------------------------
+    def declared_ranges(self, *sections: str) -> Iterator[str]:
+        """Check the ranges that keys declare in their annotations; by default in all sections."""
+        for key in load_schema().all_keys():
+            if key.range and (not sections or key.section in sections):
+                yield from self.within(key.range, key.section, key.name)

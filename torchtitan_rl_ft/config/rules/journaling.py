@@ -1,4 +1,4 @@
-"""What a journal needs of checkpoints; debug modes and their dumps."""
+"""The checkpoints that a journal needs, and the debug modes with their dumps."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.debug_mode import (
     DebugMode,
-    debug_mode,
     dump_path,
     journaling,
     template_problem,
@@ -15,34 +14,25 @@ from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.rules.job import Job
 
 CHECKPOINT_STATES = ("model", "optimizer", "lr_scheduler", "train_state", "rng")
-"""What a checkpoint holds, by the names that can be excluded. The data cursor is the journal's."""
+"""The parts of a checkpoint. The position in the data is stored in the journal instead."""
 
-SAVE, LOAD, TRAIN, SUBSAMPLE, MODE = (
-    f"rollout.{key}"
-    for key in (
-        "save_debug_rollout_data",
-        "load_debug_rollout_data",
-        "save_debug_train_data",
-        "load_debug_rollout_data_subsample",
-        "debug_mode",
-    )
-)
+SAVE, LOAD = "rollout.save_debug_rollout_data", "rollout.load_debug_rollout_data"
+TRAIN, MODE = "rollout.save_debug_train_data", "rollout.debug_mode"
 
 
 def saved_optimizer(job: Job) -> Iterator[str]:
-    """A checkpoint without the optimizer's state is whole where there is none."""
     if not job.resolved.sections.recovery.save_optimizer and not _stateless_optimizer(job):
         groups = "optimizer.param_groups"
         yield job.broken(
-            "this optimizer keeps state between steps, which checkpoints would lack (SGD without "
-            "momentum keeps none)",
+            "this optimizer keeps state, so checkpoints must include it (only SGD without momentum "
+            "has none)",
             "recovery.save_optimizer",
             groups if job.resolved.get(groups) else "optimizer.name",
         )
 
 
 def resumable(job: Job) -> Iterator[str]:
-    """A journal is worth keeping only beside checkpoints that can be gone on with."""
+    """A journal needs checkpoints from which training can resume exactly."""
     excluded = job.resolved.get("checkpoint.exclude_from_loading")
     for name in excluded:
         if name not in CHECKPOINT_STATES:
@@ -54,9 +44,9 @@ def resumable(job: Job) -> Iterator[str]:
     if not journaling(job.resolved.sections.rollout):
         return
     for key, wanted, why in (
-        ("enable", True, "a journal needs checkpoints to go back to"),
-        ("load_only", False, "a journal needs checkpoints to go back to"),
-        ("create_seed_checkpoint", False, "a seed checkpoint is made by a job of its own"),
+        ("enable", True, "the journal needs checkpoints to resume from"),
+        ("load_only", False, "the journal needs checkpoints to resume from"),
+        ("create_seed_checkpoint", False, "create a seed checkpoint in a job without a journal"),
     ):
         if job.resolved.get(f"checkpoint.{key}") is not wanted:
             yield job.broken(why, f"checkpoint.{key}", "rollout.journal")
@@ -69,17 +59,10 @@ def resumable(job: Job) -> Iterator[str]:
     for name in CHECKPOINT_STATES:
         if name in excluded and name not in stateless:
             yield job.broken(
-                f"a checkpoint that is loaded without {name!r} does not continue the journal"
-                f"{_WHY.get(name, '')}",
+                f"resuming with a journal needs the whole checkpoint, including {name!r}",
                 "checkpoint.exclude_from_loading",
                 "rollout.journal",
             )
-
-
-_WHY = {
-    "train_state": ": it holds the step, which all random numbers follow from",
-    "rng": ": what is drawn between two steps would not go on",
-}
 
 
 def _stateless_optimizer(job: Job) -> bool:
@@ -93,8 +76,8 @@ def _stateless_optimizer(job: Job) -> bool:
 
 
 def dump_files(job: Job) -> Iterator[str]:
-    """Templates name one file per rollout, and no two templates the same one."""
-    rollout, folder = job.resolved.sections.rollout, job.resolved.run_folder.path
+    """Each path must give one file per step, and training dumps must not overwrite the others."""
+    folder = job.resolved.run_folder.path
     found: dict[str, str] = {}
     for path in (SAVE, LOAD, TRAIN):
         template = job.resolved.get(path)
@@ -105,21 +88,19 @@ def dump_files(job: Job) -> Iterator[str]:
             continue
         file = str(dump_path(template, folder, 1))
         if path == TRAIN and file in found:
-            yield job.broken("both would be written to the same files", path, found[file])
+            yield job.broken("these dumps would use the same files", path, found[file])
         found[file] = path
-    if not 0 < rollout.load_debug_rollout_data_subsample <= 1:
-        yield job.broken("a share of prompt groups is above 0 and at most 1", SUBSAMPLE)
 
 
 def debug_modes(job: Job) -> Iterator[str]:
     rollout, get = job.resolved.sections.rollout, job.resolved.get
     if rollout.debug_mode == DebugMode.ROLLOUT_ONLY:
         if rollout.load_debug_rollout_data:
-            yield job.broken("dumps to load are trained on: that is train_only", MODE, LOAD)
+            yield job.broken("only train_only can load dumps", MODE, LOAD)
         elif not rollout.save_debug_rollout_data:
-            yield job.broken("rollout_only dumps its samples, and no files are named", MODE, SAVE)
+            yield job.broken("rollout_only needs a path for the dumps it writes", MODE, SAVE)
     if rollout.debug_mode == DebugMode.TRAIN_ONLY and not rollout.load_debug_rollout_data:
-        yield job.broken("train_only trains on dumps, and no files are named", MODE, LOAD)
+        yield job.broken("train_only needs the path of the dumps to train on", MODE, LOAD)
     split = [
         f"parallelism.{kind}_parallel_degree"
         for kind in ("context", "pipeline")
@@ -127,16 +108,5 @@ def debug_modes(job: Job) -> Iterator[str]:
     ]
     if rollout.save_debug_train_data and split:
         yield job.broken(
-            "what is trained cannot be dumped where no rank sees whole samples", TRAIN, *split
+            "training dumps do not support context or pipeline parallelism", TRAIN, *split
         )
-
-
-def idle_dumps(job: Job) -> Iterator[tuple[str, str]]:
-    """(template that is set, key that makes it idle). Only worth a warning: a job is made a
-    debug one by the one key."""
-    rollout = job.resolved.sections.rollout
-    mode = debug_mode(rollout)
-    if mode is DebugMode.TRAIN_ONLY and rollout.save_debug_rollout_data:
-        yield SAVE, MODE
-    if mode is DebugMode.ROLLOUT_ONLY and rollout.save_debug_train_data:
-        yield TRAIN, MODE

@@ -34,7 +34,7 @@ def model_directory(job: Job) -> Iterator[str]:
         yield job.broken("only a hub model has a revision", "model.revision", KEY)
     if not path:
         if model.flavor != "tiny":
-            rule = "this model is read from a directory, and none is named"
+            rule = "this flavor needs a model directory or a hub name"
             yield job.broken(rule, KEY, "model.flavor")
     elif not job.machine.exists(path):
         if job.starting:

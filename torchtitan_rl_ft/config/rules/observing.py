@@ -1,4 +1,4 @@
-"""What a run shows of itself, and where it sends it."""
+"""Metric sinks, OpenTelemetry and profiling."""
 
 from __future__ import annotations
 
@@ -11,19 +11,13 @@ from torchtitan_rl_ft.config.rules.job import Job
 OTEL_MODULES = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
 
 
-def pages(job: Job) -> Iterator[str]:
-    yield from job.positive("observability", "ettr_window_s", "ettr_sample_s")
-    yield from job.port("observability", "status_port")
-
-
 def otel(job: Job) -> Iterator[str]:
-    yield from job.positive("otel", "export_interval_s")
     endpoint = job.resolved.sections.otel.endpoint
     if not endpoint:
         return
     if not _is_http(endpoint):
         yield job.broken(
-            "the endpoint is the base URL of an OTLP/HTTP collector, like http://127.0.0.1:4318",
+            "expected the base URL of an OTLP/HTTP collector, such as http://127.0.0.1:4318",
             "otel.endpoint",
         )
     if not all(job.machine.has_module(name) for name in OTEL_MODULES):
@@ -50,7 +44,7 @@ def profiles(job: Job) -> Iterator[str]:
     if not steps:
         if job.resolved.sections.observability.profile_engines:
             yield job.broken(
-                "which steps are to be profiled? observability.profile_steps is empty",
+                "profile_engines has no effect while profile_steps is empty",
                 "observability.profile_engines",
                 path,
             )
@@ -59,7 +53,9 @@ def profiles(job: Job) -> Iterator[str]:
         yield job.broken("the job ends before these steps", path, "training.steps")
     if job.resolved.get("profiling.enable_profiling"):
         yield job.broken(
-            "a process has one profiler: use one of the two", path, "profiling.enable_profiling"
+            "a process can run only one profiler; set only one of these",
+            path,
+            "profiling.enable_profiling",
         )
 
 
@@ -67,5 +63,5 @@ def _is_http(url: str) -> bool:
     try:
         parts = urlsplit(url)
         return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
-    except ValueError:  # no port
+    except ValueError:  # invalid port
         return False

@@ -28,7 +28,7 @@ def parallelism(job: Job) -> Iterator[str]:
         return
     if ft.enable and get("parallelism.data_parallel_replicate_degree") > 1:
         yield job.broken(
-            "replicas are torchft's replica groups; inside a group parameters are sharded",
+            "with fault tolerance, replicate with fault_tolerance.replica_groups instead",
             "parallelism.data_parallel_replicate_degree",
             "fault_tolerance.enable",
         )
@@ -36,7 +36,7 @@ def parallelism(job: Job) -> Iterator[str]:
     sharded = max(1, ft.ranks_per_group // others) if get(shard) == -1 else get(shard)
     if others * sharded != ft.ranks_per_group:
         yield job.broken(
-            "the parallel degrees must multiply to the ranks of a group",
+            "the product of the parallel degrees must equal ranks_per_group",
             "fault_tolerance.ranks_per_group",
             *(path for path in degrees if get(path) > 1),
             shard,
@@ -44,7 +44,7 @@ def parallelism(job: Job) -> Iterator[str]:
     divisor = _sequence_divisor(job)
     if get("training.seq_len") % divisor:
         yield job.broken(
-            f"sequence and context parallelism split a row into {divisor} equal parts",
+            f"with this sequence and context parallelism, seq_len must be a multiple of {divisor}",
             "training.seq_len",
             "parallelism.tensor_parallel_degree",
             "parallelism.context_parallel_degree",
@@ -59,18 +59,12 @@ def _sequence_divisor(job: Job) -> int:
     return sequence * (2 * context if context > 1 else 1)
 
 
-def shards(job: Job) -> int:
-    """Parts into which a batch is split."""
-    ft, parallelism = job.resolved.sections.fault_tolerance, job.resolved.values["parallelism"]
-    return data_parallel_parts(ft.replica_groups, ft.ranks_per_group, parallelism)
-
-
 def batch(job: Job) -> Iterator[str]:
-    rl = job.resolved.sections.rl
-    yield from job.positive("rl", "groups_per_step", "samples_per_prompt")
+    rl, ft = job.resolved.sections.rl, job.resolved.sections.fault_tolerance
     yield from job.positive("training", "local_batch_size", "steps", "seq_len")
     samples = rl.groups_per_step * rl.samples_per_prompt
-    parts = shards(job)
+    degrees = job.resolved.values["parallelism"]
+    parts = data_parallel_parts(ft.replica_groups, ft.ranks_per_group, degrees)
     if samples < 1 or parts < 1:
         return
     if samples % parts:
@@ -78,7 +72,7 @@ def batch(job: Job) -> Iterator[str]:
         nearest = " or ".join(str(n) for n in (down, down + parts) if n)
         yield job.broken(
             f"a batch of {samples} samples cannot be split evenly over {parts} data-parallel "
-            f"parts (replica groups x ranks that share a batch); {nearest} samples can",
+            f"ranks in all replica groups; use {nearest} samples",
             "rl.groups_per_step",
             "rl.samples_per_prompt",
             "fault_tolerance.replica_groups",
@@ -86,7 +80,7 @@ def batch(job: Job) -> Iterator[str]:
         )
     if job.resolved.get("training.global_batch_size") not in (-1, samples):
         yield job.broken(
-            f"a batch holds groups_per_step x samples_per_prompt = {samples} samples: leave "
+            f"a batch holds groups_per_step x samples_per_prompt = {samples} samples; leave "
             "global_batch_size out",
             "training.global_batch_size",
             "rl.groups_per_step",
@@ -96,12 +90,10 @@ def batch(job: Job) -> Iterator[str]:
 
 def lengths(job: Job) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
-    yield from job.positive("rollout", "max_prompt_tokens", "max_response_tokens")
-    if rollout.max_prompt_tokens + rollout.max_response_tokens > job.resolved.get(
-        "training.seq_len"
-    ):
+    longest = rollout.max_prompt_tokens + rollout.max_response_tokens
+    if longest > job.resolved.get("training.seq_len"):
         yield job.broken(
-            "the longest prompt and answer together must fit into a row of seq_len tokens",
+            "max_prompt_tokens + max_response_tokens must not exceed seq_len",
             "rollout.max_prompt_tokens",
             "rollout.max_response_tokens",
             "training.seq_len",

@@ -1,4 +1,4 @@
-"""Second names of keys, as other frameworks call them."""
+"""Alternative names of keys, as other frameworks spell them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def spelled(section: str, key: str, table: Collection[str]) -> str:
 
 
 def given_twice(path: str, names: Collection[str]) -> str | None:
-    """What is wrong when one place names a key in two ways; None when it does not."""
+    """The error if `names` holds two different names for the key `path`, else None."""
     different = sorted(set(names))
     if path not in ALIASES.values() or len(different) < 2:
         return None

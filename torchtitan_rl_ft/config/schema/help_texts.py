@@ -1,7 +1,7 @@
-"""Help of a key: the string under its field, read from the source of its class.
+"""The help of each key: the string below its field, parsed from the source of its class.
 
-Read and not imported, so that `torchtitan help` needs no torch, and TorchTitan's keys are
-explained by the TorchTitan that is installed.
+Parsing instead of importing lets `torchtitan help` show the installed TorchTitan's own texts
+without importing torch.
 """
 
 from __future__ import annotations
@@ -15,26 +15,27 @@ from functools import cache
 from pathlib import Path
 
 from torchtitan_rl_ft.config.schema.keys import Section
+from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 
-# TorchTitan 0.2 spelled the optimizer with these keys; 0.3 has parameter groups instead.
-_OWN_WORDS = {
+# Keys of TorchTitan 0.2 that have no field in 0.3, and keys without effect.
+_TEXTS = {
     "optimizer.name": "Optimizer: AdamW, Adam, DistMuon or SGD.",
     "optimizer.lr": "Learning rate.",
     "optimizer.beta1": "First momentum coefficient of Adam and AdamW.",
     "optimizer.beta2": "Second momentum coefficient of Adam and AdamW.",
     "optimizer.eps": "Term added to the denominator of Adam and AdamW.",
     "optimizer.weight_decay": "Weight decay.",
-    "activation_checkpoint.mode": "What is recomputed in the backward pass.",
-}
+    "activation_checkpoint.mode": "Which activations are recomputed in the backward pass.",
+} | {path: entry.help for path, entry in NO_EFFECT.items()}
 
 
 def help_texts(section: Section) -> dict[str, str]:
-    """Key -> its help on one line; keys without one are left out."""
+    """Each key's help, on one line. Keys without help are left out."""
     docs: dict[str, str] = {}
     for path, name in _sources(section):
         docs |= _field_docs(path, name)
     for key in section.keys:
-        if text := _OWN_WORDS.get(f"{section.name}.{key}"):
+        if text := _TEXTS.get(f"{section.name}.{key}"):
             docs[key] = text
     return {key: docs[key] for key in section.keys if docs.get(key)}
 
@@ -47,7 +48,7 @@ def _sources(section: Section) -> Iterator[tuple[Path, str]]:
                 yield Path(file), base.__qualname__
     for module, name in section.sources:
         package, _, rest = module.partition(".")
-        spec = importlib.util.find_spec(package)  # of a top-level package: imports nothing
+        spec = importlib.util.find_spec(package)  # imports nothing for a top-level package
         if spec is None or not spec.submodule_search_locations:
             return
         for folder in spec.submodule_search_locations:

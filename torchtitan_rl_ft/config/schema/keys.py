@@ -1,5 +1,5 @@
-"""Every section and key that a job may set: TorchTitan's own from a snapshot, ours from their
-dataclasses, other packages' through an entry point. No torch here."""
+"""Every section and key that a job may set. TorchTitan's come from a snapshot, this package's from
+its dataclasses, and other packages' from an entry point. Nothing here imports torch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.ranges import Range
 from torchtitan_rl_ft.config.schema.value_types import ValueType
 from torchtitan_rl_ft.config.sections import Sections
 
@@ -31,6 +34,7 @@ class Key:
     name: str
     type: ValueType
     default: Any
+    range: Range | None = None
 
     @property
     def path(self) -> str:
@@ -53,7 +57,7 @@ class Schema:
     sections: dict[str, Section]
 
     def find(self, path: str) -> Key:
-        """The key at `section.key`. Raises ConfigError naming a near miss."""
+        """The key at `section.key`. Raises ConfigError, which suggests a similar name."""
         section, _, name = path.partition(".")
         if section not in self.sections:
             hint = near_miss(section, self.sections)
@@ -78,12 +82,11 @@ class Schema:
 def load_schema() -> Schema:
     """TorchTitan's sections, this package's, and those that other installed packages register.
 
-    Raises ConfigError when a registered section clashes or is no plain dataclass.
+    Raises ConfigError when a registered section already exists or is not a dataclass.
     """
     sections = _titan_sections()
-    for f in dataclasses.fields(Sections):
-        cls = typing.get_type_hints(Sections)[f.name]
-        sections[f.name] = _of_dataclass(f.name, cls)
+    for name, cls in typing.get_type_hints(Sections).items():
+        sections[name] = section_of(name, cls)
     for point in sorted(entry_points(group=ENTRY_POINT_GROUP), key=lambda p: p.name):
         if point.name in sections:
             raise ConfigError(
@@ -92,7 +95,7 @@ def load_schema() -> Schema:
         cls = point.load()
         if not (isinstance(cls, type) and dataclasses.is_dataclass(cls)):
             raise ConfigError(f"section [{point.name}]: {point.value} is not a dataclass")
-        sections[point.name] = _of_dataclass(point.name, cls)
+        sections[point.name] = section_of(point.name, cls)
     return Schema(sections)
 
 
@@ -100,7 +103,7 @@ def _titan_sections() -> dict[str, Section]:
     sections: dict[str, Section] = {}
     for name, section in json.loads(TITAN_SNAPSHOT.read_text())["sections"].items():
         keys = {
-            key: Key(name, key, ValueType.from_json(data["type"]), data["default"])
+            key: Key(name, key, msgspec.convert(data["type"], ValueType), data["default"])
             for key, data in section["keys"].items()
         }
         sources = tuple((module, cls) for module, cls in section["sources"])
@@ -108,12 +111,14 @@ def _titan_sections() -> dict[str, Section]:
     return sections
 
 
-def _of_dataclass(section: str, cls: type) -> Section:
-    hints = typing.get_type_hints(cls)
-    keys = {
-        f.name: Key(section, f.name, ValueType.of(hints[f.name]), default_of(f))
-        for f in dataclasses.fields(cls)
-    }
+def section_of(section: str, cls: type) -> Section:
+    hints, annotated = typing.get_type_hints(cls), typing.get_type_hints(cls, include_extras=True)
+    keys = {}
+    for f in dataclasses.fields(cls):
+        allowed = next(
+            (a for a in typing.get_args(annotated[f.name]) if isinstance(a, Range)), None
+        )
+        keys[f.name] = Key(section, f.name, ValueType.of(hints[f.name]), default_of(f), allowed)
     return Section(section, keys, cls)
 
 

@@ -1,60 +1,63 @@
-"""Sections and keys of TorchTitan, mostly of 0.2, that mean nothing here, and what does instead."""
+"""Unsupported TorchTitan sections and keys, mostly from 0.2, with their replacements."""
 
 from __future__ import annotations
 
-_QUANTIZE = "quantized training is set up in a registry function (a converter of the model)"
-_PROMPTS = "prompts come from rl.data_source"
-_LOADER = "batches come from the journal, there is no data loader to set"
+_QUANTIZE = "quantized training is set up with a model converter in a registry function"
+_REMOVED = "TorchTitan 0.3 has no equivalent; remove it"
+_MODULE = "select your own module with job.module and job.config"
+_EVALUATION = "configure evaluation with rl.eval_prompts and rl.eval_interval"
+_PROMPTS = "set data.path or rl.data_source"
+_LOADER = "batches come from the journal, so there is no data loader to configure"
 
 RETIRED: dict[str, str] = {
-    "experimental": "name a module of your own with job.module and job.config",
-    "validation": "held-out prompts are answered greedily at the end (rl.eval_prompts)",
-    "validator": "held-out prompts are answered greedily at the end (rl.eval_prompts)",
-    "memory_estimation": "it has no counterpart in TorchTitan 0.3",
+    "experimental": _MODULE,
+    "validation": _EVALUATION,
+    "validator": _EVALUATION,
+    "memory_estimation": _REMOVED,
     "float8": _QUANTIZE,
     "mx": _QUANTIZE,
     "quantize": _QUANTIZE,
     "override": "TorchTitan's fault-tolerant trainer ignores overrides; use a registry function",
     "dataloader": _LOADER,
-    "job.print_config": "now debug.print_config",
-    "job.save_config_file": "now debug.save_config_file",
-    "job.custom_config_module": "name a module of your own with job.module and job.config",
-    "model.tokenizer_path": "now model.hf_assets_path",
+    "job.print_config": "use debug.print_config",
+    "job.save_config_file": "use debug.save_config_file",
+    "job.custom_config_module": _MODULE,
+    "model.tokenizer_path": "use model.hf_assets_path",
     "model.converters": _QUANTIZE,
     "model.print_after_conversion": _QUANTIZE,
-    "optimizer.early_step_in_backward": "it has no counterpart in TorchTitan 0.3",
+    "optimizer.early_step_in_backward": _REMOVED,
     "training.dataset": _PROMPTS,
     "training.dataset_path": _PROMPTS,
     "training.dataloader": _LOADER,
-    "training.seed": "now debug.seed",
-    "training.deterministic": "now debug.deterministic",
-    "parallelism.disable_loss_parallel": "it has no counterpart in TorchTitan 0.3",
-    "parallelism.enable_async_tensor_parallel": "now compile.enable_async_tensor_parallel",
-    "parallelism.enable_compiled_autograd": "it has no counterpart in TorchTitan 0.3",
-    "parallelism.pipeline_parallel_split_points": "now parallelism.module_fqns_per_model_part",
-    "parallelism.pipeline_parallel_expert_parallel_overlap": "it has no counterpart in 0.3",
-    "parallelism.context_parallel_rotate_method": "it has no counterpart in TorchTitan 0.3",
-    "parallelism.expert_tensor_parallel_degree": "it has no counterpart in TorchTitan 0.3",
-    "parallelism.expert_parallel_comm_backend": "it has no counterpart in TorchTitan 0.3",
+    "training.seed": "use debug.seed",
+    "training.deterministic": "use debug.deterministic",
+    "parallelism.disable_loss_parallel": _REMOVED,
+    "parallelism.enable_async_tensor_parallel": "use compile.enable_async_tensor_parallel",
+    "parallelism.enable_compiled_autograd": _REMOVED,
+    "parallelism.pipeline_parallel_split_points": "use parallelism.module_fqns_per_model_part",
+    "parallelism.pipeline_parallel_expert_parallel_overlap": _REMOVED,
+    "parallelism.context_parallel_rotate_method": _REMOVED,
+    "parallelism.expert_tensor_parallel_degree": _REMOVED,
+    "parallelism.expert_parallel_comm_backend": _REMOVED,
     "activation_checkpoint.selective_ac_option": (
-        "selective is always per operator in 0.3; leave the key out"
+        "selective checkpointing is always per operator in TorchTitan 0.3; remove it"
     ),
     "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": (
-        "now activation_checkpoint.force_recompute_mm_shapes_by_fqns"
+        "use activation_checkpoint.force_recompute_mm_shapes_by_fqns"
     ),
-    "activation_checkpoint.early_stop": "it has no counterpart in TorchTitan 0.3",
+    "activation_checkpoint.early_stop": _REMOVED,
     "checkpoint.enable_ft_dataloader_checkpoints": (
-        "the journal owns the one data cursor; a checkpoint commits it"
+        "the journal stores the position in the data; remove it"
     ),
-    "checkpoint.model_weights_only": "now checkpoint.last_save_model_only",
+    "checkpoint.model_weights_only": "use checkpoint.last_save_model_only",
 }
 
 
 def retired(path: str) -> str | None:
-    """What to do instead of a retired section or `section.key`; None when it is none of them."""
+    """The error for a retired section or `section.key`, else None."""
     section = path.partition(".")[0]
     if section in RETIRED:
-        return f"TorchTitan's [{section}] is not understood here: {RETIRED[section]}"
+        return f"TorchTitan's [{section}] is not supported: {RETIRED[section]}"
     if path in RETIRED:
-        return f"TorchTitan's {path} is not understood here: {RETIRED[path]}"
+        return f"TorchTitan's {path} is not supported: {RETIRED[path]}"
     return None

@@ -1,9 +1,7 @@
-"""The snapshot of TorchTitan's config sections (`titan_schema.json`) and how it is made.
+"""Writes `titan_schema.json`, the names, types and defaults of TorchTitan's keys.
 
-Errors in a TOML file must come before torch is imported, so the names, types and defaults of
-TorchTitan's keys are kept in a file. It is written by
-`python -m torchtitan_rl_ft.config.schema.titan_introspection`; a test compares it with the installed
-TorchTitan.
+The snapshot lets a TOML file be checked without importing torch. A test compares it with the
+installed TorchTitan. To regenerate it, run this module with `python -m`.
 """
 
 from __future__ import annotations
@@ -13,6 +11,8 @@ import json
 import typing
 from importlib.metadata import version
 from typing import Any
+
+import msgspec
 
 from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, default_of
 from torchtitan_rl_ft.config.schema.value_types import ValueType
@@ -47,7 +47,7 @@ def introspect() -> dict[str, Any]:
 
 
 def _section(*classes: type) -> dict[str, Any]:
-    """Keys of config classes; fields that no file can hold (callables) are left out."""
+    """The keys of config classes, without fields that TOML cannot express, such as callables."""
     keys: dict[str, Any] = {}
     sources: list[list[str]] = []
     for cls in classes:
@@ -65,11 +65,11 @@ def _section(*classes: type) -> dict[str, Any]:
 
 
 def _key(kind: ValueType, default: Any) -> dict[str, Any]:
-    return {"type": kind.to_json(), "default": default}
+    return {"type": msgspec.to_builtins(kind), "default": default}
 
 
 def _optimizer() -> dict[str, Any]:
-    """0.3's keys, and beside them 0.2's for the one catch-all group of most jobs."""
+    """TorchTitan 0.3's keys, plus 0.2's flat keys for a job with one parameter group."""
     from torchtitan.components.optimizer import OptimizersContainer, default_adamw
 
     group = default_adamw().param_groups[0]

@@ -1,14 +1,16 @@
-"""Types of config values: from annotations, to JSON and back, and the reading of values."""
+"""The types of config values, and how values are checked against them and parsed from text."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import math
 import types
 import typing
-from dataclasses import dataclass
 from typing import Any, Literal, Union, get_args, get_origin
+
+import msgspec
 
 from torchtitan_rl_ft.config.errors import near_miss
 
@@ -17,20 +19,18 @@ _NONE_WORDS = ("none", "None", "null")
 
 
 class WrongValue(ValueError):
-    """A value does not fit its type; the message says what was expected and what came. `place`:
-    where inside of the value, as `[1].engines`."""
+    """A value does not match its type. `place` is the position inside it, such as `[1].engines`."""
 
     def __init__(self, message: str, place: str = "") -> None:
         super().__init__(f"{place}: {message}" if place else message)
         self.message, self.place = message, place
 
     def at(self, path: str) -> str:
-        """The whole problem of the key `path`."""
+        """The error message for the key `path`."""
         return f"{path}{self.place}: {self.message}"
 
 
-@dataclass(frozen=True)
-class ValueType:
+class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
     """One of bool, int, float, str (perhaps with choices), list of items, table, or any. A str
     with an `item` also takes a list of such items."""
 
@@ -39,9 +39,7 @@ class ValueType:
     choices: tuple[str, ...] = ()
     optional: bool = False
     keys: tuple[tuple[str, ValueType, bool], ...] = ()
-    """Keys of a table: name, type, whether it must be there. Empty: a free table."""
-
-    # From and to ------------------------------------------------------------------------
+    """The keys of a table, as (name, type, required). Empty: any keys are allowed."""
 
     @classmethod
     def of(cls, annotation: Any) -> ValueType:
@@ -63,28 +61,6 @@ class ValueType:
             return cls("table")
         raise TypeError(f"{annotation!r} cannot be a config value")
 
-    def to_json(self) -> dict[str, Any]:
-        data: dict[str, Any] = {"base": self.base}
-        if self.item is not None:
-            data["item"] = self.item.to_json()
-        if self.choices:
-            data["choices"] = list(self.choices)
-        if self.optional:
-            data["optional"] = True
-        if self.keys:
-            data["keys"] = [[name, kind.to_json(), must] for name, kind, must in self.keys]
-        return data
-
-    @classmethod
-    def from_json(cls, data: dict[str, Any]) -> ValueType:
-        return cls(
-            data["base"],
-            cls.from_json(data["item"]) if "item" in data else None,
-            tuple(data.get("choices", ())),
-            data.get("optional", False),
-            tuple((name, cls.from_json(kind), must) for name, kind, must in data.get("keys", ())),
-        )
-
     def __str__(self) -> str:
         if self.choices:
             text = "one of " + ", ".join(repr(c) for c in self.choices)
@@ -96,12 +72,10 @@ class ValueType:
             text = self.base
         return f"{text} or none" if self.optional else text
 
-    # Values -----------------------------------------------------------------------------
-
     def accept(self, value: Any) -> Any:
-        """`value`, as TOML or JSON gives it, in its final form. Raises WrongValue.
+        """Check and normalize a value from TOML or JSON. Raises WrongValue.
 
-        A whole number is accepted for a float; "none" for an optional value.
+        An integer is accepted for a float, and "none" for an optional value.
         """
         if self.optional and (value is None or (isinstance(value, str) and value in _NONE_WORDS)):
             return None
@@ -138,10 +112,8 @@ class ValueType:
                 if text.lower() in ("true", "false"):
                     return text.lower() == "true"
             case "int":
-                try:
+                with contextlib.suppress(ValueError):
                     return int(text)
-                except ValueError:
-                    pass
             case "float":
                 try:
                     return self.accept(float(text))
@@ -200,7 +172,7 @@ def _of_union(args: tuple[Any, ...]) -> ValueType:
         return ValueType("str", item=ValueType("str"))
     if len(parts) != 1:
         raise TypeError(f"a union of {parts} cannot be a config value")
-    return dataclasses.replace(ValueType.of(parts[0]), optional=type(None) in args)
+    return msgspec.structs.replace(ValueType.of(parts[0]), optional=type(None) in args)
 
 
 def _keys(cls: type) -> tuple[tuple[str, ValueType, bool], ...]:
@@ -213,8 +185,7 @@ def _keys(cls: type) -> tuple[tuple[str, ValueType, bool], ...]:
 
 
 def _kind(value: Any) -> str:
-    names = {bool: "bool", int: "int", float: "float", str: "str", list: "list", dict: "table"}
-    return names.get(type(value), type(value).__name__)
+    return "table" if isinstance(value, dict) else type(value).__name__
 
 
 def _shown(value: Any) -> str:

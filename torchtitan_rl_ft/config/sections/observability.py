@@ -1,42 +1,50 @@
-"""`[observability]`, `[otel]`: what a run shows of itself, and where."""
+"""`[observability]` and `[otel]`: what a run reports, and where."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.config.ranges import (
+    Port,
+    PositiveFloat,
+)
+
 
 @dataclass(kw_only=True, slots=True)
 class ObservabilitySection:
-    ettr_window_s: float = 3600.0
-    """Length of the sliding window of the effective training time ratio."""
+    ettr_window_s: PositiveFloat = 3600.0
+    """Length in seconds of the sliding window for the effective training time ratio, ETTR
+    (docs/ettr.md)."""
 
-    ettr_sample_s: float = 300.0
-    """Between two samples of the ratio."""
+    ettr_sample_s: PositiveFloat = 300.0
+    """Seconds between ETTR samples."""
 
     status_page: bool = True
-    """Serve the status page, /metrics and /health on loopback while the job runs."""
+    """Serve the status page, /metrics and /health on loopback while the job runs
+    (docs/monitoring.md)."""
 
-    status_port: int = 0
-    """Port of the status page. 0: a free one, printed at the start and by `torchtitan status`."""
+    status_port: Port = 0
+    """Port of the status page. 0: any free port, printed at startup and by `torchtitan status`."""
 
     trace_samples: bool = True
-    """Write what each sample went through to the events, for `torchtitan report --trace`."""
+    """Record each sample's timings in the event log, for `torchtitan report --trace`."""
 
     profile_steps: str = ""
-    """Steps during which trainers and engines are profiled, like "10-12". Empty: none."""
+    """Steps during which to run torch.profiler in the trainers, such as "10-12" or "10". Traces go
+    to RUN/profiles. Empty: none."""
 
     profile_engines: bool = False
-    """Profile the engines too during profile_steps."""
+    """Also profile the engines during profile_steps."""
 
 
 @dataclass(kw_only=True, slots=True)
 class OtelSection:
     endpoint: str = ""
-    """OTLP/HTTP endpoint for traces, metrics and logs, like http://127.0.0.1:4318. Empty: no
-    export."""
+    """Base URL of an OTLP/HTTP collector for traces, metrics and logs, such as
+    http://127.0.0.1:4318. Empty: export nothing."""
 
-    export_interval_s: float = 5.0
-    """Between two exports of metrics and logs."""
+    export_interval_s: PositiveFloat = 5.0
+    """Seconds between exports."""
 
     service_name: str = "torchtitan_rl_ft"
-    """service.name of everything that is exported."""
+    """Value of the service.name resource attribute."""

@@ -1,0 +1,56 @@
+"""`[job]`, `[model]` and `[export]`: where a run lives, what it starts from and what it writes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(kw_only=True, slots=True)
+class JobSection:
+    config_file: str = ""
+    """The job's TOML file: a path, or the name of a file shipped with the package. Command line
+    only."""
+
+    module: str = "torchtitan_rl_ft"
+    """Module whose config registry supplies the base configuration (TorchTitan's --module)."""
+
+    config: str = "base"
+    """Function of that registry to call (TorchTitan's --config)."""
+
+    dump_folder: str = "./outputs/rl_ft"
+    """The run folder. It receives the run's checkpoints, journal, logs, events and exports."""
+
+    description: str = ""
+    """Free text, stored in config.resolved.json."""
+
+
+@dataclass(kw_only=True, slots=True)
+class ModelSection:
+    name: str = "qwen3"
+    """Model family, for a flavor from TorchTitan's registry. Leave it out for a model with a
+    config.json."""
+
+    flavor: str = "tiny"
+    """With "tiny" or "hf", the architecture is read from the config.json in hf_assets_path; "tiny"
+    without a path creates a tiny random model in the run folder. Any other value names a flavor in
+    TorchTitan's registry, such as "8B"."""
+
+    hf_assets_path: str = ""
+    """The initial model: a Hugging Face folder with config.json, tokenizer and safetensors, or a
+    hub name (docs/models.md). Empty: use the tiny model."""
+
+    revision: str = ""
+    """Branch, tag or commit of a hub model. Empty: main. A run records the commit that it
+    downloaded and resumes with it."""
+
+    init_seed: int = 0
+    """Seed for the tiny model's random weights."""
+
+
+@dataclass(kw_only=True, slots=True)
+class ExportSection:
+    final: bool = True
+    """Write the final model to RUN/export, in Hugging Face format."""
+
+    best: bool = False
+    """Keep the model with the highest evaluation reward in RUN/export_best."""

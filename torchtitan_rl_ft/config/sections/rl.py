@@ -1,0 +1,126 @@
+"""`[rl]`: the algorithm, its prompts and its rewards."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from torchtitan_rl_ft.config.ranges import (
+    BELOW_ONE,
+    ZERO_TO_ONE,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+)
+
+
+@dataclass(kw_only=True, slots=True)
+class RLSection:
+    mode: Literal["sync", "semi_async", "async"] = "sync"
+    """How much of each batch must come from the newest policy. sync: all of it, so generation waits
+    for training. semi_async: start_fraction of it. async: none (docs/rollout.md)."""
+
+    start_fraction: Annotated[float, ZERO_TO_ONE] = 0.5
+    """Fraction of a batch's prompt groups that must come from the newest policy. semi_async
+    only."""
+
+    max_policy_age: NonNegativeInt = 0
+    """Maximum number of policy versions between generating a sample and training on it. Older
+    samples are dropped and counted when a batch is sealed. semi_async and async need at least 1."""
+
+    groups_per_step: PositiveInt = 16
+    """Prompts per training step. In semi-sync training, prompts per inner step."""
+
+    samples_per_prompt: PositiveInt = 8
+    """Responses sampled for each prompt. Together they form a prompt group."""
+
+    loss: Literal["grpo", "tis"] = "grpo"
+    """The policy loss. grpo: clipped importance ratio, as in PPO. tis: policy gradient with a
+    truncated importance weight."""
+
+    clip_ratio_low: Annotated[float, BELOW_ONE] = 0.2
+    """The grpo loss clips the importance ratio from below at 1 - clip_ratio_low."""
+
+    clip_ratio_high: NonNegativeFloat = 0.2
+    """The grpo loss clips the importance ratio from above at 1 + clip_ratio_high."""
+
+    ratio_cap: PositiveFloat = 2.0
+    """Both losses first truncate the importance ratio at this value."""
+
+    kl_coef: NonNegativeFloat = 0.0
+    """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
+
+    kl_reference: str = ""
+    """Hugging Face folder of the reference model. Empty: the initial model."""
+
+    advantage_norm: Literal["std", "none"] = "std"
+    """An advantage is a reward minus its prompt group's mean. std: divide it by the group's
+    standard deviation (GRPO). none: leave it unscaled (Dr. GRPO)."""
+
+    loss_norm: Literal["token", "sample"] = "token"
+    """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
+    sample's tokens, then over the samples."""
+
+    data_source: str = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
+    """Plug-in that supplies prompts, as module:name or file.py:name (docs/rollout.md). Ignored when
+    data.path is set."""
+
+    reward: str | list[str] = "torchtitan_rl_ft.rollout.tasks.sorting:reward"
+    """The reward function: file.py:name, module:name, "exact_match" or "math", or a list of these.
+    Functions written for verl, TRL and slime work (docs/rewards.md)."""
+
+    reward_weights: list[float] = field(default_factory=list)
+    """Weight of each reward in the sum. Empty: 1 for each."""
+
+    reward_timeout_s: PositiveFloat = 30.0
+    """Seconds after which a reward call in a worker process is killed. The response then has no
+    reward and is not trained on."""
+
+    reward_workers: NonNegativeInt = 0
+    """Worker processes for each reward. 0: one per core, from 2 to 8."""
+
+    isolate_rewards: bool = False
+    """Run every reward and the filter in worker processes, so that a crash does not restart the
+    rollout role. They then share no state with the data source or each other."""
+
+    max_reward_failures: NonNegativeInt = 8
+    """Stop the job when a reward or the filter fails on this many prompts before its first success.
+    0: only max_dropped_batches applies."""
+
+    filter: str = ""
+    """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
+    (docs/rollout.md). Empty: keep all."""
+
+    seed: int = 0
+    """Seed for the order of prompts and for sampling."""
+
+    eval_prompts: NonNegativeInt = 100
+    """Maximum number of held-out prompts that an evaluation answers greedily (docs/evaluation.md).
+    0: no evaluation."""
+
+    eval_interval: NonNegativeInt = 0
+    """Steps between evaluations. One also runs before the first step and at the end. 0: evaluate
+    only at the end."""
+
+    mask_off_policy_prefix: bool = False
+    """When several policy versions generated one sample, train only on the newest version's
+    tokens."""
+
+    max_prompt_failures: PositiveInt = 3
+    """Drop a prompt after this many failed attempts to generate or reward its samples."""
+
+    warn_silent_s: PositiveFloat = 60.0
+    """Warn, with the reason, when prompts are in flight but no prompt group is accepted for this
+    many seconds. The warning repeats at growing intervals."""
+
+    max_silent_s: NonNegativeFloat = 0.0
+    """Fail the rollout role when prompts are in flight but no prompt group is accepted for this
+    many seconds. 0: never."""
+
+    max_dropped_batches: PositiveInt = 10
+    """Stop the job when this many batches' worth of prompt groups are dropped in a row."""
+
+    max_flat_batches: NonNegativeInt = 0
+    """Stop the job after this many batches in a row in which every prompt group has equal rewards,
+    and so no gradient. 0: never, because a model that has mastered its task looks the same."""

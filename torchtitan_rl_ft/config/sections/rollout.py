@@ -1,0 +1,205 @@
+"""`[rollout]`: the SGLang engines, and how samples are drawn from them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from torchtitan_rl_ft.config.ranges import (
+    UP_TO_ONE,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    Range,
+)
+
+_TOP_K = Range(lambda k: k == -1 or k >= 1, "be -1 (all tokens) or at least 1", "-1 or > 0")
+
+
+@dataclass(kw_only=True, slots=True)
+class EngineGroup:
+    """One `[[rollout.groups]]` table."""
+
+    name: str
+    """Name by which requests select the group. A request without one goes to "policy", which stands
+    for all groups that are not frozen."""
+
+    role: Literal["regular", "prefill", "decode", "frozen"] = "regular"
+    """regular: serves the policy. prefill, decode: the two halves of disaggregated serving; a job
+    has one group of each or neither. frozen: serves a fixed model, such as a reference or reward
+    model."""
+
+    model: str = ""
+    """Hugging Face folder of a frozen group's model. Other groups serve the job's model."""
+
+    engines: int = 1
+    """Number of engines in the group."""
+
+    nodes_per_engine: int = 1
+    """Number of processes that one engine spans (SGLang's --nnodes). They start and stop
+    together."""
+
+    engine_args: list[str] = field(default_factory=list)
+    """SGLang arguments for this group, appended to rollout.engine_args."""
+
+
+@dataclass(kw_only=True, slots=True)
+class RolloutSection:
+    # Health checks, serving session and debug modes (names as in slime) -------------------
+    use_fault_tolerance: bool = True  # see schema/no_effect.py
+
+    health_check_first_wait: NonNegativeFloat = 600.0
+    """Seconds after an engine starts or resumes before its first background health check."""
+
+    health_check_interval: PositiveFloat = 600.0
+    """Seconds without a generated token or a passed check after which an engine is checked."""
+
+    health_check_timeout: PositiveFloat = 600.0
+    """Seconds within which an engine must answer one of the probes of a health check."""
+
+    health_check_failure_threshold: PositiveInt = 2
+    """Probes per health check. An engine is replaced when all of them fail and it generates no
+    token meanwhile."""
+
+    cleanup_timeout: PositiveFloat = 60.0
+    """Total seconds allowed for stopping the job's processes and cleaning up after them."""
+
+    session_id: str = ""
+    """Name of the serving session, which lets a restarted job reuse running engines. Empty: derived
+    from data_dir, else save_debug_rollout_data, else the checkpoint folder, else a hash of the
+    configuration (docs/operations.md)."""
+
+    data_dir: str = ""
+    """Path that identifies the serving session when session_id is empty. Nothing is stored
+    there."""
+
+    queue_run_id: str = ""
+    """Distinguishes the serving sessions of jobs that have the same data_dir."""
+
+    retain_ttl: NonNegativeFloat = 3600.0
+    """Seconds that serving and its engines keep running after the job fails, is killed or exits to
+    be requeued, so that the next start can reuse them. 0: they stop with the job."""
+
+    keep_serving: bool = False
+    """Keep serving and its engines running after Ctrl-C too (`torchtitan run --keep-serving`)."""
+
+    debug_mode: Literal["none", "rollout_only", "train_only"] = "none"
+    """Run half of the job. rollout_only: start no trainer and write batches to dump files.
+    train_only: start no engine and train on dump files."""
+
+    save_debug_rollout_data: str = ""
+    """Write each sealed batch to this file. The path must contain {rollout_id}, the step, and may
+    be relative to the run folder. Empty: no dumps."""
+
+    load_debug_rollout_data: str = ""
+    """Train on these dump files instead of generating samples, which implies train_only. The path
+    is written as for save_debug_rollout_data."""
+
+    load_debug_rollout_data_subsample: Annotated[float, UP_TO_ONE] = 1.0
+    """Fraction of each dump's prompt groups to train on. Groups are kept whole."""
+
+    save_debug_train_data: str = ""
+    """Write each step's log-probs, ratios and advantages to this file. The path is written as for
+    save_debug_rollout_data. Empty: no dumps."""
+
+    # Engines ----------------------------------------------------------------------------
+    engines: NonNegativeInt = 2
+    """Number of SGLang engines to start. 0: use only external_urls."""
+
+    engine_args: list[str] = field(default_factory=list)
+    """Extra command-line arguments for every SGLang server."""
+
+    engine_python: str = ""
+    """Python interpreter that runs SGLang. Empty: the one that runs the job."""
+
+    engine_start_timeout_s: PositiveFloat = 300.0
+    """Seconds that an engine may take to start."""
+
+    engine_max_restarts: NonNegativeInt = 3
+    """Restarts of one engine allowed within engine_restart_window_s. After that the engine is
+    parked: the job continues without it and retries it later (recovery.parked_retry_s)."""
+
+    engine_restart_window_s: PositiveFloat = 600.0
+    """Seconds over which engine_max_restarts is counted."""
+
+    min_engines: int = 1
+    """Minimum number of engines that serve the policy, external ones included. See
+    recovery.below_minimum_timeout_s."""
+
+    standby_engines: int = 0
+    """Number of extra engines kept running and idle. One replaces a dead engine as soon as it has
+    loaded the current weights."""
+
+    refill_start: Literal["at_once", "at_boundary", "before_update"] = "at_once"
+    """When the replacement of a dead engine starts and serves. at_once: both immediately.
+    at_boundary: it starts immediately and serves from the next policy version. before_update: it
+    starts when the next version is published. Below min_engines it never waits."""
+
+    external_urls: list[str] = field(default_factory=list)
+    """SGLang servers that you run yourself, as http://host:port. The job health-checks them and
+    sends them weights and requests, but never starts or stops them."""
+
+    groups: list[EngineGroup] = field(default_factory=list)
+    """Engine groups with their own role, model or arguments, as `[[rollout.groups]]` tables
+    (docs/configuration.md). Empty: one regular group of `engines` engines."""
+
+    placement: Literal["separate", "colocated"] = "separate"
+    """separate: trainers and engines have their own devices. colocated: they share devices, and
+    engines free their memory while the trainer computes."""
+
+    router: Literal["own", "smg"] = "own"
+    """What routes requests to engines. own: the built-in router. smg: the SGLang gateway, from the
+    package smg."""
+
+    stream_interval_tokens: PositiveInt = 32
+    """Tokens between an engine's updates on a running request, and so the most that a sample loses
+    when the engine dies. Requests for at most this many tokens are not streamed."""
+
+    request_timeout_s: PositiveFloat = 120.0
+    """Timeout for generating one prompt's samples, and for a reward call in the rollout process, in
+    seconds."""
+
+    max_concurrent_groups: PositiveInt = 64
+    """Maximum number of prompt groups that are generated at the same time."""
+
+    # Sampling ---------------------------------------------------------------------------
+    temperature: NonNegativeFloat = 1.0
+    """Sampling temperature. 0: greedy."""
+
+    top_p: Annotated[float, UP_TO_ONE] = 1.0
+    """Sample from the most likely tokens whose probabilities add up to this. 1: all tokens."""
+
+    top_k: Annotated[int, _TOP_K] = -1
+    """Sample from this many of the most likely tokens. -1: all tokens."""
+
+    max_response_tokens: PositiveInt = 16
+    """Maximum length of a response, in tokens. Generation stops there."""
+
+    max_prompt_tokens: PositiveInt = 64
+    """Maximum length of a prompt, in tokens. Longer prompts are dropped and counted."""
+
+    stop_token_ids: list[int] = field(default_factory=list)
+    """Token ids that end a response, in addition to the model's own end tokens."""
+
+    # Weights ----------------------------------------------------------------------------
+    weight_transport: Literal["auto", "disk", "nixl"] = "auto"
+    """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
+    files. auto: nixl where it works, else disk (docs/weights.md)."""
+
+    pause_mode: Literal["retract", "in_place", "abort"] = "retract"
+    """What happens to running requests when an engine loads new weights. retract: their KV cache is
+    recomputed. in_place: they keep their KV cache, and engines run without a prefix cache. abort:
+    they are aborted, then continued from their tokens."""
+
+    install_timeout_s: PositiveFloat = 120.0
+    """Seconds that one engine may take to load a policy version."""
+
+    publish_buffer_mb: PositiveInt = 256
+    """MiB of full tensors that a trainer gathers at a time to publish weights. A larger tensor is
+    gathered alone."""
+
+    # Journal ----------------------------------------------------------------------------
+    journal: bool = True
+    """Store every accepted sample on disk before it is trained on, so that faults lose no samples
+    (docs/journal.md)."""
