@@ -58,7 +58,7 @@ def _nodes(job: Job, i: int, group: EngineGroup) -> Iterator[str]:
             job,
             i,
             "nodes_per_engine",
-            f"the {ranks} ranks of an engine (--tp-size x --pp-size) must divide by its nodes",
+            f"the {ranks} ranks of an engine (--tp-size x --pp-size) must be a multiple of this",
         )
 
 
