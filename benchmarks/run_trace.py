@@ -51,7 +51,7 @@ def legs_of(group: int, since_s: float) -> list[list[Any]]:
         times = LegTimes(since_s + 0.001)
         for message in range(MESSAGES):
             ended = message == MESSAGES - 1
-            times.told(since_s + 0.1 * message, {"meta_info": {"queue_time": 0.01}}, ended)
+            times.record(since_s + 0.1 * message, {"meta_info": {"queue_time": 0.01}}, ended)
         found.append(times.to_json(engine, 256, since_s, since_s + 1.0))
     return found
 

@@ -20,8 +20,8 @@ from pathlib import Path
 from benchmarks.live.arms import ENGINES, GROUPS, Arm
 from benchmarks.live.trace import TraceFault
 from torchtitan_rl_ft.chaos import plan
+from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
-from torchtitan_rl_ft.chaos.memory import Memory
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.events.jsonl import JsonlTail
@@ -81,7 +81,7 @@ class Ran:
     restarts: list[Restart]
 
 
-class _OneRun(Memory):
+class _OneRun(InjectionLog):
     """A job that starts from step 0 again, for want of a checkpoint, meets no fault twice."""
 
     def run_started(self, wall_s: float) -> None:

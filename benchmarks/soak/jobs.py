@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from torchtitan_rl_ft.chaos.plan import Fault, kind_of, parse_deed
+from torchtitan_rl_ft.chaos.plan import Fault, kind_of, parse_action
 
 ENGINES = 2
 
@@ -96,12 +96,12 @@ def waves(spec: Spec, seed: int) -> Iterator[Wave]:
 
 def _fault(deed: str, rnd: random.Random) -> Fault:
     if deed.startswith("kill"):
-        return parse_deed(deed)
+        return parse_action(deed)
     seconds = rnd.uniform(*(LONG_S if rnd.random() < LONG_SHARE else SHORT_S))
-    return parse_deed(f"{deed} for {seconds:.1f} s")
+    return parse_action(f"{deed} for {seconds:.1f} s")
 
 
 def pairs() -> set[tuple[str, str]]:
     """Every (role, kind of fault) that the full soak must hit."""
-    faults = [parse_deed(deed) for spec in SPECS.values() for deed in spec.deeds]
+    faults = [parse_action(deed) for spec in SPECS.values() for deed in spec.deeds]
     return {(kind_of(f.target), str(f.kind)) for f in faults}

@@ -22,7 +22,7 @@ from benchmarks.soak.strikes import Striker, overlapping
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
 from torchtitan_rl_ft.chaos import engine_wrapper
-from torchtitan_rl_ft.chaos.plan import Fault, parse_deed
+from torchtitan_rl_ft.chaos.plan import Fault, parse_action
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
 
@@ -117,7 +117,7 @@ class Storm:
 
         def parked() -> bool:
             if self._targets.resolve(name, "") is not None:
-                self._strike(parse_deed(f"kill {name}"), delay_s=1.0)
+                self._strike(parse_action(f"kill {name}"), delay_s=1.0)
             return name in self._watch.parked
 
         self._watch.until(parked, f"{name} to be parked")
@@ -160,7 +160,7 @@ class Storm:
             raise Failed("refused", f"{command}: {done.stderr.strip()}")
 
     def _resubmit(self) -> None:
-        self._strike(parse_deed("kill supervisor"))
+        self._strike(parse_action("kill supervisor"))
         self._job.end()
         try:
             self._job.wait_for_session_alone(within_s=20)

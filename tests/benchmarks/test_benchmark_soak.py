@@ -19,7 +19,7 @@ from benchmarks.soak.jobs import SPECS, waves
 from benchmarks.soak.strikes import Hit, Striker, overlapping
 from benchmarks.soak.verdicts import VERDICTS, judged
 from benchmarks.soak.watch import Watch
-from torchtitan_rl_ft.chaos.plan import parse_deed
+from torchtitan_rl_ft.chaos.plan import parse_action
 from torchtitan_rl_ft.chaos.targets import Victim
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.journal.database import FILE_NAME
@@ -113,7 +113,7 @@ def test_only_faults_on_living_processes_count(job):
     deeds = ["stop rollout for 0.5 s", "kill rollout"]
     for _ in range(2):
         for deed in deeds:
-            striker.strike(parse_deed(deed), victim)
+            striker.strike(parse_action(deed), victim)
         job.end("rollout")
     assert [hit.kind for hit in striker.hits] == ["stop", "kill"]
     assert striker.missed == deeds
@@ -124,9 +124,9 @@ def test_only_black_holes_with_traffic_count(job):
     victim = Victim("rollout", ProcessId.current(), whole_tree=False)
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
         url = job.folder.register("rollout", f"http://127.0.0.1:{server.getsockname()[1]}").url
-        striker.strike(parse_deed("blackhole rollout for 0.1 s"), victim)
+        striker.strike(parse_action("blackhole rollout for 0.1 s"), victim)
         assert striker.hits == []
-        held = pool.submit(striker.strike, parse_deed("blackhole rollout for 1.5 s"), victim)
+        held = pool.submit(striker.strike, parse_action("blackhole rollout for 1.5 s"), victim)
         job.wait_for(lambda: job.folder.role_url("rollout") != url, "the black hole")
         with socket.create_connection(("127.0.0.1", urlsplit(job.folder.role_url("rollout")).port)):
             held.result()

@@ -178,5 +178,5 @@ def test_how_it_is_called(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["chaos", "--record", "x", "y", "z"]) == ExitCode.CONFIG
     assert "--record takes one file" in capsys.readouterr().err
     assert cli.main(["chaos", "x", "kill rollout", "--chaos.seed=3"]) == ExitCode.CONFIG
-    assert "name none" in capsys.readouterr().err
+    assert "takes no --section.key" in capsys.readouterr().err
     assert ProcessId.current().alive()

@@ -276,7 +276,7 @@ def test_enable_and_faults_go_together(tmp_path: Path) -> None:
     assert [p for p in report.problems if "there is nothing to inject" in p]
     report = checks.check(faults_of(tmp_path, "kill engine-1 at step 1", enable=False))
     assert report.problems == []
-    assert [w for w in report.warnings if "the faults are not injected" in w]
+    assert [w for w in report.warnings if "no effect with chaos.enable" in w]
 
 
 def of_section(tmp_path: Path, *lines: str) -> Any:
@@ -287,7 +287,7 @@ def test_faults_to_be_drawn(tmp_path: Path) -> None:
     good = of_section(tmp_path, "mtbf_s = 60.0", 'mtbf_faults = ["kill any trainer"]')
     assert checks.check(good).problems == [] and job_plan.problems(good) == []
     for wrong, message in (
-        (["mtbf_s = 60.0"], "there is nothing to draw from: chaos.mtbf_s = 60.0 ("),
+        (["mtbf_s = 60.0"], "has no effect with chaos.mtbf_faults = []"),
         (["mtbf_s = -1.0", 'mtbf_faults = ["kill serving"]'], "chaos.mtbf_s must not be negative"),
         (['mtbf_faults = ["kill serving"]'], "there is nothing to inject"),
     ):

@@ -241,7 +241,7 @@ async def test_requests_stay_in_their_group(tmp_path: Path, model: Path, referen
         shown = frozen[0].to_json()
         assert (shown["versions"], shown["min_version"], shown["max_version"]) == (None,) * 3
         answer = {"samples": [s.to_json() for s in frozen]}
-        with pytest.raises(GenerationFailed, match="of a frozen group, not of the policy"):
+        with pytest.raises(GenerationFailed, match="got `null`.*versions"):
             checked_samples(answer, 2)
         with pytest.raises(RequestRejected, match="group 'judge' is unknown: policy, reference"):
             await pool.generate("c", group="judge")

@@ -46,7 +46,7 @@ def test_a_real_frozen_engine_reloads_its_own_checkpoint(tmp_path: Path) -> None
         assert {s["engine"] for s in frozen} == {"engine-1"}
         assert {s["max_version"] for s in policy} == {2}
         assert [s["output_ids"] for s in frozen] != [s["output_ids"] for s in policy]
-        with pytest.raises(GenerationFailed, match="of a frozen group"):
+        with pytest.raises(GenerationFailed, match="got `null`.*versions"):
             checked_samples({"samples": frozen}, 2)
         # What a drain of colocated engines reads, in the shape of a real scheduler.
         assert set(asyncio.run(queues(before["url"])).values()) == {0}

@@ -142,7 +142,7 @@ async def test_a_check_at_the_end_of_a_rollout_ignores_the_waits(
         else:
             os.kill(victim.process.id.pid, signal.SIGKILL)
         await asyncio.sleep(0.2)
-        check = EngineCheck(client, EventList(), t, on_done=lambda: None)
+        check = EngineCheck(client, EventList(), t)
         await check.run()
         assert check.took_s < t + 1.0
         assert victim.gone.is_set()

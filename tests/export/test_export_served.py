@@ -16,10 +16,11 @@ from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
 
 pytestmark = pytest.mark.timeout(150)
-POLICY = ServedPolicy(1, 3, token_of(3))
+POLICY = ServedPolicy(1, Version(3, token_of(3)))
 
 
 @pytest.fixture
@@ -35,7 +36,7 @@ def test_export_from_disk_refuses_lost_and_damaged_versions(tmp_path, exporter):
         (source,) = role.folder.weights.glob("step-3-*")
         asyncio.run(exporter.export(POLICY, out, {"reward": 0.5}))
         with pytest.raises(ExportError, match="no longer has the weights of step 2"):
-            asyncio.run(exporter.export(ServedPolicy(1, 2, token_of(2)), out))
+            asyncio.run(exporter.export(ServedPolicy(1, Version(2, token_of(2))), out))
         with open(source / "model.safetensors", "r+b") as file:
             file.seek(-4, os.SEEK_END)
             file.write(bytes(4))

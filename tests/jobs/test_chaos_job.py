@@ -49,7 +49,7 @@ def test_a_configured_fault_is_a_real_crash_that_happens_once(tmp_path) -> None:
         check_stop(job, stop)
         check_dark(job, dark)
         check_fail(job, fail)
-        assert [f.deed for f in load(job.folder.events)] == [
+        assert [f.action for f in load(job.folder.events)] == [
             "kill engine-1",
             "stop rollout for 3 s",
             "blackhole engine-0 for 1 s",

@@ -320,7 +320,7 @@ def test_the_report_proves_the_run_and_shows_both_groups_shares(done):
     for group in ("trainer-0", "trainer-1"):
         (line,) = [x for x in told[("--ledger",)].splitlines() if f"{group}: " in x]
         assert f" of {samples} samples (" in line and f"{STEPS} steps" in line
-    assert "accounts   hold" in told[("--ledger",)]
+    assert "audit      passed" in told[("--ledger",)]
 
 
 def test_the_status_page_showed_the_job_while_it_ran(done):

@@ -12,7 +12,7 @@ RANK = textwrap.dedent(
     """
     import ctypes, sys, pathlib, time
     from torchtitan_rl_ft.rpc.client import RoleUnreachable
-    from torchtitan_rl_ft.trainer import exits
+    from torchtitan_rl_ft.trainer.process import signals as exits
 
     asked = pathlib.Path(sys.argv[1])
     exits.ASK_AGAIN_S = 0.05
@@ -77,7 +77,7 @@ def test_sigint_ends_it_at_once(rank):
 BETWEEN = textwrap.dedent(
     """
     import os, signal, time
-    from torchtitan_rl_ft.trainer import exits
+    from torchtitan_rl_ft.trainer.process import signals as exits
 
     asked = []
     exits.SignalWatch(lambda: asked.append(1)).close()

@@ -41,9 +41,9 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.journal.views import view
 from torchtitan_rl_ft.reports.report import main_ledger
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.trainer import coverage
 from torchtitan_rl_ft.trainer.replica.group import Quorum, replica_name
-from torchtitan_rl_ft.trainer.shares import shares
+from torchtitan_rl_ft.trainer.step import coverage
+from torchtitan_rl_ft.trainer.step.commit import shares
 from torchtitan_rl_ft.version import Version
 
 FAULTY_ROUNDS = 70
@@ -376,17 +376,17 @@ class World:
         for rank, (group, answer) in enumerate(zip(quorum, answers, strict=True)):
             if answer is None or answer.decision is not Decision.GO:
                 claims.append(None)
-                total += coverage.abstain(SAMPLES, speaks=True)
+                total += coverage.abstain(len(total), leader=True)
                 continue
             state = group.state
-            claims.append(coverage.Claim(state.step, state.token, answer.batch.digest, SAMPLES))
+            claims.append(coverage.Claim(state, answer.batch.digest, SAMPLES))
             lengths = self.sealed[answer.batch.batch_id].lengths()
             total += coverage.fill(
                 claims[-1],
                 view(lengths, rank, len(quorum)),
                 rank=rank,
                 nonce=self.rng.getrandbits(32),
-                speaks=True,
+                leader=True,
                 nonfinite=False,
                 loss=0.0,
                 stats=None,

@@ -49,4 +49,4 @@ def test_accounts_of_a_run_that_is_mounted_for_reading(
         journal.commit(record(journal), reporter="a", metrics=None)
     subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
     assert cli.main(["report", "--ledger", str(run)]) == ExitCode.DONE
-    assert "accounts   hold" in capsys.readouterr().out
+    assert "audit      passed" in capsys.readouterr().out

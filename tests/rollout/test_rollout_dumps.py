@@ -25,6 +25,7 @@ from torchtitan_rl_ft.journal.dump_files import (
 )
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.journal.messages import Offer
 from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, SealedBatch, digest, next_token
 from torchtitan_rl_ft.journal.store import Journal
@@ -151,7 +152,7 @@ def test_a_damaged_dump_is_named(tmp_path):
     file = some_dump(tmp_path)
     whole = file.read_bytes()
     damaged = {
-        "is no whole dump": [whole[:100], whole[:-1], b"", b"\xff" * 64],
+        "is not a complete dump": [whole[:100], whole[:-1], b"", b"\xff" * 64],
         "is damaged": [whole.replace(np.float32(0.25).tobytes(), np.float32(0.5).tobytes())],
     }
     for said, contents in damaged.items():
@@ -336,12 +337,9 @@ class Trainers:
                     ref = (head.batch_id, head.digest)
                     whole = split(trained[-1], 1)
                     record = CommitRecord(tip.step + 1, *ref, tip.token, token, 1, 1, whole)
-                    assert self.ledger.committed(MEMBER, record, {})[2] == []
+                    assert self.ledger.committed(MEMBER, record, {}).duties == ()
                     state = Version(tip.step + 1, token)
-                    assert self.ledger.next_now(state.step, MEMBER.uuid) != {
-                        "status": "waiting",
-                        "duties": [PUBLISH],
-                    }
+                    assert self.ledger.next_now(state.step, MEMBER.uuid) != Offer((PUBLISH,))
                 await asyncio.sleep(0.01)
             running.result()
         return trained

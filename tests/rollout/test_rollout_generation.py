@@ -217,7 +217,7 @@ async def test_no_verdict(value):
 
 
 async def test_failing_rewards():
-    with pytest.raises(RewardFailed, match="no number"):
+    with pytest.raises(RewardFailed, match="not a number"):
         await rewards_of(judge_of(lambda p, r: "good", timeout_s=5.0))
     with pytest.raises(RewardFailed, match="ZeroDivisionError"):
         await rewards_of(judge_of(lambda p, r: 1 / 0, timeout_s=5.0))

@@ -414,7 +414,7 @@ async def test_asked_to_exit_it_starts_and_seals_nothing_and_journals_what_comes
         await settle()
         tip = host.journal.tip
         host.ledger.attach(MEMBER)
-        assert host.ledger.next_now(tip.step, MEMBER.uuid, tip.token)["status"] == "ready"
+        assert host.ledger.next_now(tip.step, MEMBER.uuid, tip.token).step == tip.step + 1
         serving.held = asyncio.Event()
         host.journal.drop_batch(host.journal.plan[2].batch_id, "to have some in flight")
         host.context.background.wake()

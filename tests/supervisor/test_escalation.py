@@ -20,10 +20,9 @@ from torchtitan_rl_ft.supervisor.escalation import (
     tables,
 )
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
+from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
-from torchtitan_rl_ft.trainer.inprocess import fault_of
-from torchtitan_rl_ft.trainer.refusals import TooManyRefusals
-from torchtitan_rl_ft.trainer.stepper import HealFailed, NumericStop
+from torchtitan_rl_ft.trainer.process.inprocess import fault_of
 
 DOCS = Path(__file__).parents[2] / "docs"
 TWO = RestartLimits(max_restarts=2, window_s=100.0)

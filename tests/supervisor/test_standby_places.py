@@ -123,10 +123,10 @@ def test_a_standby_that_dies_before_it_comes_leaves_no_place_borrowed(
     ("flags", "problem"),
     [
         (["--recovery.standby=spare", "--recovery.standby_groups=0"], "must be positive"),
-        (["--recovery.standby=spare", "--rollout.debug_mode=rollout_only"], "nobody trains"),
+        (["--recovery.standby=spare", "--rollout.debug_mode=rollout_only"], "runs no trainers"),
         (["--recovery.standby=spare", "--rollout.placement=colocated"], "colocated trainers"),
-        (["--recovery.standby=from_rollout", "--rollout.min_engines=2"], "is lent only while"),
-        (["--recovery.standby=from_rollout", "--rollout.debug_mode=train_only"], "no engines in"),
+        (["--recovery.standby=from_rollout", "--rollout.min_engines=2"], "needs more engines"),
+        (["--recovery.standby=from_rollout", "--rollout.debug_mode=train_only"], "no engines to"),
         (["--recovery.standby=spare"], None),
         (["--recovery.standby=from_rollout"], None),
     ],

@@ -23,7 +23,7 @@ POINTS = (
     "publish",
     "checkpoint",
 )
-"""The phases of a step, in the order of a step (trainer/stepper.py)."""
+"""The phases of a step, in the order of a step (trainer/loop.py)."""
 
 
 class EventTail:

@@ -166,7 +166,7 @@ def test_history_is_each_sample_once_through_kills_in_every_phase(struck, capsys
     assert cli.main(["report", "--ledger", str(run.run.path)]) == 0
     told = capsys.readouterr().out
     print(f"kills by phase: {dict(hits)}\n{told}")
-    assert "accounts   hold" in told
+    assert "audit      passed" in told
     report = LedgerReport.of(run.run.journal)
     trained = [c.batch_id for c in report.audit.history]
     assert trained == list(range(1, len(trained) + 1))

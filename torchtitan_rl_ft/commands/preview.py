@@ -16,6 +16,7 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.model_folder import preview_folder
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.models.hf_config import end_token_ids
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
@@ -29,7 +30,6 @@ from torchtitan_rl_ft.plugins.protocols import (
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
-from torchtitan_rl_ft.rollout.data_source import DatasetSource
 from torchtitan_rl_ft.rollout.settings import load_tokenizer
 
 Warn = Callable[[str], None]

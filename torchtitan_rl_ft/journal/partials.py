@@ -4,32 +4,19 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 import numpy as np
 
 from torchtitan_rl_ft.journal.tables import Tables
+from torchtitan_rl_ft.samples import SampleChunk
 
 _TOKENS, _LOGPROBS = np.dtype("<i4"), np.dtype("<f4")
-
-
-@dataclass(frozen=True)
-class Piece:
-    """A chunk of a sample. It replaces the tokens from `start` on. The lists have equal lengths."""
-
-    sample: int
-    start: int
-    output_ids: Sequence[int]
-    logprobs: Sequence[float]
-    versions: Sequence[int]
-    finish_reason: str | None = None
-    """Set to "stop" or "length" if this chunk ends the sample."""
 
 
 class Partials(Tables):
     """The chunks of a group are deleted when the group is accepted or dropped."""
 
-    def keep_partials(self, pieces: Mapping[int, Sequence[Piece]]) -> None:
+    def keep_partials(self, chunks: Mapping[int, Sequence[SampleChunk]]) -> None:
         """Append chunks, by group id, in one transaction. Skips groups that are not pending."""
         rows = [
             (
@@ -42,7 +29,7 @@ class Partials(Tables):
                 p.finish_reason,
                 group_id,
             )
-            for group_id, of_group in pieces.items()
+            for group_id, of_group in chunks.items()
             for p in of_group
         ]
         with self._db.write() as db:
@@ -53,7 +40,7 @@ class Partials(Tables):
                 rows,
             )
 
-    def partial(self, group_id: int) -> list[Piece]:
+    def partial(self, group_id: int) -> list[SampleChunk]:
         """The chunks of a group in order, up to the first damaged one."""
         found = []
         for sample, start, *blobs, finish_reason in self._db.all(
@@ -64,7 +51,7 @@ class Partials(Tables):
             lists = _decoded(*blobs)
             if lists is None:
                 break
-            found.append(Piece(sample, start, *lists, finish_reason))
+            found.append(SampleChunk(sample, start, *lists, finish_reason))
         return found
 
 

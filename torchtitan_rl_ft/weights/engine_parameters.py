@@ -10,9 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_rl_ft.models import families
 from torchtitan_rl_ft.models.architecture import is_redundant
 
-FAMILIES = frozenset({"llama", "mistral", "qwen2", "qwen3"})
+FAMILIES = frozenset({*families.FAMILIES, "mistral"})
 VOCABULARY_PADDING = 64
 VOCABULARY = ("model.embed_tokens.weight", "lm_head.weight")
 
