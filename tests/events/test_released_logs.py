@@ -1,0 +1,50 @@
+"""Logs that the release wrote keep the figures that the release derived from them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from released_figures import CASES, figures, recorded, unpack
+
+TEXT = {"cause", "reason", "outcome", "phase", "notes"}
+"""Keys whose values are sentences. Their wording may change."""
+
+
+@pytest.fixture(autouse=True)
+def no_sessions(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+def leaves(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    if path == ("report", "faults"):  # keyed by sentences
+        yield path, sum(value.values())
+    elif isinstance(value, dict):
+        for key in value.keys() - TEXT:
+            yield from leaves(value[key], (*path, key))
+    elif isinstance(value, list):
+        yield (*path, "length"), len(value)
+        for i, item in enumerate(value):
+            yield from leaves(item, (*path, i))
+    else:
+        yield path, value
+
+
+def close_to(value: float) -> Any:
+    return pytest.approx(value, rel=1e-9, abs=1e-7)
+
+
+def differences(old: Any, new: Any) -> dict[tuple[Any, ...], tuple[Any, Any]]:
+    """Figures of `old` that `new` lacks or changes. `new` may have more."""
+    found = dict(leaves(new))
+    return {
+        path: (value, found.get(path, "missing"))
+        for path, value in leaves(old)
+        if found.get(path, "missing") != (close_to(value) if isinstance(value, float) else value)
+    }
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_released_log_keeps_its_figures(case, tmp_path):
+    assert differences(recorded()[case], figures(unpack(case, tmp_path), settle_s=1.1)) == {}
