@@ -15,10 +15,12 @@ from benchmarks.live.arms import LOADS, Arm, config_hash
 from benchmarks.live.driver import DISCARDED, Ran, Restart
 from benchmarks.live.trace import TraceFault
 from benchmarks.report import transport_of
-from torchtitan_rl_ft.events.ettr import Ettr, measure
-from torchtitan_rl_ft.events.lives import lives
+from torchtitan_rl_ft.events.accounts import Ettr
+from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
+from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outage import PHASES, Outage
+from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -75,21 +77,31 @@ def figures(found: Ettr, field: str) -> dict[str, Any]:
 
 
 def rewound(events: Sequence[Event]) -> list[Event]:
-    """Where a life begins behind the tip of the one before, the steps between are superseded: their
-    commits do not count, nor the rollouts of their batches, which are rolled out again."""
+    """If a run segment resumes behind the last step of the one before, supersede the steps between.
+    Their commits do not count, nor do their rollouts, which are generated again."""
     found: list[Event] = []
-    for life in lives(events):
-        steps = [e.step for e in life.events if e.kind is Kind.COMMIT and e.step is not None]
+    for segment in _segments(events):
+        steps = [e.step for e in segment if e.kind is Kind.COMMIT and e.step is not None]
         if found and steps:
             to_step = steps[0] - 1
             tip = max((e.step or 0 for e in found if e.kind is Kind.COMMIT), default=0)
             found = [e for e in found if e.kind is not Kind.COMMIT or (e.step or 0) <= to_step]
-            found.append(life.events[0])
+            found.append(segment[0])
             if tip > to_step:
-                found.append(_supersede(life.events[0], tip, to_step))
-            found += life.events[1:]
+                found.append(_supersede(segment[0], tip, to_step))
+            found += segment[1:]
         else:
-            found += life.events
+            found += segment
+    return found
+
+
+def _segments(events: Sequence[Event]) -> list[list[Event]]:
+    """The events of each run segment, in clock order."""
+    found: list[list[Event]] = []
+    for event in in_order(decode_all(events), math.inf):
+        if not found or starts_segment(event):
+            found.append([])
+        found[-1].append(event.raw)
     return found
 
 
@@ -113,7 +125,7 @@ def restart_phases(
     events: Sequence[Event], restarts: Sequence[Restart]
 ) -> dict[str, list[dict[str, float]]]:
     """Of each restart of the whole job, in seconds. detect: from the injection until the exit was
-    seen; restart: until the new life rolls out, for which its trainers wait; reconnect: until its
+    seen; restart: until the new job rolls out, for which its trainers wait; reconnect: until its
     first batch is sealed; redo: until that is committed. Then catch_up: until what was committed
     before is, too."""
     found = []

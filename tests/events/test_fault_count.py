@@ -1,9 +1,10 @@
-"""A fault that is told twice is one."""
+"""A fault counts once, although its detection and the exit are separate events."""
 
 import pytest
+from run_events import typed
 
-from torchtitan_rl_ft.events.fault_count import FaultCount
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.processes import Processes
 
 KILLED = (Kind.EXIT, "fault", "trainer-0", "killed by SIGKILL")
 BROKEN = (Kind.FAULT, None, "engine-0", "a broken connection")
@@ -11,12 +12,14 @@ ENDED = (Kind.EXIT, "fault", "engine-0", "a broken connection")
 
 
 @pytest.mark.parametrize(
-    ("told", "faults"),
+    ("events", "faults"),
     [
         ([KILLED], 1),
         ([KILLED, KILLED], 2),
         ([BROKEN, ENDED], 1),
-        ([BROKEN, (Kind.EXIT, "fault", "engine-0", "exit code 1")], 2),
+        ([BROKEN, (Kind.EXIT, "fault", "engine-0", "killed by SIGKILL")], 1),
+        ([(Kind.FAULT, None, "engine-0", "not installed", 3), ENDED], 2),
+        ([BROKEN, (Kind.SPAWN, None, "engine-0", None), ENDED], 2),
         ([(Kind.FAULT, "wedged", "trainer-0", "no sign of life"), KILLED], 1),
         ([(Kind.FAULT, "wedged", "trainer-0", "no sign of life"), KILLED, KILLED], 2),
         (
@@ -30,6 +33,11 @@ ENDED = (Kind.EXIT, "fault", "engine-0", "a broken connection")
         ([(Kind.EXIT, "finished", "trainer-0", "exit code 0")], 0),
     ],
 )
-def test_how_many_faults_were_there(told, faults):
-    count = FaultCount()
-    assert sum(count.begins(*one) for one in told) == faults
+def test_how_many_faults_were_there(events, faults):
+    def event(kind, phase, subject, cause, version=None):
+        return typed(kind, phase=phase, cause=cause, version=version, data={"subject": subject})
+
+    processes = Processes()
+    for fields in events:
+        processes.add(event(*fields))
+    assert processes.faults == faults

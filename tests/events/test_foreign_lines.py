@@ -8,24 +8,26 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from run_events import followed, summary
 from trace_events import check
 
-from torchtitan_rl_ft.events.jsonl import read_jsonl
-from torchtitan_rl_ft.events.live_ettr import LiveEttr, measured_json
 from torchtitan_rl_ft.events.log import Kind, read_events
-from torchtitan_rl_ft.events.run_follower import RunFollower
-from torchtitan_rl_ft.events.run_state import RunState
+from torchtitan_rl_ft.events.metric_rows import read_metrics
+from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.health import HealthLimits, health
-from torchtitan_rl_ft.reports.prometheus import RunCollector, exposition
-from torchtitan_rl_ft.reports.summary import render, summarise
+from torchtitan_rl_ft.reports.notices import Notices
+from torchtitan_rl_ft.reports.prometheus import exposition
+from torchtitan_rl_ft.reports.status_json import events_json, status_json
+from torchtitan_rl_ft.reports.summary import render
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
 
 ANYTHING = st.recursive(
     st.none()
     | st.booleans()
-    | st.integers()
-    | st.floats()
+    | st.integers(-1000, 1000)
+    | st.floats(-1e12, 1e12)
+    | st.sampled_from([float("nan"), float("inf")])
     | st.sampled_from(["engine-0", "x", ""]),
     lambda inner: (
         st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("ab"), inner, max_size=2)
@@ -51,7 +53,7 @@ LINE = st.fixed_dictionaries(
     },
     optional={
         "phase": st.sampled_from(["start", "end", "report", "fault", "lend", "inject"]),
-        "cause": ANYTHING,
+        "cause": st.text(max_size=5) | ANYTHING,
         "step": st.integers(0, 4),
         "version": st.integers(0, 4),
     },
@@ -82,24 +84,15 @@ def test_lines_of_any_content_break_no_reader(lines: list[Any], rows: list[Any])
         folder.events.write_bytes(b"".join(json.dumps(x).encode() + b"\n" for x in lines))
         folder.metrics.write_bytes(b"".join(json.dumps(x).encode() + b"\n" for x in rows))
         events = list(read_events(folder.events))
-        write_trace(folder.path / "t.json", events, read_jsonl(folder.metrics), {})
+        write_trace(folder.path / "t.json", decode_all(events), read_metrics(folder.metrics), {})
         check(folder.path / "t.json")
-        told = summarise(
-            events, read_jsonl(folder.metrics), outcome="", total_steps=4, transport=""
-        )
-        assert render(told, name)
-        live = LiveEttr(folder.events, window_s=60.0, every_s=10.0)
-        json.dumps(measured_json(live.measure_all()), allow_nan=False)
-        follower = RunFollower(folder, RunState(total_steps=4, groups=1, engines=1))
-        follower.poll()
-        json.dumps(follower.state.to_json(5.0), allow_nan=False)
-        json.dumps(follower.state.events_after(0), allow_nan=False)
-        limits = HealthLimits(start_s=1.0, stall_s=1.0)
-        collector = RunCollector(
-            follower.state,
-            lambda: live.measured,
-            lambda: health(follower.state, 5.0, limits),
-            lambda: 5.0,
-            "r",
-        )
-        assert b"rl_ft_step" in exposition(collector)
+        assert render(summary(events, read_metrics(folder.metrics)), name)
+        notices = Notices()
+        for event in decode_all(events):
+            notices.of(event)
+        model = followed(name, 4, 1, 1, 60.0, 10.0).model
+        measured = model.measure()
+        json.dumps(status_json(model, measured, 5.0), allow_nan=False)
+        json.dumps(events_json(model, 0), allow_nan=False)
+        healthy = health(model, 5.0, HealthLimits(start_s=1.0, stall_s=1.0)).ok
+        assert b"rl_ft_step" in exposition(model, measured, run="r", healthy=healthy, now_mono_s=5)

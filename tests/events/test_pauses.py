@@ -1,20 +1,27 @@
-"""How long a pause usually is: in bounded memory, the same for who looks on and who looks back."""
+"""The usual length of a pause is known in bounded memory, live and in a report alike."""
 
 import pytest
 from run_events import Log
 
-from torchtitan_rl_ft.events.ettr import Accounts, measure
+from torchtitan_rl_ft.events.bounded import MAX_DURATIONS, Durations
+from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.pauses import Pauses
+from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.types import decode_all
 
 
-def test_of_a_hundred_pauses_95_are_usual():
-    assert Pauses().usual_s() is None
+def test_quantiles_of_durations():
     lengths = [0.1] * 90 + [0.5] * 5 + [3.0] * 5
-    found = Pauses().with_more(lengths[:50]).with_more(lengths[50:])
-    assert 0.5 <= found.usual_s() <= 0.5 * 1.01
-    assert Pauses().with_more([0.0]).usual_s() == pytest.approx(1e-6, rel=0.01)
-    assert found.with_more([3.0] * 1000).usual_s() == pytest.approx(3.0, rel=0.01)
+    found = Durations().plus(lengths[:50]).plus(lengths[50:])
+    assert (found.quantile(0.95), found.median(), found.count) == (0.5, 0.1, 100)
+    assert found.plus([3.0] * 1000).quantile(0.95) == 3.0
+    assert Durations().plus([1.0, 2.0]).median() == 1.5
+
+
+def test_many_durations_are_kept_to_one_percent():
+    found = Durations().plus(1 + n / (10 * MAX_DURATIONS) for n in range(10 * MAX_DURATIONS))
+    assert found.median() == pytest.approx(1.5, rel=0.01) and len(found._counts) < 100
+    assert found.total_s / found.count == pytest.approx(1.5, rel=1e-4)
 
 
 def steps(log, count, pause_s):
@@ -25,9 +32,8 @@ def steps(log, count, pause_s):
         log.now_s += pause_s
 
 
-def test_who_looks_on_charges_a_long_outage_as_who_looks_back():
-    """Steps get slower before an engine is lost: what a pause usually is is known of the whole run,
-    not of what was not summed up yet."""
+def test_a_live_model_charges_a_long_outage_like_a_report():
+    """Steps get slower before an engine is lost. The usual pause is that of the whole run."""
     log = Log(engines=2)
     log.start()
     steps(log, 400, 0.05)
@@ -38,11 +44,9 @@ def test_who_looks_on_charges_a_long_outage_as_who_looks_back():
     log.spawn("engine-1", by="serving")
     log.engine("engine-1", "serving", version=1)
     steps(log, 5, 0.05)
-    back, on = measure(log.events), Accounts()
-    for event in log.events:
+    back, on = measure(log.events), RunModel(Job(ettr_sample_s=20.0))
+    for event in decode_all(log.events):
         on.add(event)
-        if event.kind is Kind.COMMIT:
-            on.compact(40.0, least_s=10.0)
-    assert on.settled().ettr().paper.ratio == pytest.approx(back.paper.ratio, abs=0.005)
-    charged = {f.lost_s["engine"]["restart"] for f in (back.paper, on.settled().ettr().paper)}
+    assert on.measure().ettr.paper.ratio == pytest.approx(back.paper.ratio, abs=0.005)
+    charged = {f.lost_s["engine"]["restart"] for f in (back.paper, on.measure().ettr.paper)}
     assert max(charged) > 60 and max(charged) - min(charged) < 1

@@ -6,7 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from released_figures import CASES, figures, recorded, unpack
+from released_figures import CASES, figures, read_lines, recorded, unpack, write_lines
+
+from torchtitan_rl_ft.events.log import read_events
+from torchtitan_rl_ft.events.released_logs import upgrade
 
 TEXT = {"cause", "reason", "outcome", "phase", "notes"}
 """Keys whose values are sentences. Their wording may change."""
@@ -47,4 +50,19 @@ def differences(old: Any, new: Any) -> dict[tuple[Any, ...], tuple[Any, Any]]:
 
 @pytest.mark.parametrize("case", CASES)
 def test_a_released_log_keeps_its_figures(case, tmp_path):
-    assert differences(recorded()[case], figures(unpack(case, tmp_path), settle_s=1.1)) == {}
+    corrected = {}
+    if case == "no commit":  # the release's report listed these outages, but its status did not
+        corrected = {("status", "measured", "outages", "length"): (0, 4)}
+    assert differences(recorded()[case], figures(unpack(case, tmp_path))) == corrected
+
+
+def test_rewording_every_cause_changes_no_figure(tmp_path):
+    """The log gets the fields that emitters pass today, and a different sentence on every line."""
+    run = unpack("chaos", tmp_path)
+    lines = read_lines(run)
+    for n, (line, event) in enumerate(zip(lines, read_events(run / "events.jsonl"), strict=True)):
+        line["data"] = event.data | upgrade(event)
+        if "cause" in line:
+            line["cause"] = f"sentence {n}"
+    write_lines(run, lines)
+    assert differences(recorded()["chaos"], figures(run)) == {}

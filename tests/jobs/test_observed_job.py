@@ -10,6 +10,7 @@ from serving_role import fake_engine_program
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.types import decode
 from torchtitan_rl_ft.host.ports import free_port
 
 pytestmark = pytest.mark.timeout(240)
@@ -61,6 +62,11 @@ def test_each_role_exports_its_events_and_spans(observed):
     }
 
 
+def test_every_event_of_the_job_fits_its_type(observed):
+    job, _ = observed
+    assert [decode(event) for event in job.events()]
+
+
 def _ours(record) -> bool:
     return record.name.startswith("rl_ft.")
 
@@ -81,7 +87,7 @@ def test_tensorboard_and_wandb_hold_each_step_once(observed):
     assert [s for s, _ in rewards] == [s for s, _ in expected]
     assert [v for _, v in rewards] == pytest.approx([v for _, v in expected])
     assert len(list((job.folder.path / "wandb").glob("offline-run-*/run-*.wandb"))) == 1
-    assert not [e for e in job.events(Kind.WARN) if "lacks metrics" in str(e.cause)]
+    assert not [e for e in job.events(Kind.WARN) if "cannot write metrics" in str(e.cause)]
 
 
 def test_trainer_and_engine_are_profiled_in_these_steps(observed):

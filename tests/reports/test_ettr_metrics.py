@@ -1,10 +1,9 @@
 """The ETTR of a run that goes on, as its lines of metrics tell it."""
 
 import pytest
-from run_events import Log
+from run_events import Log, followed
 
 from torchtitan_rl_ft.events.ettr import measure, samples
-from torchtitan_rl_ft.events.live_ettr import LiveEttr
 from torchtitan_rl_ft.reports.ettr_metrics import KEYS, EttrMetrics
 
 
@@ -13,18 +12,17 @@ def write(path, events):
         f.writelines(e.to_line() for e in events)
 
 
-def told(metrics, live):
-    """The values of the look that a line has begun."""
+def told(metrics):
+    """The result of the measurement that a call starts."""
     metrics()
-    live._thread.join()
+    metrics._thread.join()
     return metrics()
 
 
 def test_lines_tell_what_a_report_would(tmp_path):
     path, now_s = tmp_path / "events.jsonl", 0.0
-    live = LiveEttr(path, window_s=40.0, every_s=20.0, clock_s=lambda: now_s)
-    metrics = EttrMetrics(live, 20.0, clock_s=lambda: now_s)
-    assert told(metrics, live) == dict.fromkeys(KEYS)
+    metrics = EttrMetrics(followed(tmp_path, 60, 2, 2, 40.0, 20.0), lambda: now_s)
+    assert told(metrics) == dict.fromkeys(KEYS)
     log, read = Log(groups=2, engines=2), 0
     log.start(startup_s=10.0)
     for i in range(60):
@@ -37,9 +35,9 @@ def test_lines_tell_what_a_report_would(tmp_path):
             with open(path, "ab") as f:
                 f.write(b"no line of this version\n")
             read, now_s = len(log.events), now_s + 100.0
-            told(metrics, live)
+            told(metrics)
             now_s += 100.0
-            found, expected = told(metrics, live), samples(log.events, 40.0, 20.0)[-1]
+            found, expected = told(metrics), samples(log.events, 40.0, 20.0)[-1]
             values = (expected.strict, expected.paper)
             assert (found["ettr/strict"], found["ettr/paper"]) == pytest.approx(values, abs=1e-5)
             windows = (expected.strict_window, expected.paper_window)
@@ -52,10 +50,34 @@ def test_lines_tell_what_a_report_would(tmp_path):
             assert found["degraded"] == 0
 
 
-def test_between_two_looks_a_line_costs_nothing(tmp_path):
-    live = LiveEttr(tmp_path / "none.jsonl", window_s=40.0, every_s=20.0)
-    metrics = EttrMetrics(live, 20.0, clock_s=lambda: 5.0)
+def test_between_two_measurements_a_call_starts_nothing(tmp_path):
+    metrics = EttrMetrics(followed(tmp_path), lambda: 5.0)
     metrics()
-    first = live._thread
+    first = metrics._thread
     metrics()
-    assert live._thread is first
+    assert metrics._thread is first
+
+
+def test_a_log_that_is_unreadable_for_a_moment_is_measured_later(tmp_path):
+    now_s, path = 0.0, tmp_path / "events.jsonl"
+    metrics = EttrMetrics(followed(tmp_path), lambda: now_s)
+    path.mkdir()
+    assert told(metrics) == dict.fromkeys(KEYS)
+    path.rmdir()
+    log = Log()
+    log.start()
+    log.rollout(2.0)
+    log.train(3.0)
+    write(path, log.events)
+    now_s = 1000.0
+    assert told(metrics)["ettr/strict"] > 0
+
+
+def test_a_bug_in_the_measurement_is_logged_once(tmp_path, monkeypatch, caplog):
+    now_s, follower = 0.0, followed(tmp_path)
+    monkeypatch.setattr(follower.model, "measure", lambda: 1 / 0)
+    metrics = EttrMetrics(follower, lambda: now_s)
+    told(metrics)
+    now_s = 1000.0
+    assert told(metrics) == dict.fromkeys(KEYS)
+    assert caplog.text.count("cannot measure ETTR") == 1

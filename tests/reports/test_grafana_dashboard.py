@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from grafana_dashboard import DASHBOARD, metric_names, queries
+from prometheus_client.parser import text_string_to_metric_families
+from run_events import followed
 
-from torchtitan_rl_ft.events.live_ettr import LiveEttr
 from torchtitan_rl_ft.events.log import EventLog, Kind
-from torchtitan_rl_ft.events.run_follower import RunFollower
-from torchtitan_rl_ft.events.run_state import RunState
-from torchtitan_rl_ft.reports.health import HealthLimits, health
 from torchtitan_rl_ft.reports.metric_names import exported_name
-from torchtitan_rl_ft.reports.prometheus import RunCollector
+from torchtitan_rl_ft.reports.prometheus import exposition
 from torchtitan_rl_ft.run_folder import RunFolder
 
 OF_METRICS_JSONL = (
@@ -49,13 +47,9 @@ def own_names(tmp_path) -> set[str]:
         log = EventLog(folder.events, run="r", role=role, name=role)
         log.emit(kind, **fields)
         log.close()
-    state = RunState(8, 1, 1)
-    RunFollower(folder, state).poll()
-    measured = LiveEttr(folder.events, window_s=60.0, every_s=1.0).measure_all()
-    now_s = state.last_mono_s
-    verdict = health(state, now_s, HealthLimits(1.0, 1.0))
-    collector = RunCollector(state, lambda: measured, lambda: verdict, lambda: now_s, "run")
-    return {sample.name for metric in collector.collect() for sample in metric.samples}
+    model = followed(tmp_path, 8).model
+    text = exposition(model, model.measure(), run="run", healthy=True, now_mono_s=0.0).decode()
+    return {s.name for family in text_string_to_metric_families(text) for s in family.samples}
 
 
 def test_every_query_is_about_a_metric_that_there_is(tmp_path):

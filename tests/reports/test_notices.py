@@ -1,16 +1,19 @@
-"""What the console says of faults: who, how, what it said last; once, then how often."""
+"""What the console says of faults: who, how, what last output; once, then how often."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from run_events import typed
+
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.types import TypedEvent
 from torchtitan_rl_ft.reports.notices import Notices, notice
 
 
-def event(kind: Kind, name: str = "serving", **fields: Any) -> dict[str, Any]:
+def event(kind: Kind, name: str = "serving", **fields: Any) -> TypedEvent:
     known = {k: fields.pop(k) for k in ("phase", "cause", "step") if k in fields}
-    return {"kind": str(kind), "name": name, "data": fields, **known}
+    return typed(kind, name, data=fields, **known)
 
 
 def test_a_death_line_has_code_pid_uptime_and_last_words() -> None:
@@ -28,11 +31,12 @@ def test_a_death_line_has_code_pid_uptime_and_last_words() -> None:
     )
     assert notice(died) == (
         "trainer-1 ended: killed by SIGKILL (process 77, up 13.2 s, log: "
-        "logs/trainer-1/attempt_1.log); it said last: step 3 | out of memory"
+        "logs/trainer-1/attempt_1.log); last output: step 3 | out of memory"
     )
-    died["cause"], died["data"] = "no answer", {"subject": "engine-0", "pid": 5, "returncode": 3}
+    silent = {"phase": "fault", "cause": "no answer", "subject": "engine-0"}
+    died = event(Kind.EXIT, **silent, pid=5, returncode=3)
     assert notice(died) == "engine-0 ended: no answer (exit code 3) (process 5, log: ?)"
-    died["data"] = {"subject": "engine-0", "signal": 11}
+    died = event(Kind.EXIT, **silent, signal=11)
     assert str(notice(died)).startswith("engine-0 ended: no answer (signal 11)")
 
 
@@ -43,9 +47,9 @@ def test_a_refused_commit_is_one_line_with_replica_and_first_cause() -> None:
         for name in ("trainer-0", "trainer-2", "trainer-3")
     ]
     lines = [text for e in refused for text in told.of(e)]
-    assert lines == ["step 7 refused, seen by trainer-0: trainer-1: Connection reset"]
+    assert lines == ["step 7 refused by trainer-0 after losing trainer-1: Connection reset"]
     gone = [event(Kind.QUORUM, f"trainer-{g}", step=7, left=["trainer-1"]) for g in (0, 2, 3)]
-    assert [t for e in gone for t in told.of(e)] == ["step 7 goes on without trainer-1"]
+    assert [t for e in gone for t in told.of(e)] == ["step 7 continues without trainer-1"]
     assert told.of(event(Kind.QUORUM, "trainer-0", step=8)) == []
     counts = told.of(event(Kind.COMMIT, "rollout", step=7))
     assert len(counts) == 2 and all(c.startswith("(2 more like: step 7") for c in counts)
@@ -62,7 +66,7 @@ def test_an_engine_that_is_dead_for_a_minute_says_one_line_per_change() -> None:
     assert len(lines) == 2
     lines += told.of(event(Kind.RESTART, subject="serving", attempt=2))
     assert lines[2].startswith("(59 more like: warning: serving: no generation for 0 s")
-    assert lines[3:] == ["serving is started again, attempt 2"]
+    assert lines[3:] == ["restarting serving, attempt 2"]
     assert told.end() == [
         "(59 more like: warning: rollout: no generation for 0 s: no engine serves)"
     ]

@@ -10,10 +10,8 @@ from types import SimpleNamespace
 import pytest
 from otlp_receiver import OtlpReceiver
 
-from torchtitan_rl_ft.events.log import EventList, EventLog, Kind, read_events
-from torchtitan_rl_ft.reports import exporter as exporter_module
-from torchtitan_rl_ft.reports import otel
-from torchtitan_rl_ft.reports.exporter import Exporter, NotTaken
+from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
+from torchtitan_rl_ft.reports import otel, otlp
 
 TOKEN = "the-secret-of-the-run"
 
@@ -29,13 +27,13 @@ def wait_for(condition, what):
         time.sleep(0.01)
 
 
-AT_THE_END_S = exporter_module.CLOSE_TIMEOUT_S
+AT_THE_END_S = otlp.CLOSE_TIMEOUT_S
 
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
-    """The side thread imports OpenTelemetry first, which takes a busy machine its time."""
-    monkeypatch.setattr(exporter_module, "CLOSE_TIMEOUT_S", 40.0)
+    """A busy machine can need longer than a second to flush."""
+    monkeypatch.setattr(otlp, "CLOSE_TIMEOUT_S", 40.0)
 
 
 @pytest.fixture
@@ -110,7 +108,7 @@ def test_spans_of_all_roles_for_a_step_meet_in_its_trace(start, receiver):
 
 def test_metrics_are_gauges_at_the_time_of_their_commit(tmp_path, receiver):
     path = tmp_path / "metrics.jsonl"
-    path.write_text(json.dumps({"step": 1, "loss": 9.0}) + "\n")  # of an earlier life
+    path.write_text(json.dumps({"step": 1, "loss": 9.0}) + "\n")  # of an earlier run segment
     log = EventLog(tmp_path / "events.jsonl", run="run-1", role="rollout", name="rollout")
     otel.export_events(log, settings(receiver.endpoint), TOKEN, metrics=path)
     log.emit(Kind.COMMIT, step=2)
@@ -147,8 +145,7 @@ def test_torchft_streams_reach_the_same_endpoint(start, receiver):
     finally:
         for name in otel.TORCHFT_STREAMS:
             stream = logging.getLogger(name)
-            for handler in [h for h in stream.handlers if isinstance(h, otel._Forward)]:
-                stream.removeHandler(handler)
+            stream.removeHandler(exporter.log_handler)
             stream.propagate = True
             stream.setLevel(logging.NOTSET)
     log.close()
@@ -229,29 +226,29 @@ def failing(receiver):
 def test_a_receiver_that_fails_costs_one_warning(
     kind, start, request, tmp_path, monkeypatch, capfd
 ):
-    monkeypatch.setattr(otel, "REQUEST_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(exporter_module, "QUEUE_LIMIT", 50)
+    monkeypatch.setattr(otlp, "REQUEST_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(otlp, "CLOSE_TIMEOUT_S", AT_THE_END_S)
+    monkeypatch.setattr(otlp, "MAX_QUEUED", 512)
     endpoint = request.getfixturevalue(kind)
-    log, exporter = start(endpoint)
+    log, _ = start(endpoint)
     log.emit(Kind.READY, url="http://127.0.0.1:1")
-    wait_for(lambda: exporter._failures, "a failure")
+    wait_for(lambda: warnings_in(tmp_path), "a failure")
     began_s = time.monotonic()
-    for group in range(1000):
+    for group in range(3000):  # more than the queues hold
         log.emit(Kind.ACCEPT, group=group)
-    told_s = time.monotonic() - began_s
-    wait_for(lambda: exporter._failures > 1, "another failure")
-    began_s = time.monotonic()
     log.close()
-    assert time.monotonic() - began_s < 10  # no retries at the end of a role
-    warnings = [e for e in read_events(tmp_path / "events.jsonl") if e.kind is Kind.WARN]
-    assert len(warnings) == 1 and endpoint in warnings[0].cause, warnings
-    assert len(warnings[0].cause) < 250 and "object at" not in warnings[0].cause, warnings
-    assert told_s < 5 and exporter.dropped > 800
+    assert time.monotonic() - began_s < 10
+    [warning] = warnings_in(tmp_path)
+    assert endpoint in warning and len(warning) < 250 and "object at" not in warning, warning
     assert capfd.readouterr() == ("", ""), "lines of the exporter itself"
 
 
+def warnings_in(folder):
+    return [e.cause for e in read_events(folder / "events.jsonl") if e.kind is Kind.WARN]
+
+
 def test_the_end_of_a_role_waits_for_a_slow_receiver_a_moment(start, receiver, monkeypatch):
-    monkeypatch.setattr(exporter_module, "CLOSE_TIMEOUT_S", AT_THE_END_S)
+    monkeypatch.setattr(otlp, "CLOSE_TIMEOUT_S", AT_THE_END_S)
     receiver.delay_s = 30
     log, _ = start(receiver.endpoint)
     log.emit(Kind.READY)
@@ -260,99 +257,65 @@ def test_the_end_of_a_role_waits_for_a_slow_receiver_a_moment(start, receiver, m
     assert 0.5 < time.monotonic() - began_s < 15  # the receiver takes 30
 
 
-def test_what_waited_for_a_receiver_reaches_it_once(start, receiver):
+def test_the_export_resumes_when_the_receiver_is_back(start, receiver, tmp_path):
+    receiver.status = 500
+    log, _ = start(receiver.endpoint)
+    log.emit(Kind.READY)
+    wait_for(lambda: warnings_in(tmp_path), "a failure")
+    receiver.status = 200
+    log.emit(Kind.STOP)
+    wait_for(lambda: any(r.name == "rl_ft.stop" for r in receiver.logs), "the next record")
+    assert len(warnings_in(tmp_path)) == 1
+
+
+def test_a_short_outage_of_the_receiver_loses_and_repeats_nothing(start, receiver):
     receiver.status = 503
-    log, exporter = start(receiver.endpoint)
+    log, _ = start(receiver.endpoint)
     for group in range(3):
-        log.emit(Kind.ACCEPT, group=group)
-    wait_for(lambda: exporter._failures, "a failure")
+        log.emit(Kind.ISSUE, first=group, last=group)
+    wait_for(lambda: receiver.requests, "a request")
     receiver.status = 200
     wait_for(lambda: len(receiver.logs) >= 3, "the records")
     log.close()
-    assert [r.attributes["group"] for r in receiver.logs if "group" in r.attributes] == [0, 1, 2]
-    assert sum(r.name == "rl_ft.warn" for r in receiver.logs) == 1
+    assert [r.attributes["first"] for r in receiver.logs] == [0, 1, 2]
 
 
-def test_what_the_receiver_will_never_take_is_dropped(tmp_path):
-    sent, events = [], EventList()
-
-    class Picky:
-        def send(self, sort, items):
-            sent.append(items)
-            return NotTaken("400", final=True) if len(sent) == 1 else None
-
-    exporter = Exporter(events, Picky, receiver="it", interval_s=0.01)
-    exporter.start()
-    log = EventLog(tmp_path / "events.jsonl", run="r", role="serving", name="serving")
-    log.listen(exporter)
-    log.emit(Kind.READY)
-    wait_for(lambda: exporter.dropped == 1, "the drop")
-    log.emit(Kind.STOP)
-    wait_for(lambda: len(sent) == 2, "the next one")
-    log.close()
-    assert [item.kind for item in sent[1]] == [Kind.STOP]
-    assert len(events.events) == 1
-
-
-def test_a_receiver_of_traces_alone_gets_them(start, receiver):
-    """It knows no other route: Jaeger is one."""
+def test_a_receiver_of_traces_alone_gets_them(start, receiver, tmp_path):
+    """Jaeger is one."""
     receiver.routes = ("/v1/traces",)
-    log, exporter = start(receiver.endpoint)
+    log, _ = start(receiver.endpoint)
     log.emit(Kind.COMMIT, step=1)
-    wait_for(lambda: exporter.dropped, "a refusal")
+    wait_for(lambda: warnings_in(tmp_path), "a refusal")
     log.emit(Kind.COMMIT, step=2)
     log.close()
     assert [s.attributes["step"] for s in receiver.spans] == [1, 2]
-    assert receiver.logs == [] and not exporter._failures
+    assert receiver.logs == []
 
 
-def test_what_cannot_be_exported_is_dropped_and_holds_up_nothing(tmp_path):
-    """Whatever a library raises, what comes later is sent."""
-    sent, events = [], EventList()
-
-    class Broken:
-        def send(self, sort, items):
-            sent.append((sort, items))
-            if len(sent) == 1:
-                raise KeyError("of a library")
-
-    exporter = Exporter(events, Broken, receiver="it", interval_s=0.01)
-    exporter.start()
-    log = EventLog(tmp_path / "events.jsonl", run="r", role="rollout", name="rollout")
-    log.listen(exporter)
-    log.emit(Kind.COMMIT, step=1)
-    wait_for(lambda: exporter.dropped == 1, "the drop")
+def test_an_error_in_the_export_is_one_warning(start, receiver, tmp_path, monkeypatch):
+    log, _ = start(receiver.endpoint)
+    with monkeypatch.context() as broken:
+        broken.setattr(otlp, "LogRecord", lambda **fields: 1 / 0)
+        log.emit(Kind.COMMIT, step=1)
+        log.emit(Kind.COMMIT, step=2)
     log.emit(Kind.STOP)
     log.close()
-    assert [sort for sort, _ in sent].count("traces") == 1
-    assert [i.kind for sort, items in sent[1:] if sort == "logs" for i in items] == [Kind.STOP]
-    assert len(events.events) == 1 and "KeyError" in events.events[0]["cause"]
+    [warning] = warnings_in(tmp_path)
+    assert "ZeroDivisionError" in warning and [r.name for r in receiver.logs] == ["rl_ft.stop"]
 
 
 def test_values_that_opentelemetry_does_not_know_are_told_as_text(start, receiver):
-    log, exporter = start(receiver.endpoint)
+    log, _ = start(receiver.endpoint)
     log.emit(Kind.WARN, cause="no file \udcff.py", seed=2**70, small=-(2**63), ok=True)
     log.close()
     [warn] = receiver.logs
     assert warn.attributes["seed"] == str(2**70) and warn.attributes["small"] == -(2**63)
-    assert warn.attributes["cause"] == "no file ?.py" and exporter.dropped == 0
+    assert warn.attributes["cause"] == "no file ?.py"
 
 
-def test_records_for_which_no_request_was_made_are_not_tried_again():
-    told = otel._Complaints()
-    told.handle(logging.makeLogRecord({"msg": "Dropping log batch: %d bytes", "args": (7,)}))
-    assert told.not_taken().final
-    told.handle(logging.makeLogRecord({"msg": "Transient error %s encountered", "args": ("x",)}))
-    assert not told.not_taken().final
-
-
-def test_whatever_breaks_the_export_is_one_warning(tmp_path):
-    log = EventLog(tmp_path / "events.jsonl", run="r", role="rollout", name="rollout")
-    exporter = Exporter(log, lambda: 1 / 0, receiver="it", interval_s=0.01)
-    log.listen(exporter)
-    exporter.start()
-    wait_for(lambda: list(read_events(tmp_path / "events.jsonl")), "no warning")
+def test_an_export_that_cannot_start_is_one_warning(start, receiver, tmp_path, monkeypatch):
+    monkeypatch.setattr(otlp, "BatchSpanProcessor", lambda *arguments: 1 / 0)
+    log, exporter = start(receiver.endpoint)
     log.emit(Kind.STOP)
-    log.close()
-    warning, _ = read_events(tmp_path / "events.jsonl")
-    assert "ZeroDivisionError" in warning.cause and "The run goes on; nothing more" in warning.cause
+    [warning] = warnings_in(tmp_path)
+    assert exporter is None and "ZeroDivisionError" in warning

@@ -37,7 +37,7 @@ def report(capsys: pytest.CaptureFixture[str], *argv: str) -> str:
 
 def test_a_crashed_run(run: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
     out = report(capsys, str(run.path))
-    assert "outcome    ended without a word: its supervisor was killed" in out
+    assert "outcome    no final status: the supervisor was killed" in out
     assert "steps      2 of 100" in out
     assert "reward     0.500 -> 0.500" in out
     assert not (run.path / "journal").exists()  # reading makes nothing
@@ -60,7 +60,9 @@ def test_a_log_with_torn_and_foreign_lines_and_a_clock_that_was_set(
 ) -> None:
     events = EventLog(run.events, run="run", role="trainer", name="trainer-0")
     for kind in Kind:  # as a version might write it that has other data
-        events.emit(kind, phase="report", subject="trainer-0", fault="new", path=7, groups="all")
+        events.emit(
+            kind, phase="report", subject="trainer-0", fault="new", path=7, groups="all", step=2
+        )
     events.close()
     last = run.events.read_bytes().splitlines()[-1]
     line = json.loads(last)
@@ -75,9 +77,9 @@ def test_a_log_with_torn_and_foreign_lines_and_a_clock_that_was_set(
     with open(run.events, "ab") as f:
         f.writelines(json.dumps(s).encode() + b"\n" for s in strange)
         f.write(last[:40] + b"\n" + last[:30])
-    out = report(capsys, str(run.path))
-    assert "note       6 lines of the events are torn or of another version" in out
-    assert "the wall clock was set by -3600.0 s" in out
+    out = report(capsys, str(run.path))  # SEAL, DROP and DUMP do not fit their types either
+    assert "note       skipped 9 lines of events.jsonl" in out
+    assert "the wall clock jumped by -3600.0 s" in out
     found = json.loads(report(capsys, str(run.path), "--json"))
     assert len(found["notes"]) == 2 and found["ettr"]["steps"] == 2
     assert found["ettr"]["strict"]["ratio"] == 0.0

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from run_events import outages
 from trace_events import Invalid, check, load
 
 from torchtitan_rl_ft.cli import main
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
-from torchtitan_rl_ft.events.outages import outages
+from torchtitan_rl_ft.events.types import TypedEvent, decode_all
 from torchtitan_rl_ft.reports import sample_trace
 from torchtitan_rl_ft.reports.trace import TraceReport, write_trace
 
@@ -68,7 +69,7 @@ class History:
         return self.later(0.2).tell("rollout", Kind.COMMIT, step=step, batch=batch)
 
     def write(self, path: Path, metrics: Iterable[dict[str, Any]] = ()) -> TraceReport:
-        return write_trace(path, self.events, metrics, {"run": "r"})
+        return write_trace(path, decode_all(self.events), metrics, {"run": "r"})
 
 
 def traced(end_s: float, samples: int = 2, **over: Any) -> dict[str, Any]:
@@ -131,7 +132,7 @@ def test_lives_and_superseded_steps_are_marked(path: Path) -> None:
     assert "train again" in named(path, "b")
     assert any("trained again" in name for name in named(path, "i"))
     ends = [e["args"] for e in load(path)["traceEvents"] if e["ph"] == "E" and "args" in e]
-    assert {"outcome": "its supervisor was killed"} in ends
+    assert {"outcome": "the supervisor was killed"} in ends
 
 
 def test_a_wall_clock_that_is_set_moves_nothing(path: Path) -> None:
@@ -142,7 +143,7 @@ def test_a_wall_clock_that_is_set_moves_nothing(path: Path) -> None:
     steps = [e for e in load(path)["traceEvents"] if e["ph"] == "X" and "step" in e["name"]]
     assert report.wall_jumps == 1 and report.clocks == 1
     assert steps[-1]["ts"] + steps[-1]["dur"] < 2e6
-    assert any("the wall clock was set by -7200" in name for name in named(path, "i"))
+    assert any("the wall clock jumped by -7200" in name for name in named(path, "i"))
 
 
 def test_a_monotonic_clock_that_begins_anew_goes_on_by_the_wall_clock(path: Path) -> None:
@@ -222,7 +223,7 @@ def test_an_outage_tells_what_the_report_tells(path: Path) -> None:
 def test_of_steps_that_were_trained_only_the_last_groups_are_remembered(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sample_trace, "MOST_TRAINED", 4)
+    monkeypatch.setattr(sample_trace, "MAX_TRAINED", 4)
     history = History().start()
     for step in range(1, 5):
         history.step(step, step, [2 * step, 2 * step + 1], samples=1)
@@ -274,7 +275,7 @@ def test_the_command_tells_of_torn_lines(tmp_path: Path, capsys: Any) -> None:
     (tmp_path / "events.jsonl").write_bytes(b"".join(torn))
     assert main(["report", str(tmp_path), "--trace"]) == 0
     said = capsys.readouterr().out
-    assert "2 lines of events.jsonl are torn" in said and "3 samples" in said
+    assert "skipped 2 lines of events.jsonl" in said and "3 samples" in said
     assert check(tmp_path / "trace.json.gz")["X"] >= 3
     assert main(["report", str(tmp_path), "--json", "--trace", str(tmp_path / "t.json")]) == 0
     told = json.loads(capsys.readouterr().out)
@@ -318,25 +319,25 @@ def test_100k_samples_take_seconds_and_little_memory(tmp_path: Path) -> None:
     """Memory is that of the groups which are not trained yet, not of the run."""
     import tracemalloc
 
-    def lives(steps: int) -> Iterator[Event]:
+    def events(steps: int) -> Iterator[TypedEvent]:
         history = History().start()
         for step in range(1, steps + 1):
             first = 100 * step
             history.step(step, step, list(range(first, first + 63)), samples=16)
-            yield from history.events
+            yield from decode_all(history.events)
             history.events.clear()
 
     steps = 10  # 10k samples here; benchmarks/run_trace.py has the rest
     start_s = time.process_time()
-    report = write_trace(tmp_path / "t.json.gz", lives(steps), [], {})
+    report = write_trace(tmp_path / "t.json.gz", events(steps), [], {})
     took_s = time.process_time() - start_s
     assert report.samples == steps * 63 * 16
     assert took_s < 20
     tracemalloc.start()
-    write_trace(tmp_path / "t.json.gz", lives(2), [], {})
+    write_trace(tmp_path / "t.json.gz", events(2), [], {})
     small = tracemalloc.get_traced_memory()[1]
     tracemalloc.reset_peak()
-    write_trace(tmp_path / "t.json.gz", lives(8), [], {})
+    write_trace(tmp_path / "t.json.gz", events(8), [], {})
     large = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert large < small + 4e6

@@ -13,8 +13,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from config_jobs import GOOD, job
 from prometheus_client.parser import text_string_to_metric_families
 
+from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
-from torchtitan_rl_ft.events.run_follower import RunFollower
 from torchtitan_rl_ft.reports import status_page
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.status_page import is_loopback, page, page_of, served
@@ -166,7 +166,7 @@ async def test_metrics_of_a_run(client, log, resolved):
     log.emit(Kind.RESTART, subject="trainer-0", cause="killed")
     log.emit(Kind.SPAWN, subject="engine-0", pid=2)
     log.emit(Kind.TRANSITION, subject="engine-0", old="installing", new="serving", version=4)
-    log.emit(Kind.DROP, cause='odd "reason"\\: 5', group=1)
+    log.emit(Kind.DROP, drop_kind='odd "reason"\\', group=1)
     log.emit(Kind.COMMIT, step=3)
     row = {"step": 3, "reward/mean": 0.5, "time/step_s": 1.5, "ettr/strict": 0.1, "name": "x"}
     resolved.run_folder.metrics.write_text(json.dumps(row) + "\n")
@@ -210,7 +210,7 @@ async def test_a_port_in_use_is_one_warning_and_another_one(tmp_path, told):
             assert url is not None and not url.endswith(f":{port}")
     (event,) = told.events
     assert event["kind"] == Kind.WARN
-    assert f"port {port} of loopback" in event["cause"] and url in event["cause"]
+    assert f"status port {port}" in event["cause"] and url in event["cause"]
 
 
 async def test_those_who_leave_connections_open_take_a_bounded_number(resolved, told, monkeypatch):

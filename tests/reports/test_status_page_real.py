@@ -19,10 +19,9 @@ import pytest
 from grafana_dashboard import as_asked, queries
 from told_run import MEMBERS, NASTY, STEPS, ToldRun
 
-from torchtitan_rl_ft.events.live_ettr import LiveEttr
+from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import EventList, Kind
-from torchtitan_rl_ft.events.run_follower import RunFollower
-from torchtitan_rl_ft.events.run_state import RunState
+from torchtitan_rl_ft.events.model import Job, RunModel
 from torchtitan_rl_ft.reports.health import HealthLimits
 from torchtitan_rl_ft.reports.status_page import StatusPage
 from torchtitan_rl_ft.rpc import server
@@ -74,10 +73,8 @@ class Served:
 
     async def _serve(self) -> None:
         folder = self.run.folder
-        follower = RunFollower(folder, RunState(2 * STEPS, 2, 2))
-        live = LiveEttr(folder.events, window_s=30.0, every_s=2.0)
-        limits = HealthLimits(600.0, 600.0)
-        page = StatusPage(follower, live, limits, self.problems, ettr_window_s=30.0)
+        follower = RunFollower(folder, RunModel(Job(2 * STEPS, 2, 2, 30.0, 2.0)))
+        page = StatusPage(follower, HealthLimits(600.0, 600.0), self.problems)
         self.url, runner = await server.start(page.app(), port=self._port, grace_s=0.1)
         self._loop = asyncio.get_running_loop()
         self._ready.set()
@@ -113,7 +110,7 @@ async def test_sample_answers_are_shown_as_text(served, devtools):
         cells = await tab.wait(
             "[...document.querySelectorAll('#answers td')].map(c => c.textContent)"
         )
-        assert cells == [markup, markup, '["a"]', "unjudged"]
+        assert cells == [markup, markup, '["a"]', "unscored"]
         assert await tab.run("document.querySelectorAll('#answers td *').length") == 0
         assert tab.problems == []
 
@@ -203,7 +200,7 @@ async def test_it_says_when_the_supervisor_is_gone_and_is_back(served, devtools)
         try:
             await tab.wait("document.body.classList.contains('gone')")
             told = await tab.run("document.getElementById('notice').innerText")
-            assert "The supervisor does not answer since" in told
+            assert "The supervisor has not answered since" in told
             assert await tab.run("document.getElementById('health').textContent") == "gone"
             assert "trainer-1" in await tab.run("document.getElementById('roles').innerText")
         finally:

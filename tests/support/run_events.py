@@ -1,8 +1,40 @@
 """Events of jobs that never ran, with times that can be added up by hand."""
 
+import math
+
+from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import Event, Kind
+from torchtitan_rl_ft.events.model import Job, RunModel, fold
+from torchtitan_rl_ft.events.order import in_order
+from torchtitan_rl_ft.events.types import decode, decode_all
+from torchtitan_rl_ft.reports.summary import summarise
+from torchtitan_rl_ft.run_folder import RunFolder
 
 START_S = 1000.0
+
+
+def typed(kind, name="supervisor", at_s=0.0, *, pid=1, **fields):
+    """One decoded event. `fields` are those of `Event`."""
+    writer = {"run": "r", "role": name.partition("-")[0], "name": name, "attempt": 1, "pid": pid}
+    return decode(Event(wall_s=1e9 + at_s, mono_s=at_s, kind=kind, **writer, **fields))
+
+
+def outages(events):
+    return fold(events).outages.all()
+
+
+def summary(events, rows=(), *, total_steps=0, outcome="", transport=""):
+    model = RunModel(Job(total_steps), detail_s=math.inf)
+    for event in in_order(decode_all(events)):
+        model.add(event)
+    return summarise(model, rows, outcome=outcome, transport=transport)
+
+
+def followed(folder, *job, **more):
+    """A follower that has read the folder. The other arguments are those of `Job`."""
+    follower = RunFollower(RunFolder(folder), RunModel(Job(*job, **more)))
+    follower.poll()
+    return follower
 
 
 class Log:

@@ -1,4 +1,4 @@
-"""What `torchtitan status` tells of a job and its session, and what `torchtitan stop` does."""
+"""`torchtitan status` and `torchtitan stop`, for a job and its serving session."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.json_text import text_of
-from torchtitan_rl_ft.events.live_ettr import LiveEttr, Measured, measured_json
 from torchtitan_rl_ft.events.metric_rows import read_metrics
-from torchtitan_rl_ft.events.run_state import RunState
+from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.reports.following import follower_of
-from torchtitan_rl_ft.reports.report import SUPERVISOR
-from torchtitan_rl_ft.reports.status_text import member_text, run_rows
+from torchtitan_rl_ft.reports.report import SUPERVISOR, is_running
+from torchtitan_rl_ft.reports.status_json import status_json
+from torchtitan_rl_ft.reports.status_text import process_text, run_rows
 from torchtitan_rl_ft.roles.session import client_of, end_session
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
@@ -36,7 +36,7 @@ from torchtitan_rl_ft.session_folder import (
 
 ANSWER_TIMEOUT_S = 5.0
 CLEANUP_TIMEOUT_S = 60.0
-"""Of a session whose job's configuration is not known."""
+"""For a session whose job configuration is unknown."""
 HURRY_S = 10.0
 
 INSPECTOR = "inspector"
@@ -44,20 +44,18 @@ INSPECTOR = "inspector"
 
 @dataclass(frozen=True)
 class Target:
-    """What was named: a session, a run folder, or both."""
+    """The serving session and the run folder that a command refers to."""
 
     session: SessionFolder
     run_folder: RunFolder | None
     rule: str
     cleanup_timeout_s: float
-    end_signal: signal.Signals = signal.SIGTERM
-    """What ends the job at once."""
-    note: str | None = None
-    """What to know of its configuration."""
+    end_signal: signal.Signals = signal.SIGTERM  # ends the job at once
+    note: str | None = None  # a warning about its configuration
 
     @classmethod
     def of(cls, name: str) -> Target:
-        """From a run folder or the id of a session. Raises ConfigError."""
+        """`name` is a run folder or a session id. Raises ConfigError."""
         session = SessionFolder(name)
         is_session = "/" not in name and session.path.is_dir()
         # A directory may happen to have a session's name.
@@ -85,9 +83,9 @@ class Target:
 
 
 def _end_of(job: Resolved) -> tuple[float, signal.Signals]:
-    """How long a job may take to end, and the signal that makes it. SIGTERM where it can be: shells
-    start what they run in the background with SIGINT ignored."""
-    graceful = job.sections.recovery.exit_signal_handler  # that job heeds SIGINT in any case
+    """How long the job may take to end, and the signal that ends it. SIGTERM is preferred, because
+    shells start background jobs with SIGINT ignored."""
+    graceful = job.sections.recovery.exit_signal_handler  # such a job always handles SIGINT
     end_signal = signal.SIGINT if graceful else signal.SIGTERM
     return job.sections.rollout.cleanup_timeout, end_signal
 
@@ -96,8 +94,7 @@ def _end_of(job: Resolved) -> tuple[float, signal.Signals]:
 
 
 def status(target: Target, run: Run | None = None) -> dict[str, Any]:
-    """Everything that can be told, fit for JSON. `run`: of the target's folder. Raises
-    SessionUnreadable."""
+    """The output of `torchtitan status --json`. Raises SessionUnreadable."""
     record = target.session.read()
     folder = folder_of(target)
     return {
@@ -107,14 +104,13 @@ def status(target: Target, run: Run | None = None) -> dict[str, Any]:
         "roles": _roles(folder) if folder is not None else [],
         "last_step": _last_step(folder) if folder is not None else None,
         "note": target.note,
-        "run": None if run is None else run.to_json(),
+        "run": None if run is None else status_json(run.model, run.measured, run.now_mono_s),
         **(_session(target.session, record) if record is not None else {"state": "none"}),
     }
 
 
 def folder_of(target: Target) -> RunFolder | None:
-    """The run folder of the session's owner, else the one that was named. Raises
-    SessionUnreadable."""
+    """The run folder of the session's owner, else the target's. Raises SessionUnreadable."""
     record = target.session.read()
     if record is not None and record.owner is not None:
         return RunFolder(record.owner.run_folder)
@@ -123,39 +119,32 @@ def folder_of(target: Target) -> RunFolder | None:
 
 @dataclass(frozen=True)
 class Run:
-    """What the files of a run tell."""
+    """The model of a run at one moment."""
 
-    state: RunState
+    model: RunModel
     measured: Measured
-    now_mono_s: float  # of a run that goes on; else its last moment
+    now_mono_s: float  # for a run that has ended, its last event
 
     @classmethod
     def of(cls, folder: RunFolder | None) -> Run | None:
-        """None for a folder whose configuration cannot be read."""
+        """None if the folder has no events or no readable configuration."""
         if folder is None or not folder.events.exists():
             return None
         try:
             resolved = Resolved.read(folder.path, only_to_look=True)
         except ConfigError:
             return None
-        follower, section = follower_of(resolved), resolved.sections.observability
+        follower = follower_of(resolved)
         follower.poll()
-        live = LiveEttr(
-            folder.events, window_s=section.ettr_window_s, every_s=section.ettr_sample_s
-        )
-        supervisor = folder.role(SUPERVISOR)
-        goes_on = supervisor is not None and supervisor.alive()
-        now_s = time.monotonic() if goes_on else follower.state.last_mono_s
-        return cls(follower.state, live.measure_all(), now_s)
+        model = follower.model
+        now_s = time.monotonic() if is_running(folder) else model.last_mono_s
+        return cls(model, model.measure(), now_s)
 
-    def to_json(self) -> dict[str, Any]:
-        return self.state.to_json(self.now_mono_s) | {"measured": measured_json(self.measured)}
-
-    def member(self, name: str) -> str:
-        """What a role does; of a group its first rank tells."""
+    def doing(self, name: str) -> str:
+        """What a role is doing. Rank 0 reports for its group."""
         group, _, rank = name.partition(".")
-        found = self.state.members.roles.get(group) if rank in ("", "0") else None
-        return "" if found is None else f"  {member_text(found, self.now_mono_s)}"
+        found = self.model.processes.roles.get(group) if rank in ("", "0") else None
+        return "" if found is None else f"  {process_text(found, self.now_mono_s)}"
 
 
 def _session(folder: SessionFolder, record: SessionRecord) -> dict[str, Any]:
@@ -180,7 +169,6 @@ def _session(folder: SessionFolder, record: SessionRecord) -> dict[str, Any]:
 
 
 def state_of(record: SessionRecord, *, answers: bool) -> str:
-    """In one word."""
     if record.serving.alive() is False:
         return "serving has died"
     if not answers:
@@ -199,7 +187,7 @@ def _process(of: HostProcess) -> dict[str, Any]:
 
 
 def _ask(folder: SessionFolder, record: SessionRecord) -> dict[str, Any] | None:
-    """The answer of the serving role; None when it gives none."""
+    """The serving role's status, or None if it does not answer."""
     if not record.serving.alive():
         return None
     client = client_of(folder, record.serving)
@@ -237,7 +225,7 @@ def _last_step(folder: RunFolder) -> int | None:
 
 
 def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
-    """`status` as lines for people."""
+    """The result of `status` as lines of text."""
     lines = [
         _line("session", f"{found['session']} ({found['rule']})"),
         _line("run folder", found["run_folder"] or "unknown"),
@@ -245,15 +233,15 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
         _line("state", "no session" if found["state"] == "none" else found["state"]),
     ]
     if run is not None:
-        rows = run_rows(run.state, run.measured, run.now_mono_s)
+        rows = run_rows(run.model, run.measured, run.now_mono_s)
         lines += [_line(label, text) for label, text in rows]
     if "serving" in found:
         lines += _session_lines(found)
-    doing = run.member if run is not None else lambda name: ""
+    doing = run.doing if run is not None else lambda name: ""
     lines += [
         _line(
             "role",
-            f"{r['name']}  process {r['pid']}, start {r['attempt']}{_dead(r)}{doing(r['name'])}"
+            f"{r['name']}  process {r['pid']}, attempt {r['attempt']}{_dead(r)}{doing(r['name'])}"
             f"{_at(r)}",
         )
         for r in found["roles"]
@@ -268,7 +256,7 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
 
 
 def _at(role: dict[str, Any]) -> str:
-    """The address of what is there to be asked by people."""
+    """The URL of a role that users can query."""
     return f"  {role['url']}" if role["name"] in (INSPECTOR, SUPERVISOR) else ""
 
 
@@ -287,29 +275,29 @@ def _session_lines(found: dict[str, Any]) -> list[str]:
     if found["ttl_left_s"] is not None:
         lines.append(_line("ends in", f"{max(0.0, found['ttl_left_s']):.0f} s"))
     if (gateway := found["gateway"]) is not None:
-        told = f"process {gateway['pid']}" if gateway["pid"] is not None else "down"
-        lines.append(_line("gateway", f"{told}, engines listed {len(gateway['listed'])}"))
+        state = f"process {gateway['pid']}" if gateway["pid"] is not None else "down"
+        lines.append(_line("gateway", f"{state}, engines listed {len(gateway['listed'])}"))
     if found["transport"] is not None:
         lines.append(_line("transport", found["transport"]))
     lines += [_line("relay", _relay_text(relay)) for relay in found["relays"]]
     several = len({e.get("group") for e in found["engines"]}) > 1
     for e in found["engines"]:
-        told = [f"engine-{e['slot']}", e.get("group") if several else None]
-        told += [e.get("duty"), e["state"]]
-        told += [f"version {e['version']}" if e.get("version") is not None else None]
-        told += [f"process {e['pid']}" if e["pid"] is not None else None]
-        told += [f"restarts {e['restarts']}" if e.get("restarts") else None, e.get("reason")]
-        lines.append(_line("engine", "  ".join(str(t) for t in told if t)))
+        parts = [f"engine-{e['slot']}", e.get("group") if several else None]
+        parts += [e.get("duty"), e["state"]]
+        parts += [f"version {e['version']}" if e.get("version") is not None else None]
+        parts += [f"process {e['pid']}" if e["pid"] is not None else None]
+        parts += [f"restarts {e['restarts']}" if e.get("restarts") else None, e.get("reason")]
+        lines.append(_line("engine", "  ".join(str(t) for t in parts if t)))
     return lines
 
 
 def _relay_text(relay: dict[str, Any]) -> str:
-    told = [relay["name"]]
-    told.append("down" if relay["pid"] is None else f"process {relay['pid']}")
+    parts = [relay["name"]]
+    parts.append("down" if relay["pid"] is None else f"process {relay['pid']}")
     held = ", ".join(map(str, relay["holds"]))
-    told.append(f"holds step {held}" if held else "holds nothing")
-    told.append(f"restarts {relay['restarts']}" if relay["restarts"] else "")
-    return "  ".join(t for t in [*told, relay["problem"]] if t)
+    parts.append(f"holds step {held}" if held else "holds no version")
+    parts.append(f"restarts {relay['restarts']}" if relay["restarts"] else "")
+    return "  ".join(t for t in [*parts, relay["problem"]] if t)
 
 
 def _line(name: str, text: Any) -> str:
@@ -321,7 +309,7 @@ def _dead(of: dict[str, Any]) -> str:
 
 
 def list_sessions() -> list[dict[str, Any]]:
-    """All sessions of this user on this machine; unreadable ones with the reason."""
+    """All sessions of this user on this machine. An unreadable one has the reason."""
     found = []
     for session in SessionFolder.all():
         try:
@@ -332,7 +320,7 @@ def list_sessions() -> list[dict[str, Any]]:
 
 
 def main_status(target: Target | None, as_json: bool) -> None:
-    """`torchtitan status`; None: all sessions. Raises SessionUnreadable."""
+    """`torchtitan status`. Without a target, list all sessions. Raises SessionUnreadable."""
     if target is not None:
         run = Run.of(folder_of(target))
         found = status(target, run)
@@ -351,20 +339,20 @@ def main_status(target: Target | None, as_json: bool) -> None:
 
 
 def main_stop(target: Target) -> int:
-    """`torchtitan stop`: end a running job as Ctrl-C does, then what is left of its session. Says
-    what it did. Again: nothing to do. Raises SessionUnreadable."""
+    """`torchtitan stop`: end a running job like Ctrl-C, then the rest of its session. Running it
+    twice is harmless. Raises SessionUnreadable."""
     held = target.session.read() is not None
-    told, left = _stop_job(target)
-    if told and held and target.session.read() is None:
-        told.append(f"session {target.session.id}: ended by its job")
+    done, left = _stop_job(target)
+    if done and held and target.session.read() is None:
+        done.append(f"session {target.session.id}: ended by its job")
     ended = asyncio.run(end_session(target.session, target.cleanup_timeout_s))
     if ended.serving or ended.engines:
         serving = "its serving role and " if ended.serving else ""
-        told.append(f"session {target.session.id}: ended {serving}{ended.engines} engines")
+        done.append(f"session {target.session.id}: ended {serving}{ended.engines} engines")
     left += ended.left
-    if not told and not left:
-        told.append(f"session {target.session.id}: nothing is running")
-    for line in told:
+    if not done and not left:
+        done.append(f"session {target.session.id}: nothing is running")
+    for line in done:
         print(line)
     if left:
         print("still alive: " + ", ".join(f"process {p.pid}" for p in left))
@@ -373,13 +361,13 @@ def main_stop(target: Target) -> int:
 
 
 def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:
-    """What was done, in lines, and what is still alive."""
+    """Returns lines that say what was done, and the processes that are still alive."""
     supervisor = _supervisor(target)
     if supervisor is None:
         return [], []
     for signum, limit_s in (
         (target.end_signal, target.cleanup_timeout_s + HURRY_S),
-        (target.end_signal, HURRY_S),  # no more grace
+        (target.end_signal, HURRY_S),  # a second signal ends the grace period
         (signal.SIGKILL, HURRY_S),
     ):
         process.kill(supervisor, signum)
@@ -392,12 +380,13 @@ def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:
 
 
 def _supervisor(target: Target) -> ProcessId | None:
-    """The living `torchtitan run`, by pid and start time. Raises SessionUnreadable for one of
-    another host."""
+    """The running `torchtitan run`. Raises SessionUnreadable if it is on another host."""
     record = target.session.read()
     owner = record.owner if record is not None and not record.by_hand else None
     if owner is not None and owner.alive() is None:
-        raise SessionUnreadable(f"session {target.session.id} belongs to {owner}: stop it there")
+        raise SessionUnreadable(
+            f"session {target.session.id} belongs to {owner}; run this command on that host"
+        )
     if owner is not None and owner.alive():
         return owner.id
     role = target.run_folder.role(SUPERVISOR) if target.run_folder is not None else None

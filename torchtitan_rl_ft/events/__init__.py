@@ -1,1 +1,5 @@
-"""Typed events, and the run model that is folded from them."""
+"""Typed events, and the run model that is folded from them.
+
+emit() -> events.jsonl -> Event -> TypedEvent -> RunModel -> the views in reports/
+          (log.py)                 (types.py)    (model.py)
+"""

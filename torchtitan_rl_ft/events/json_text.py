@@ -1,4 +1,4 @@
-"""JSON as anybody may have written it, and as anybody can read it."""
+"""JSON that is read leniently and written strictly."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-_DECODER = json.JSONDecoder(parse_constant=lambda name: None)
+import msgspec
 
 
 def parse(text: bytes) -> Any:
-    """NaN and Infinity, which JSON does not know, are None; what cannot be encoded again (half a
-    surrogate pair, of a file name that is no UTF-8) is a question mark. Raises ValueError."""
+    """Parse what `json.dumps` wrote. NaN and Infinity become None, and a lone surrogate (from a
+    file name that is not UTF-8) becomes a question mark. Raises ValueError."""
     try:
-        value = _DECODER.decode(text.decode())
-        if b"\\ud" in text:
-            whole = json.dumps(value, ensure_ascii=False).encode("utf-8", "replace")
-            return _DECODER.decode(whole.decode())
+        try:
+            return msgspec.json.decode(text)
+        except msgspec.DecodeError:
+            value = json.loads(text.decode(), parse_constant=lambda name: None)
+            return json.loads(json.dumps(value, ensure_ascii=False).encode(errors="replace"))
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
-    return value
+        raise ValueError("the JSON is nested too deeply") from None
 
 
 def text_of(value: Any, indent: int | None = None, *, compact: bool = False) -> str:
-    """Numbers without end are null."""
+    """Serialize `value`. NaN and Infinity become null."""
     separators = (",", ":") if compact else None
     try:
         return json.dumps(value, indent=indent, separators=separators, allow_nan=False)

@@ -1,286 +1,230 @@
-"""What became of the time of each slot: a pure function of its work and of the outages."""
+"""Judge every moment of every slot: did it count, and if not, which role and cause lost it?"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
-from torchtitan_rl_ft.events.outages import Outage
-from torchtitan_rl_ft.events.pauses import Pauses
-from torchtitan_rl_ft.events.slots import AT_WORK, Rollout, Slot, Slots
-from torchtitan_rl_ft.events.tracks import Segment, Track, newest, overlay, union
+from torchtitan_rl_ft.events.bounded import Durations, round_up
+from torchtitan_rl_ft.events.outage import PHASES, Outage
+from torchtitan_rl_ft.events.slots import Generation, Slot, Slots
+from torchtitan_rl_ft.events.tracks import (
+    Interval,
+    Track,
+    difference,
+    intersection,
+    newest,
+    overlay,
+    union,
+)
 
-WORKS_ON = frozenset({"slow", "fail", "fill"})
-"""Injected faults under which a process may get something done."""
+CAUSES = (*PHASES, "wait")
 
-CAUSES = ("detect", "restart", "reconnect", "redo", "wait")
+PARTIAL_FAULTS = frozenset({"slow", "fail", "fill"})
+"""Injected faults under which a process can still get work done."""
+
+HOLDS_REQUESTS = frozenset({"serving", "draining", "suspect"})
+"""The states in which an engine can be generating."""
+
+USUAL_PAUSES = 0.95
+"""A pause of the whole job is a stall if it exceeds this quantile of undisturbed pauses."""
 
 
-@dataclass(frozen=True)
-class Entry:
-    """What became of a slice of a slot's time."""
+class Verdict(NamedTuple):
+    """Whether time counts by each definition. If not, the role and cause that it is charged to."""
+
+    strict: bool
+    paper: bool
+    role: str = ""
+    cause: str = ""
+
+
+class Entry(NamedTuple):
+    """A stretch of a slot's time with one verdict."""
 
     start_s: float
     end_s: float
     weight: float
-    strict: bool
-    paper: bool
-    role: str  # whose loss it is, where it is lost
-    cause: str
+    verdict: Verdict
 
     @property
     def slot_s(self) -> float:
         return self.weight * (self.end_s - self.start_s)
 
 
-@dataclass(frozen=True)
-class _Lapse:
-    """A phase of an outage."""
+class _Down(NamedTuple):
+    """One phase of an outage."""
 
     outage: Outage
     phase: str
 
 
-@dataclass(frozen=True)
-class _Seen:
-    """What is true of a slot during a slice."""
+class _Moment(NamedTuple):
+    """What holds for a slot at one time."""
 
     absent: bool | None
+    useful: bool | None  # working, and the output is in the committed history
+    lost: bool | None  # working, but the output was refused, superseded or dropped
+    phase: str | None
+    own: _Down | None
+    undetected: _Down | None  # the loss of another trainer group
     startup: bool | None
-    useful: bool | None  # work whose output is in the history
-    lost: bool | None  # work that was refused, superseded or thrown away
-    phase: str | None  # of a trainer, or the state of an engine
-    own: _Lapse | None
-    unnoticed: _Lapse | None  # the loss of another trainer group
-    job: _Lapse | None  # the newest of any process
-    trainer: _Lapse | None
-    rollout: _Lapse | None
-    serving: _Lapse | None
-    lighthouse: _Lapse | None
-    stalled: bool | None  # for longer than usual nobody works
+    stalled: bool | None
+    newest: _Down | None  # of any process
+    trainer: _Down | None
+    rollout: _Down | None
+    serving: _Down | None
+    lighthouse: _Down | None
 
 
-@dataclass(frozen=True)
-class Bounds:
-    since_s: float  # of what is asked for
-    begin_s: float  # end of the start-up
-    end_s: float
-    calm: Sequence[tuple[float, float]]  # undisturbed steps
-    pauses: Pauses = field(default_factory=Pauses)  # in earlier undisturbed steps
-
-
-def entries_of(
-    slots: Slots, outages: Sequence[Outage], bounds: Bounds
-) -> tuple[list[Entry], list[Segment]]:
-    """What became of the time of all slots, and the pauses in undisturbed steps."""
-    slots.settle()
-    start_s, begin_s, end_s = bounds.since_s, bounds.begin_s, bounds.end_s
+def judge(
+    slots: Slots,
+    outages: Sequence[Outage],
+    period: Interval,
+    startup_end_s: float,
+    undisturbed: Track,
+    earlier_pauses: Durations,
+    until_s: float,
+) -> tuple[list[Entry], list[Interval]]:
+    """Judge `period`. Returns the entries up to `until_s`, and the pauses in undisturbed steps."""
+    start_s, end_s, _ = period
     outages = [o for o in outages if o.until_s >= start_s]
-    all_ = list(slots.slots.values())
-    of_role = [
-        _lapses(o for o in outages if o.role in roles)
-        for roles in (("trainer",), ("rollout",), ("serving", "gateway"), ("lighthouse",))
-    ]
-    unseen = union(
-        Segment(o.began_s, o.until_s)
+    unobserved = union(  # nobody could have reported a finished prompt group
+        Interval(o.began_s, o.until_s)
         for o in outages
-        if o.role in ("rollout", "serving") and o.injected not in WORKS_ON
+        if o.role in ("rollout", "serving") and o.injected not in PARTIAL_FAULTS
     )
-    rolled = _Rolled.of(slots, unseen)
-    work = {s.name: _work(s, rolled, end_s) for s in all_}
-    progress = union(seg for done in work.values() for seg in done.running)
-    pauses = _pauses(progress, max(start_s, begin_s), end_s)
-    calm = _within_one(bounds.calm, pauses)
-    usual_s = bounds.pauses.with_more(p.end_s - p.start_s for p in calm).usual_s() or 0.0
-    stalls = [p for p in pauses if p.end_s - p.start_s > usual_s]
-    shared = [_lapses(outages), *of_role, stalls]
-    startup = [Segment(start_s, begin_s)] if begin_s > start_s else []
+    generated = [
+        _by_engine(generations, unobserved)
+        for generations in (
+            [g for g in slots.accepted if g.kept],
+            slots.lost,
+            [*slots.accepted, *slots.lost],
+        )
+    ]
+    work = {name: _work(slots, slot, generated, end_s) for name, slot in slots.slots.items()}
+    progress = union(interval for _, _, running in work.values() for interval in running)
+    pauses = difference(union([Interval(max(start_s, startup_end_s), end_s)]), progress)
+    whole_pauses = set(pauses)
+    usual = [p for p in intersection(pauses, union(undisturbed)) if p in whole_pauses]
+    lengths = earlier_pauses.plus(p.end_s - p.start_s for p in usual)
+    usual_s = round_up(lengths.quantile(USUAL_PAUSES)) if lengths.count else 0.0
+    job_tracks = [
+        union([Interval(start_s, startup_end_s)]),
+        [p for p in pauses if p.end_s - p.start_s > usual_s],
+        _downs(outages),
+        *(
+            _downs(o for o in outages if o.role in roles)
+            for roles in (["trainer"], ["rollout"], ["serving", "gateway"], ["lighthouse"])
+        ),
+    ]
+    entries = []
+    for slot in slots.slots.values():
+        useful, lost, _ = work[slot.name]
+        own = _downs(o for o in outages if _is_own(slot, o))
+        tracks = [slot.absences_until(end_s), useful, lost, slot.phases_until(end_s), own]
+        tracks += [_undetected(outages, slot), *job_tracks]
+        for a_s, b_s, values in overlay(max(start_s, slot.since_s), min(end_s, until_s), tracks):
+            if not (moment := _Moment(*values)).absent:
+                entries.append(Entry(a_s, b_s, slot.weight, _verdict(slot, moment)))
+    return entries, usual
+
+
+def _verdict(slot: Slot, now: _Moment) -> Verdict:
+    own = now.own
+    if now.startup:
+        return Verdict(False, False, slot.role, "wait")
+    if own is not None and own.outage.injected not in PARTIAL_FAULTS and own.phase != "redo":
+        return _charge(own)
+    if (blocker := _blocks_step(now)) is not None:
+        return _charge(blocker)
+    if now.useful:
+        return Verdict(True, True)
+    if now.lost:
+        down = own or now.newest
+        return Verdict(
+            False, slot.role == "engine", down.outage.role if down else slot.role, "redo"
+        )
+    if (down := own or _keeps_idle(slot, now)) is not None:
+        return _charge(down)
+    return Verdict(False, True, slot.role, "wait")
+
+
+def _charge(down: _Down) -> Verdict:
+    return Verdict(False, False, down.outage.role, down.phase)
+
+
+def _blocks_step(now: _Moment) -> _Down | None:
+    """The outage that blocks a trainer group in the middle of its step."""
+    down = None
+    if now.phase in ("reduce", "commit"):
+        down = now.undetected
+    elif now.phase in ("report", "checkpoint"):
+        down = now.rollout
+    elif now.phase == "publish":
+        down = now.serving or now.rollout
+    return None if down is None or down.outage.injected in PARTIAL_FAULTS else down
+
+
+def _keeps_idle(slot: Slot, now: _Moment) -> _Down | None:
+    """The outage of a role that an idle slot depends on, or any outage while the job is stalled."""
+    down = now.rollout
+    if slot.role == "engine":
+        down = down or now.serving
+    elif now.phase == "quorum":
+        down = down or now.lighthouse or now.trainer
+    return down or (now.newest if now.stalled else None)
+
+
+def _downs(outages: Iterable[Outage]) -> list[Interval]:
+    """At each time, the current phase of the outage that began last."""
     found = []
-    for slot in all_:
-        since_s, done = max(start_s, slot.since_s), work[slot.name]
-        own = _lapses(o for o in outages if _is_own(slot, o))
-        of_slot = [slot.absent(end_s), startup, done.useful, done.lost, slot.shown(end_s), own]
-        of_slot.append(_unnoticed(outages, slot.name))
-        if since_s >= end_s:
-            continue
-        for part in overlay(since_s, end_s, [*of_slot, *shared]):
-            seen = _Seen(*part.values)
-            if not seen.absent:
-                found.append(_judge(slot, seen, part.start_s, part.end_s))
-    return found, calm
-
-
-def _pauses(progress: Track, since_s: float, until_s: float) -> list[Segment]:
-    """When nobody works."""
-    edges = [since_s, *(t for s in progress for t in s[:2]), until_s]
-    gaps = (
-        Segment(max(a, since_s), min(b, until_s))
-        for a, b in zip(edges[::2], edges[1::2], strict=True)
-    )
-    return [g for g in gaps if g.end_s > g.start_s]
-
-
-def _within_one(steps: Iterable[tuple[float, float]], pauses: Iterable[Segment]) -> list[Segment]:
-    """The pauses that lie in undisturbed steps."""
-    found, i = [], 0
-    calm = union(Segment(a, b) for a, b in steps)
-    for pause in pauses:
-        while i < len(calm) and calm[i].end_s < pause.end_s:
-            i += 1
-        if i < len(calm) and calm[i].start_s <= pause.start_s:
-            found.append(pause)
-    return found
-
-
-def _lapses(outages: Iterable[Outage]) -> list[Segment]:
-    """At each time the phase of the outage that began last."""
-    found = []
-    for start_s, end_s, outage in newest(Segment(o.began_s, o.until_s, o) for o in outages):
-        for phase, since_s, until_s in outage.spans:
+    for start_s, end_s, outage in newest(Interval(o.began_s, o.until_s, o) for o in outages):
+        for since_s, until_s, phase in outage.intervals:
             since_s, until_s = max(since_s, start_s), min(until_s, end_s)
             if until_s > since_s:
-                found.append(Segment(since_s, until_s, _Lapse(outage, phase)))
+                found.append(Interval(since_s, until_s, _Down(outage, phase)))
     return found
 
 
-def _unnoticed(outages: Iterable[Outage], but: str) -> list[Segment]:
-    """When a trainer group is lost and nobody knows."""
-    others = [o for o in outages if o.role == "trainer" and o.name != but and o.phase_s["detect"]]
+def _undetected(outages: Iterable[Outage], slot: Slot) -> list[Interval]:
+    """When another trainer group was lost and nobody had noticed yet."""
     return newest(
-        Segment(o.began_s, o.began_s + o.phase_s["detect"], _Lapse(o, "detect")) for o in others
+        Interval(o.began_s, o.began_s + o.phase_s["detect"], _Down(o, "detect"))
+        for o in outages
+        if o.role == "trainer" and o.name != slot.name
     )
 
 
 def _is_own(slot: Slot, outage: Outage) -> bool:
-    """Its own, or that of a slot whose place it has taken."""
-    if outage.name == slot.name:
-        return True
-    taken_s = [at_s for name, at_s in slot.places if name == outage.name]
-    return any(outage.began_s <= at_s <= outage.until_s for at_s in taken_s)
+    """A promoted engine inherits the outage of the engine that it replaces."""
+    return outage.name == slot.name or any(
+        name == outage.name and outage.began_s <= at_s <= outage.until_s
+        for name, at_s in slot.took_over
+    )
 
 
-@dataclass(frozen=True)
-class _Work:
-    useful: list[Segment]
-    lost: list[Segment]
-    running: list[Segment]  # work that may come to something, or has
+_ByEngine = defaultdict[str | None, list[Interval]]
 
 
-class _ByEngine:
-    """When rollouts were under way, in which engine."""
-
-    def __init__(self, rollouts: Iterable[Rollout], unseen: Track) -> None:
-        known, guessed = defaultdict(list), []
-        for r in rollouts:
-            span = Segment(r.start_s, r.end_s)
-            for engine in r.engines:
-                known[engine].append(span)
-            if not r.engines:
-                guessed.append(span)
-        self._known = known
-        self._guessed = _without(union(guessed), unseen)
-
-    def of(self, engine: str) -> list[Segment]:
-        return union([*self._known.get(engine, ()), *self._guessed])
+def _by_engine(generations: Iterable[Generation], unobserved: Track) -> _ByEngine:
+    found: _ByEngine = defaultdict(list)
+    for generation in generations:
+        found[generation.engine].append(Interval(generation.start_s, generation.end_s))
+    found[None] = difference(union(found[None]), unobserved)
+    return found
 
 
-@dataclass(frozen=True)
-class _Rolled:
-    kept: _ByEngine
-    lost: _ByEngine
-    all: _ByEngine
-
-    @classmethod
-    def of(cls, slots: Slots, unseen: Track) -> _Rolled:
-        """`unseen`: when nobody could have told that a prompt group is done."""
-        return cls(
-            _ByEngine((r for r in slots.rollouts if r.kept), unseen),
-            _ByEngine(slots.lost, unseen),
-            _ByEngine([*slots.rollouts, *slots.lost], unseen),
-        )
-
-
-def _work(slot: Slot, rolled: _Rolled, end_s: float) -> _Work:
-    if slot.role == "trainer":
-        spans = [(Segment(a.start_s, min(a.end_s, end_s)), a) for a in slot.attempts]
-        useful = union(s for s, a in spans if a.kept)
-        lost = union(s for s, a in spans if not a.kept and a.end_s <= end_s)
-        return _Work(useful, lost, useful)
-    at_work = [s for s in slot.shown(end_s) if s.value in AT_WORK]
-
-    def done(rollouts: _ByEngine) -> list[Segment]:
-        return _within(at_work, rollouts.of(slot.name))
-
-    return _Work(done(rolled.kept), done(rolled.lost), done(rolled.all))
-
-
-def _within(outer: Track, inner: Track) -> list[Segment]:
-    return _pick(outer, inner, lambda a, b: a is not None and b is not None)
-
-
-def _without(outer: Track, holes: Track) -> list[Segment]:
-    return _pick(outer, holes, lambda a, b: a is not None and b is None)
-
-
-def _pick(outer: Track, other: Track, wanted: Callable[[Any, Any], bool]) -> list[Segment]:
-    if not outer:
-        return []
-    parts = overlay(outer[0].start_s, outer[-1].end_s, [outer, other])
-    return [Segment(p.start_s, p.end_s) for p in parts if wanted(*p.values)]
-
-
-def _judge(slot: Slot, seen: _Seen, start_s: float, end_s: float) -> Entry:
-    def entry(strict: bool, paper: bool, role: str = "", cause: str = "") -> Entry:
-        return Entry(start_s, end_s, slot.weight, strict, paper, role, cause)
-
-    def charged(lapse: _Lapse) -> Entry:
-        return entry(False, False, lapse.outage.role, lapse.phase)
-
-    own = seen.own
-    if seen.startup:
-        return entry(False, False, slot.role, "wait")
-    if own is not None and own.outage.injected not in WORKS_ON and own.phase != "redo":
-        return charged(own)
-    if (peer := _held_up_by(slot, seen)) is not None:
-        return charged(peer)
-    if seen.useful:
-        return entry(True, True)
-    if seen.lost:
-        lapse = own or seen.job
-        role = slot.role if lapse is None else lapse.outage.role
-        return entry(False, slot.role == "engine", role, "redo")
-    if own is not None:
-        return charged(own)
-    if (needed := _needed(slot, seen)) is not None:
-        return charged(needed)
-    return entry(False, True, slot.role, "wait")
-
-
-def _held_up_by(slot: Slot, seen: _Seen) -> _Lapse | None:
-    """The outage for which a trainer group waits in the middle of its work: of a peer whose loss
-    is not yet noticed, or of a role that does not answer."""
-    if slot.role != "trainer":
-        return None
-    lapse = None
-    if seen.phase in ("reduce", "commit"):
-        lapse = seen.unnoticed
-    elif seen.phase in ("report", "checkpoint"):
-        lapse = seen.rollout
-    elif seen.phase == "publish":
-        lapse = seen.serving or seen.rollout
-    return None if lapse is None or lapse.outage.injected in WORKS_ON else lapse
-
-
-def _needed(slot: Slot, seen: _Seen) -> _Lapse | None:
-    """The outage for which an idle slot waits: of what it cannot do without, or of whatever it
-    is while the whole job stands still."""
-    needs = [seen.rollout]
+def _work(slots: Slots, slot: Slot, generated: Sequence[_ByEngine], end_s: float) -> list[Track]:
+    """When the slot did useful work, lost work, and any work that advances the job."""
     if slot.role == "engine":
-        needs.append(seen.serving)
-    elif seen.phase == "quorum":
-        needs += [seen.lighthouse, seen.trainer]
-    if seen.stalled:
-        needs.append(seen.job)
-    return next((o for o in needs if o is not None), None)
+        active = [p for p in slot.phases_until(end_s) if p.value in HOLDS_REQUESTS]
+        return [intersection(active, union(g[slot.name] + g[None])) for g in generated]
+    useful, lost = [], []
+    for attempt in slot.attempts:
+        if slots.kept(slot, attempt):
+            useful.append(Interval(attempt.start_s, min(attempt.end_s, end_s)))
+        elif attempt.end_s <= end_s:
+            lost.append(Interval(attempt.start_s, attempt.end_s))
+    return [union(useful), union(lost), union(useful)]

@@ -4,54 +4,59 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchtitan_rl_ft.events.ettr import Ettr, Figure
-from torchtitan_rl_ft.events.outages import Outage
+from torchtitan_rl_ft.events.accounts import Ettr, Figure
+from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.events.outage import Outage
 
 MAX_OUTAGES = 5
-"""Outages that are listed, the longest ones."""
-
-SHOWN_S = 0.05
-"""Slot-seconds below this are not worth a word."""
+MIN_SHOWN_S = 0.05
 
 
-def ettr_rows(value: Ettr | None) -> list[tuple[str, str]]:
-    """Labels and lines for a summary."""
-    if value is None:
+def labeled(label: str, lines: Sequence[str]) -> list[tuple[str, str]]:
+    """Rows of a two-column table, with the label on the first only."""
+    return [(label if i == 0 else "", line) for i, line in enumerate(lines)]
+
+
+def ettr_rows(ettr: Ettr | None) -> list[tuple[str, str]]:
+    if ettr is None:
         return [("ETTR", "none: no step was committed")]
-    lost = lost_text(value.strict, value.slot_s)
-    step = "no undisturbed step" if value.step_s is None else f"{value.step_s:.2f} s"
-    listed = outage_lines(value.outages)
+    step = "no undisturbed step" if ettr.step_s is None else f"undisturbed step {ettr.step_s:.2f} s"
     return [
-        ("ETTR", f"strict {_figure_text(value.strict)}, an undisturbed step: {step}"),
-        ("", f"paper {_figure_text(value.paper)}"),
-        ("lost", lost),
-        *[("outages" if i == 0 else "", line) for i, line in enumerate(listed)],
+        ("ETTR", f"strict {_figure_text(ettr.strict)}; {step}"),
+        ("", f"paper {_figure_text(ettr.paper)}"),
+        *labeled("time lost", _lost_lines(ettr.strict, ettr.slot_s)),
+        *labeled("outages", longest_outages(ettr.outages)),
     ]
 
 
 def _figure_text(figure: Figure) -> str:
     free = "unknown" if figure.fault_free is None else f"{figure.fault_free:.3f}"
-    return f"{figure.ratio:.3f} (fault-free {free}; after start-up {figure.after_startup:.3f})"
+    return f"{figure.ratio:.3f} (without faults {free}, after start-up {figure.after_startup:.3f})"
 
 
-def lost_text(figure: Figure, slot_s: float) -> str:
-    """What faults took, and what no fault did; of the roles the most first, within a role in the
-    order of the causes."""
+def _lost_lines(figure: Figure, slot_s: float) -> list[str]:
     faults, waits = [], []
     for role, causes in sorted(figure.lost_s.items(), key=lambda item: -sum(item[1].values())):
-        shown = {cause: s for cause, s in causes.items() if s >= SHOWN_S}
+        shown = {cause: s for cause, s in causes.items() if s >= MIN_SHOWN_S}
         if (wait_s := shown.pop("wait", None)) is not None:
-            waits.append(f"{role} {wait_s:.1f} s")
+            waits.append(f"{role} {wait_s:.1f}")
         if shown:
-            faults.append(f"{role} {', '.join(f'{c} {s:.1f} s' for c, s in shown.items())}")
-    lost = f"to faults {'; '.join(faults) or 'nothing'}"
-    waited = f"; to waiting {', '.join(waits)}" if waits else ""
-    return f"{lost}{waited} (of {slot_s:.1f} s slot time, strict)"
+            faults.append(f"{role} ({', '.join(f'{c} {s:.1f}' for c, s in shown.items())})")
+    return [
+        f"of {slot_s:.1f} slot-seconds, by the strict definition",
+        f"to faults: {', '.join(faults) or 'none'}",
+        f"to waiting: {', '.join(waits) or 'none'}",
+    ]
 
 
-def outage_lines(found: Sequence[Outage]) -> list[str]:
-    """None where there was none."""
-    shown = sorted(sorted(found, key=lambda o: -o.total_s)[:MAX_OUTAGES], key=lambda o: o.began_s)
-    lines = [outage.line() for outage in shown]
-    more = len(found) - len(lines)
-    return lines + ([f"and {more} more: torchtitan report --json"] if more > 0 else [])
+def outage_line(outage: Outage) -> str:
+    phases = ", ".join(f"{p} {s:.2f}" for p, s in outage.phase_s.items() if s >= 0.005)
+    end = ", then failed again" if outage.overtaken else "" if outage.closed else ", not recovered"
+    return f"{outage.name}: {first_line(outage.cause)}: {outage.total_s:.2f} s ({phases}){end}"
+
+
+def longest_outages(outages: Sequence[Outage]) -> list[str]:
+    longest = sorted(outages, key=lambda o: -o.total_s)[:MAX_OUTAGES]
+    lines = [outage_line(o) for o in sorted(longest, key=lambda o: o.began_s)]
+    more = len(outages) - len(lines)
+    return lines + ([f"and {more} more, see `torchtitan report --json`"] if more else [])

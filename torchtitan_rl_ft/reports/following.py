@@ -1,22 +1,24 @@
-"""What a job is expected to be, for those who follow its files."""
+"""Make the run model of a configured job."""
 
 from __future__ import annotations
 
 from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.groups import engine_groups
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.run_follower import RunFollower
-from torchtitan_rl_ft.events.run_state import RunState
+from torchtitan_rl_ft.events.follower import RunFollower
+from torchtitan_rl_ft.events.model import Job, RunModel
 
 
-def follower_of(resolved: Resolved) -> RunFollower:
-    """Of the job's run folder; nothing is read yet."""
+def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollower:
+    """A follower of the job's run folder that has read nothing yet. See RunModel for `detail_s`."""
     sections = resolved.sections
     mode = debug_mode(sections.rollout)
     trains, rolls_out = mode is not DebugMode.ROLLOUT_ONLY, mode is not DebugMode.TRAIN_ONLY
-    state = RunState(
+    job = Job(
         total_steps=resolved.get("training.steps"),
         groups=sections.fault_tolerance.replica_groups if trains else 0,
         engines=sum(g.engines for g in engine_groups(sections.rollout)) if rolls_out else 0,
+        ettr_window_s=sections.observability.ettr_window_s,
+        ettr_sample_s=sections.observability.ettr_sample_s,
     )
-    return RunFollower(resolved.run_folder, state)
+    return RunFollower(resolved.run_folder, RunModel(job, detail_s=detail_s))

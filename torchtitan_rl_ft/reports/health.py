@@ -1,56 +1,74 @@
-"""Whether a run makes progress: a pure verdict on its state."""
+"""What a run is doing, and whether it makes progress."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchtitan_rl_ft.events.run_state import RunState
+from torchtitan_rl_ft.events.model import RunModel
+
+NOT_UP = frozenset({"starting", "retired", "ended", "restarting", "parked", "lent"})
+"""The states in which an engine cannot be used."""
+
+
+def activity(model: RunModel) -> str:
+    """What the run waits for before its first step, and afterwards what it does."""
+    if model.outcome is not None:
+        return model.outcome
+    if model.under_way:
+        work, parked = "training" if model.groups else "rolling out", model.processes.parked
+        return f"{work}, degraded ({', '.join(parked)} parked)" if parked else work
+    if model.engines and not model.engines_serving:
+        states = {engine.state for engine in model.processes.engines.values()} - {"unknown"}
+        if not states and model.first_event is not None and model.first_event.phase == "reattach":
+            return "reusing the running engines, trainers starting"
+        if states <= NOT_UP:
+            return "engines starting"
+        trainers = ", trainers starting" if model.groups else ""
+        return f"engines up{trainers}: waiting for the initial weights"
+    if not model.batches_sealed or not model.groups:
+        return "rolling out the first batch" if model.engines else "loading the first dump"
+    return "first step" if model.training_began else "first batch sealed, trainers starting"
 
 
 @dataclass(frozen=True)
 class Health:
     ok: bool
-    state: str  # starting, ok, degraded, stalled, ended
+    state: str  # starting, ok, degraded, stalled or ended
     reason: str
-
-    def to_json(self) -> dict[str, str | bool]:
-        return {"ok": self.ok, "state": self.state, "reason": self.reason}
 
 
 @dataclass(frozen=True)
 class HealthLimits:
-    start_s: float  # until the first sign of work
-    stall_s: float  # between two signs of work
+    start_s: float  # until the first progress
+    stall_s: float  # between two events that show progress
 
 
-def health(state: RunState, now_mono_s: float, limits: HealthLimits) -> Health:
-    """Work is what run_state.PROGRESS names: a group rolled out, a batch sealed, a commit, ..."""
-    if state.outcome is not None:
-        return Health(False, "ended", f"the job has ended: {state.outcome}")
-    if state.progress_mono_s is None:
-        waits_s = state.elapsed_s(now_mono_s)
-        if waits_s <= limits.start_s:
-            return Health(True, "starting", state.phase())
-        reason = f"nothing was done in {waits_s:.0f} s since the start: {state.phase()}"
-        return Health(False, "stalled", "; ".join([reason, *_missing(state)]))
-    waits_s = max(0.0, now_mono_s - state.progress_mono_s)
-    if waits_s <= limits.stall_s:
-        working = "degraded" if state.parked.names else "ok"
-        return Health(True, working if state.under_way else "starting", state.phase())
-    reason = f"nothing was done for {waits_s:.0f} s, since step {state.step}"
-    return Health(False, "stalled", "; ".join([reason, *_missing(state)]))
+def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> Health:
+    """Progress is an accepted prompt group, a sealed or dumped batch, a commit, a publish, a
+    checkpoint or an evaluation."""
+    if model.outcome is not None:
+        return Health(False, "ended", f"the job has ended: {model.outcome}")
+    if model.progress_mono_s is None:
+        idle_s, limit_s = model.elapsed_s(now_mono_s), limits.start_s
+        reason = f"no progress in the {idle_s:.0f} s since the start: {activity(model)}"
+    else:
+        idle_s, limit_s = now_mono_s - model.progress_mono_s, limits.stall_s
+        reason = f"no progress for {idle_s:.0f} s, at step {model.step}"
+    if idle_s > limit_s:
+        return Health(False, "stalled", "; ".join([reason, *_missing(model)]))
+    working = "degraded" if model.processes.parked else "ok"
+    return Health(True, working if model.under_way else "starting", activity(model))
 
 
-def _missing(state: RunState) -> list[str]:
-    """What is not there that the work may wait for."""
+def _missing(model: RunModel) -> list[str]:
+    """The processes that a stalled job may be waiting for."""
     found = []
-    if state.engines and not state.engines_serving:
-        found.append("no engine serves")
-    if state.groups and not state.groups_alive:
+    if model.engines and not model.engines_serving:
+        found.append("no engine is serving")
+    if model.groups and not model.groups_alive:
         found.append("no trainer group is up")
-    for role in state.members.roles.values():
-        if role.state in ("ended", "restarting", "parked"):
-            found.append(
-                f"{role.name} is {role.state}" + (f": {role.reason}" if role.reason else "")
-            )
+    for role in model.processes.roles.values():
+        if not role.alive:
+            state = "has ended" if role.state == "ended" else f"is {role.state}"
+            found.append(f"{role.name} {state}" + (f": {role.reason}" if role.reason else ""))
     return found

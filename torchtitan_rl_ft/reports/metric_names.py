@@ -1,4 +1,4 @@
-"""How a key of `metrics.jsonl` is called by Prometheus and OpenTelemetry."""
+"""The Prometheus and OpenTelemetry names of the keys of `metrics.jsonl`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ PREFIX = "rl_ft_"
 
 
 def exported_name(key: str) -> str:
-    """`time/step_s` is `rl_ft_time_step_seconds`: base units in the name, in full."""
+    """For example, `time/step_s` becomes `rl_ft_time_step_seconds`."""
     name = re.sub(r"[^a-zA-Z0-9_]", "_", key)
     return PREFIX + re.sub(r"_s$", "_seconds", name)

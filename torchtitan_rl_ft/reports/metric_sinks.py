@@ -1,25 +1,22 @@
-"""TensorBoard and W&B get what `metrics.jsonl` gets, by one writer: the rollout role.
+"""Copy `metrics.jsonl` to TensorBoard and W&B, from a side thread of the rollout role.
 
-Each sink follows the file from a side thread, and remembers in a small file beside its own how far
-it has come. So a restart or a resumed job goes on where the last one stopped, and what a rewind has
-undone is taken back before it is written anew. What a sink fails by is a warning, and it is tried
-again.
+Each sink records its position in a small file, so a restarted or resumed job continues where the
+last one stopped. Steps that a rewind undid are withdrawn first. A sink that fails is retried.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 import sys
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from torchtitan_rl_ft.events.jsonl import JsonlTail
-from torchtitan_rl_ft.events.log import EventSink, Kind, first_line
-from torchtitan_rl_ft.events.metric_rows import committed_rows, read_metrics, read_row
+from torchtitan_rl_ft.events.log import EventSink, first_line, warn
+from torchtitan_rl_ft.events.metric_rows import Row, committed_rows, read_metrics, read_row
 from torchtitan_rl_ft.run_folder import write_atomic
 
 POLL_S = 0.5
@@ -31,23 +28,20 @@ TITAN_NAMES = {
     "time/step_s": "time_metrics/end_to_end(s)",
     "time/wait_batch_s": "time_metrics/data_loading(s)",
 }
-"""Keys that TorchTitan writes as well, as it spells them."""
+"""TorchTitan's names for the keys that it writes too."""
 
 _COUNTERS = ("step", "commit", "batch")
 
 
-History = Callable[[], list[dict[str, Any]]]
+History = Callable[[], list[Row]]
 
 
 class MetricSink(Protocol):
-    """Where numbers by step go. Raises whatever its library raises."""
-
-    name: str
+    """A destination for numbers by step. Raises whatever its library raises."""
 
     def begin(self, step: int, rewinds: int, history: History | None) -> None:
-        """What follows is `step` and later: what was written of these is void. `rewinds`: how often
-        the history has gone back. `history`: it has done so now; the lines before `step` that
-        stand."""
+        """Withdraw `step` and later steps. `rewinds` counts the rewinds so far. If this call is a
+        rewind, `history` returns the rows before `step` that are still valid."""
 
     def write(self, step: int, values: Mapping[str, float]) -> None: ...
 
@@ -56,16 +50,15 @@ class MetricSink(Protocol):
     def close(self) -> None: ...
 
 
-def titan_values(line: Mapping[str, Any]) -> dict[str, float]:
-    """The numbers of a line of `metrics.jsonl`, TorchTitan's own under its names."""
+def titan_values(row: Row) -> dict[str, float]:
+    """The numbers of a row, under TorchTitan's names where it has them."""
     found = {
         TITAN_NAMES.get(key, key): float(value)
-        for key, value in line.items()
-        if isinstance(value, int | float) and not isinstance(value, bool) and key not in _COUNTERS
+        for key, value in row.items()
+        if value is not None and key not in _COUNTERS
     }
-    tokens, step_s = line.get("tokens"), line.get("time/step_s")
-    if isinstance(tokens, int | float) and isinstance(step_s, int | float) and step_s > 0:
-        found["throughput(tps)"] = tokens / step_s
+    if "tokens" in found and (step_s := row.get("time/step_s")):
+        found["throughput(tps)"] = found["tokens"] / step_s
     return found
 
 
@@ -75,7 +68,7 @@ class Follower:
     def __init__(
         self, path: Path, cursor: Path, make_sink: Callable[[], MetricSink], log_freq: int = 1
     ) -> None:
-        """`log_freq`: only the first step and those that it divides are written."""
+        """Only step 1 and the multiples of `log_freq` are written."""
         self._path, self._cursor, self._make_sink = path, cursor, make_sink
         self._log_freq = log_freq
         self._sink: MetricSink | None = None
@@ -83,8 +76,8 @@ class Follower:
         self._offset, self._step, self._rewinds = _read_cursor(cursor)
 
     def follow(self) -> None:
-        """Raises what the sink raises; the same lines come again then."""
-        if self._offset and self._size() < self._offset:  # of a run that was here before
+        """If the sink raises, the next call writes the same rows again."""
+        if JsonlTail(self._path).size() < self._offset:  # the cursor is an earlier run's
             self._offset, self._step, self._begun = 0, sys.maxsize, False
         tail = JsonlTail(self._path, offset=self._offset, parse=read_row)
         lines = tail.read()
@@ -105,37 +98,31 @@ class Follower:
                 self._sink.write(step, titan_values(line))
         self._sink.flush()
         self._offset, self._step, self._rewinds = tail.offset, last, rewinds
-        told = {"offset": self._offset, "step": last, "rewinds": rewinds}
-        write_atomic(self._cursor, json.dumps(told).encode())
+        cursor = {"offset": self._offset, "step": last, "rewinds": rewinds}
+        write_atomic(self._cursor, json.dumps(cursor).encode())
         self._begun = True
-
-    def _size(self) -> int:
-        try:
-            return self._path.stat().st_size
-        except FileNotFoundError:
-            return 0
 
     def close(self) -> None:
         if self._sink is not None:
             self._sink.close()
 
 
-def standing(path: Path, before: int) -> list[dict[str, Any]]:
-    """The lines of the steps before `before` that no rewind has undone."""
-    return [dict(line) for line in committed_rows(read_metrics(path)) if line["step"] < before]
+def standing(path: Path, before: int) -> list[Row]:
+    """The rows before step `before` that no rewind has undone."""
+    return [row for row in committed_rows(read_metrics(path)) if row["step"] < before]
 
 
 def _read_cursor(path: Path) -> tuple[int, int, int]:
-    """Offset, last step, rewinds; of a damaged file too, as if nothing had been written."""
+    """The offset, the last step and the number of rewinds. A damaged file starts over."""
     try:
-        told = json.loads(path.read_bytes())
-        return int(told["offset"]), int(told["step"]), int(told["rewinds"])
+        cursor = json.loads(path.read_bytes())
+        return int(cursor["offset"]), int(cursor["step"]), int(cursor["rewinds"])
     except (OSError, ValueError, KeyError, TypeError):
         return 0, 0, 0
 
 
 class MetricSinks:
-    """The side thread that follows for all sinks."""
+    """The side thread that feeds all sinks."""
 
     def __init__(self, followers: Mapping[str, Follower], events: EventSink) -> None:
         self._followers, self._events = followers, events
@@ -148,7 +135,7 @@ class MetricSinks:
             self._thread.start()
 
     def close(self) -> None:
-        """Once the last line is in the file."""
+        """Call this after the last row is written."""
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(CLOSE_TIMEOUT_S)
@@ -165,13 +152,10 @@ class MetricSinks:
     def _guarded(self, name: str, act: Callable[[], None]) -> bool:
         try:
             act()
-        except Exception as e:  # of a library that the run does not depend on
+        except Exception as e:  # the run does not depend on its sinks
             if name not in self._warned:
                 self._warned.add(name)
-                cause = (
-                    f"{name} lacks metrics, the run goes on: {type(e).__name__}: {first_line(e)}"
-                )
-                with contextlib.suppress(OSError):  # a full disk
-                    self._events.emit(Kind.WARN, cause=cause)
+                cause = f"{type(e).__name__}: {first_line(e)}"
+                warn(self._events, f"cannot write metrics to {name}, will retry: {cause}")
             return False
         return True

@@ -1,132 +1,119 @@
-"""Events that are worth a line of their own, and how often the same line is said: once, then
-counted."""
+"""The events that get a console line of their own. Repeats are counted instead of printed."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
-from typing import Any
 
-from torchtitan_rl_ft.events.log import Kind, first_line
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import first_line
 
 LAST_LINES = 2
-"""Of a dead process's log, in the line that tells of its end."""
-
 LAST_CHARS = 300
 
-_NUMBER = re.compile(r"\d+(\.\d+)?")
 
-
-def notice(line: Mapping[str, Any]) -> str | None:
-    """An event worth a line of its own, else None."""
-    data, cause = line.get("data", {}), first_line(line.get("cause"))
-    subject = data.get("subject", line.get("name"))
-    kind = line.get("kind")
-    if kind == Kind.EXIT and line.get("phase") == "fault":
-        return _death(subject, cause, data)
-    if kind == Kind.RESTART:
-        return f"{subject} is started again, attempt {data.get('attempt')}"
-    if kind == Kind.PARK and line.get("phase") == "parked":
-        delay_s = data.get("delay_s")
-        retry = "by `torchtitan scale`" if delay_s is None else f"in {delay_s:g} s"
-        return f"{subject} is parked: {cause}; next try {retry}"
-    if kind == Kind.PARK and line.get("phase") == "recovered":
-        return f"{subject} has recovered"
-    if kind == Kind.SCALE:
-        return f"{subject} was {line.get('phase')}"
-    if kind == Kind.STOP:
-        who = "the job" if data.get("replica_id") is None else f"trainer-{data['replica_id']}"
-        return f"{who} stops after step {line.get('step')}: {cause}"
-    if kind == Kind.PROMOTE and "standby" in data:
-        return f"{data['standby']} takes the place of {subject}"
-    if kind == Kind.EVAL and isinstance(reward := data.get("reward"), float):
-        unjudged = f", {data['unjudged']} unjudged" if data.get("unjudged") else ""
-        prompts = f"{data.get('prompts')} held-out prompts{unjudged}"
-        return f"evaluation at step {line.get('step')}: reward {reward:.3f} on {prompts}"
-    if kind == Kind.CHAOS:
-        return f"chaos: {line.get('phase')}: {cause} ({subject})"
-    if kind == Kind.REFUSE:
-        failing = ", ".join(map(str, data.get("failing") or ())) or "no group known to be dead"
-        return f"step {line.get('step')} refused, seen by {line.get('name')}: {failing}: {cause}"
-    if kind == Kind.QUORUM and data.get("left"):
-        return f"step {line.get('step')} goes on without {', '.join(map(str, data['left']))}"
-    if kind in (Kind.FAULT, Kind.WARN):
-        return f"{'fault' if kind == Kind.FAULT else 'warning'}: {subject}: {cause}"
+def notice(event: ev.TypedEvent) -> str | None:
+    subject, cause = event.subject, first_line(event.cause)
+    match event:
+        case ev.Exit(phase="fault"):
+            return _exit_line(event, cause)
+        case ev.Restart():
+            return f"restarting {subject}, attempt {event.attempt}"
+        case ev.Park(phase="parked", delay_s=None):
+            return f"{subject} is parked: {cause}; run `torchtitan scale` to retry it"
+        case ev.Park(phase="parked"):
+            return f"{subject} is parked: {cause}; retrying in {event.delay_s:g} s"
+        case ev.Park(phase="recovered"):
+            return f"{subject} has recovered"
+        case ev.Scale():
+            return f"{subject} was {event.phase}"
+        case ev.Stop():
+            who = "the job" if event.replica_id is None else f"trainer-{event.replica_id}"
+            return f"{who} stops after step {event.step}: {cause}"
+        case ev.Promote(standby=str(standby)):
+            return f"{standby} replaces {subject}"
+        case ev.Promote(replaces=str(lost)):
+            return f"standby {subject} replaces {lost}"
+        case ev.Eval(reward=float(reward)):
+            unscored = f", {event.unjudged} unscored" if event.unjudged else ""
+            prompts = f"{event.prompts} held-out prompts{unscored}"
+            return f"evaluation at step {event.step}: reward {reward:.3f} on {prompts}"
+        case ev.Chaos():
+            return f"chaos: {event.phase}: {cause} ({subject})"
+        case ev.Refuse():
+            lost = f" after losing {', '.join(event.failing)}" if event.failing else ""
+            return f"step {event.step} refused by {event.name}{lost}: {cause}"
+        case ev.Quorum() if event.left:
+            return f"step {event.step} continues without {', '.join(event.left)}"
+        case ev.Fault():
+            return f"fault: {subject}: {cause}"
+        case ev.Warn():
+            return f"warning: {subject}: {cause}"
     return None
 
 
-def _death(subject: Any, cause: str, data: Mapping[str, Any]) -> str:
-    """How it ended, which process it was, how long it lived, and what it said last."""
-    code, signum = data.get("returncode"), data.get("signal")
-    how = cause
-    if isinstance(signum, int) and "signal" not in cause and "killed by" not in cause:
-        how += f" (signal {signum})"
-    elif isinstance(code, int) and code >= 0 and "exit code" not in cause:
-        how += f" (exit code {code})"
-    about = []
-    if (pid := data.get("pid")) is not None:
-        about.append(f"process {pid}")
-    if isinstance(uptime_s := data.get("uptime_s"), int | float):
-        about.append(f"up {uptime_s:.1f} s")
-    about.append(f"log: {data.get('log', '?')}")
-    said = " | ".join(str(t).strip() for t in (data.get("last_lines") or [])[-LAST_LINES:])
-    if len(said) > LAST_CHARS:
-        said = f"...{said[-LAST_CHARS:]}"
-    tail = f"; it said last: {said}" if said else ""
-    return f"{subject} ended: {how} ({', '.join(about)}){tail}"
+def _exit_line(event: ev.Exit, cause: str) -> str:
+    if event.signal is not None and "signal" not in cause and "killed by" not in cause:
+        cause += f" (signal {event.signal})"
+    elif event.returncode is not None and event.returncode >= 0 and "exit code" not in cause:
+        cause += f" (exit code {event.returncode})"
+    about = [] if event.pid is None else [f"process {event.pid}"]
+    if event.uptime_s is not None:
+        about.append(f"up {event.uptime_s:.1f} s")
+    about.append(f"log: {event.log or '?'}")
+    output = " | ".join(line.strip() for line in event.last_lines[-LAST_LINES:])
+    if len(output) > LAST_CHARS:
+        output = f"...{output[-LAST_CHARS:]}"
+    tail = f"; last output: {output}" if output else ""
+    return f"{event.subject} ended: {cause} ({', '.join(about)}){tail}"
 
 
 @dataclass
-class _Said:
-    key: tuple[Any, ...]
+class _Printed:
+    pattern: Hashable
     text: str
-    more: int = 0
+    repeats: int = 0
 
 
 class Notices:
-    """Says a line once. What is the same but for its numbers, of the same process or step, is
-    counted; the count is said when something else happens to it, or at the end. A warning that all
-    processes may tell of (`shared`) is said once for them."""
+    """Prints a notice once, and counts those that differ only in their numbers. The count is
+    printed when something else happens to the same process or step, or at the end."""
 
     def __init__(self) -> None:
-        self._last: dict[tuple[Any, ...], _Said] = {}
+        self._last: dict[tuple[str, str], _Printed] = {}
 
-    def of(self, line: Mapping[str, Any]) -> list[str]:
-        """What to show of the next event."""
-        kind, step = line.get("kind"), line.get("step")
-        if kind == Kind.COMMIT:
-            return self._over(("step",))
-        if (text := notice(line)) is None:
+    def of(self, event: ev.TypedEvent) -> list[str]:
+        """The lines to print for the next event."""
+        if isinstance(event, ev.Commit):
+            return self._flush([topic for topic in self._last if topic[0] == "step"])
+        if (text := notice(event)) is None:
             return []
-        if kind in (Kind.REFUSE, Kind.QUORUM):
-            # All groups tell of the same one.
-            about, key = ("step", kind), (step,)
-        else:
-            subject = str(line.get("data", {}).get("subject", line.get("name")))
-            about, key = ("process", subject), (kind, _NUMBER.sub("#", text))
-            if line.get("data", {}).get("shared") is True:
-                about = key = ("shared", kind, _NUMBER.sub("#", first_line(line.get("cause"))))
-        last = self._last.get(about)
-        if last is not None and last.key == key and kind in _MAY_REPEAT:
-            last.more += 1
+        match event:
+            case ev.Refuse() | ev.Quorum():  # every group reports the same one
+                topic, pattern = ("step", str(event.kind)), event.step
+            case ev.Warn(shared=True):
+                pattern = _without_numbers(first_line(event.cause))
+                topic = ("shared", pattern)
+            case _:
+                topic, pattern = ("process", event.subject), _without_numbers(text)
+        last = self._last.get(topic)
+        may_repeat = isinstance(event, ev.Refuse | ev.Quorum | ev.Warn | ev.Fault)
+        if may_repeat and last is not None and last.pattern == pattern:
+            last.repeats += 1
             return []
-        before = [] if last is None else _count(last)
-        self._last[about] = _Said(key, text)
-        return [*before, text]
+        lines = [*self._flush([topic] if last else []), text]
+        self._last[topic] = _Printed(pattern, text)
+        return lines
 
     def end(self) -> list[str]:
-        """The counts that are still to be said."""
-        return self._over(())
+        """The counts that have not been printed yet."""
+        return self._flush(list(self._last))
 
-    def _over(self, about: tuple[Any, ...]) -> list[str]:
-        found = [a for a in self._last if a[: len(about)] == about]
-        return [text for a in found for text in _count(self._last.pop(a))]
-
-
-_MAY_REPEAT = frozenset({Kind.REFUSE, Kind.QUORUM, Kind.WARN, Kind.FAULT})
-"""Of the others each is a change of its own."""
+    def _flush(self, topics: Iterable[tuple[str, str]]) -> list[str]:
+        printed = [self._last.pop(topic) for topic in topics]
+        return [f"({p.repeats} more like: {p.text[:100]})" for p in printed if p.repeats]
 
 
-def _count(said: _Said) -> list[str]:
-    return [f"({said.more} more like: {said.text[:100]})"] if said.more else []
+def _without_numbers(text: str) -> str:
+    return re.sub(r"\d+(\.\d+)?", "#", text)

@@ -1,172 +1,125 @@
-"""The state of a run in Prometheus' words.
+"""The run model as Prometheus metrics.
 
-Keys of `metrics.jsonl` are gauges under their exported names, of the last committed step. Counters
-are over all lives of the run folder, those of outages over the present one.
+Each key of `metrics.jsonl` is a gauge of the last committed step. Counters span all run segments,
+except those of outages, which cover the current one.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
-from torchtitan_rl_ft.events.live_ettr import Measured
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.outage import PHASES, Outage
-from torchtitan_rl_ft.events.run_members import kind_of
-from torchtitan_rl_ft.events.run_state import RunState
-from torchtitan_rl_ft.reports.health import Health
+from torchtitan_rl_ft.events.model import Measured, RunModel
+from torchtitan_rl_ft.events.outage import PHASES
+from torchtitan_rl_ft.events.processes import role_of
 from torchtitan_rl_ft.reports.metric_names import PREFIX, exported_name
 
-MOST_KEYS = 300
-"""Keys of a row of metrics.jsonl that are exported."""
+MAX_ROW_KEYS = 300
 
 ENGINE_STATES = (
     "starting", "standby", "stale", "installing", "serving", "paused", "suspect", "draining",
     "retired", "restarting", "lent", "unknown", "ended", "parked",
 )  # fmt: skip
 
+Value = float | Mapping[Any, float] | None
+"""A number, numbers by label value or by a tuple of label values, or None if unknown."""
 
-class RunCollector:
-    """Asked at each scrape."""
-
-    def __init__(
-        self,
-        state: RunState,
-        measured: Callable[[], Measured],
-        health: Callable[[], Health],
-        now_mono_s: Callable[[], float],
-        run: str,
-    ) -> None:
-        self._state, self._measured, self._health = state, measured, health
-        self._now_mono_s, self._run = now_mono_s, run
-
-    def collect(self) -> Iterator[Metric]:
-        own = [*self._progress(), *self._processes(), *self._counts(), *self._times()]
-        names = {metric.name for metric in own}
-        yield from own
-        for key, value in list(self._state.metrics.items())[:MOST_KEYS]:
-            name = exported_name(key)
-            if name not in names and isinstance(value, int | float):
-                names.add(name)
-                yield GaugeMetricFamily(name, f"{key} of the last committed step", value)
-
-    def _progress(self) -> Iterator[Metric]:
-        state, now_s = self._state, self._now_mono_s()
-        info = _gauge("run_info", "the run folder's name", labels=["run"])
-        info.add_metric([self._run], 1)
-        yield info
-        yield _gauge("healthy", "1 while the job starts or makes progress", self._health().ok)
-        yield _gauge("degraded", "1 while a role or engine is parked", bool(state.parked.names))
-        yield _gauge("step", "last committed step", state.step)
-        yield _gauge("target_steps", "steps of the whole job", state.total_steps)
-        yield _gauge("elapsed_seconds", "since the start of this life", state.elapsed_s(now_s))
-        if state.progress_mono_s is not None:
-            age_s = max(0.0, now_s - state.progress_mono_s)
-            yield _gauge("progress_age_seconds", "since the job last came forward", age_s)
-        if state.version is not None:
-            yield _gauge("published_version", "newest policy version", state.version)
-        if state.checkpoint_step is not None:
-            yield _gauge("checkpoint_step", "step of the last checkpoint", state.checkpoint_step)
-        ahead = "batches that are sealed and not trained yet"
-        yield _gauge("buffered_batches", ahead, state.buffered_batches)
-
-    def _processes(self) -> Iterator[Metric]:
-        state, members = self._state, self._state.members
-        yield _gauge("groups_up", "trainer groups that have started", state.groups_up)
-        yield _gauge("groups_expected", "trainer groups of the job", state.groups)
-        yield _gauge("engines_serving", "engines that serve", state.engines_serving)
-        yield _gauge("engines_expected", "engines of the job", state.engines)
-        engines = _gauge("engines", "engines by state", labels=["state"])
-        states = Counter(e.state for e in members.engines.values())
-        for name in ENGINE_STATES:
-            engines.add_metric([name], states[name])
-        yield engines
-        roles = _gauge("role_up", "1 while the role's process is there", labels=["role"])
-        for name, role in sorted(members.roles.items()):
-            roles.add_metric([name], float(role.alive))
-        yield roles
-        if (quorum := members.quorum) is not None:
-            yield _gauge("quorum_id", "id of the quorum", quorum.quorum_id)
-            yield _gauge("quorum_participants", "groups that train in it", quorum.participants)
-
-    def _counts(self) -> Iterator[Metric]:
-        state, totals = self._state, self._state.totals
-        yield _counter("commits", "commits", totals[Kind.COMMIT])
-        yield _counter("refused_commits", "commits that were refused", totals[Kind.REFUSE])
-        yield _counter("heals", "states taken from a peer", totals[Kind.HEAL])
-        yield _counter("faults", "faults", state.faults)
-        yield _counter("warnings", "warnings", totals[Kind.WARN])
-        yield _counter("quorum_changes", "quorums with another id", state.members.quorum_changes)
-        yield _counter("groups_issued", "prompt groups that were drawn", state.groups_issued)
-        accepted = "prompt groups that were rolled out and rewarded"
-        yield _counter("groups_accepted", accepted, totals[Kind.ACCEPT])
-        dropped = _counter("groups_dropped", "prompt groups by reason", labels=["reason"])
-        for reason, n in state.dropped.items():
-            dropped.add_metric([reason], n)
-        yield dropped
-        restarts = _counter("restarts", "restarts of processes by role", labels=["role"])
-        known = {kind_of(name) for name in [*state.members.roles, *state.members.engines]}
-        for role in sorted(known | set(state.members.restarts)):
-            restarts.add_metric([role], state.members.restarts[role])
-        yield restarts
-
-    def _times(self) -> Iterator[Metric]:
-        measured = self._measured()
-        if measured.ettr is None:
-            return
-        strict, paper = measured.ettr.strict, measured.ettr.paper
-        for key, figure in (("strict", strict), ("paper", paper)):
-            yield _gauge(f"ettr_{key}", f"ETTR of this life, {key} definition", figure.ratio)
-            if figure.fault_free is not None:
-                free = "the same without its outages"
-                yield _gauge(f"ettr_{key}_fault_free", free, figure.fault_free)
-        if measured.samples:
-            last = measured.samples[-1]
-            yield _gauge("ettr_strict_window", "strict, sliding", last.strict_window)
-            yield _gauge("ettr_paper_window", "paper, sliding", last.paper_window)
-        lost = _gauge(
-            "lost_slot_seconds", "slot-seconds that strict ETTR lacks", labels=["role", "cause"]
-        )
-        for role, causes in strict.lost_s.items():
-            for cause, seconds in causes.items():
-                lost.add_metric([role, cause], seconds)
-        yield lost
-        yield from _outages(measured.ettr.outages)
+Spec = tuple[str, str, Value]
+"""The name, followed by the label names; the help text; the value."""
 
 
-def _outages(found: list[Outage]) -> Iterator[Metric]:
-    """Those that are over are counted: their phases do not change any more."""
-    over = [o for o in found if o.done_s is not None or o.overtaken]
-    counts = _counter("outages", "outages that are over", labels=["role"])
-    seconds = _counter("outage_seconds", "of outages that are over", labels=["role", "cause"])
-    for role in sorted({o.role for o in found}):
-        of_role = [o for o in over if o.role == role]
-        counts.add_metric([role], len(of_role))
-        for phase in PHASES:
-            seconds.add_metric([role, phase], sum(o.phase_s[phase] for o in of_role))
-    yield counts
-    yield seconds
-    yield _gauge("outages_open", "outages that last", len(found) - len(over))
+def _gauges(model: RunModel, now_mono_s: float) -> Iterator[Spec]:
+    processes, quorum, progress_s = model.processes, model.quorum, model.progress_mono_s
+    states = Counter(engine.state for engine in processes.engines.values())
+    alive = {name: role.alive for name, role in sorted(processes.roles.items())}
+    idle_s = None if progress_s is None else max(0.0, now_mono_s - progress_s)
+    open_outages = sum(t["open"] for t in model.outages.totals().values())
+    yield "degraded", "1 while a role or engine is parked", bool(processes.parked)
+    yield "step", "Last committed step", model.step
+    yield "target_steps", "Steps of the whole job", model.job.total_steps
+    yield "elapsed_seconds", "Time since the job last started", model.elapsed_s(now_mono_s)
+    yield "progress_age_seconds", "Time since the job last made progress", idle_s
+    yield "published_version", "Newest policy version", model.version
+    yield "checkpoint_step", "Step of the last checkpoint", model.checkpoint_step
+    yield "buffered_batches", "Batches sealed but not trained yet", model.buffered_batches
+    yield "groups_up", "Trainer groups that have started", model.groups_up
+    yield "groups_expected", "Trainer groups of the job", model.groups
+    yield "engines_serving", "Engines that are serving", model.engines_serving
+    yield "engines_expected", "Engines of the job", model.engines
+    yield "engines state", "Engines by state", {state: states[state] for state in ENGINE_STATES}
+    yield "role_up role", "1 while the role's process is alive", alive
+    yield "outages_open", "Outages that have not ended", open_outages
+    if quorum is not None:
+        yield "quorum_id", "Id of the current quorum", quorum.quorum_id
+        yield "quorum_participants", "Groups that train in the quorum", quorum.participants
 
 
-def _gauge(
-    name: str, text: str, value: float | None = None, labels: list[str] | None = None
-) -> GaugeMetricFamily:
-    return GaugeMetricFamily(PREFIX + name, text, value, labels=labels)
+def _counters(model: RunModel) -> Iterator[Spec]:
+    processes, totals, outages = model.processes, model.totals, model.outages.totals()
+    roles = sorted({*map(role_of, [*processes.roles, *processes.engines]), *processes.restarts})
+    outage_s = {(role, phase): t[phase] for role, t in outages.items() for phase in PHASES}
+    yield "commits", "Committed steps", totals[Kind.COMMIT]
+    yield "refused_commits", "Refused commits", totals[Kind.REFUSE]
+    yield "heals", "Times a trainer group loaded a peer's state", totals[Kind.HEAL]
+    yield "faults", "Faults", processes.faults
+    yield "warnings", "Warnings", totals[Kind.WARN]
+    yield "quorum_changes", "Changes of the quorum id", model.quorum_changes
+    yield "groups_issued", "Prompt groups drawn", model.groups_issued
+    yield "groups_accepted", "Prompt groups generated and rewarded", totals[Kind.ACCEPT]
+    yield "groups_dropped reason", "Prompt groups dropped", model.dropped
+    yield "restarts role", "Process restarts", {role: processes.restarts[role] for role in roles}
+    yield "outages role", "Outages that have ended", {r: t["closed"] for r, t in outages.items()}
+    yield "outage_seconds role cause", "Duration of outages that have ended", outage_s
 
 
-def _counter(
-    name: str, text: str, value: float | None = None, labels: list[str] | None = None
-) -> CounterMetricFamily:
-    """`_total` is added by Prometheus' text format."""
-    return CounterMetricFamily(PREFIX + name, text, value, labels=labels)
+def _ettr_gauges(measured: Measured) -> Iterator[Spec]:
+    if (ettr := measured.ettr) is None:
+        return
+    for name, figure in (("strict", ettr.strict), ("paper", ettr.paper)):
+        text = f"ETTR by the {name} definition"
+        yield f"ettr_{name}", f"{text}, since the job last started", figure.ratio
+        yield f"ettr_{name}_fault_free", f"{text}, without outages", figure.fault_free
+        for last in measured.samples[-1:]:
+            yield f"ettr_{name}_window", f"{text}, sliding window", getattr(last, f"{name}_window")
+    lost_s = {(role, c): s for role, by in ettr.strict.lost_s.items() for c, s in by.items()}
+    yield "lost_slot_seconds role cause", "Slot-seconds that strict ETTR does not count", lost_s
 
 
-def exposition(collector: RunCollector) -> bytes:
-    """Prometheus' text format."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(collector)
-    return generate_latest(registry)
+class _Scrape(Collector):
+    """The metrics of one scrape. Of two with the same name, the first is kept."""
+
+    def __init__(self) -> None:
+        self._metrics: dict[str, Metric] = {}
+
+    def add(self, family: type[GaugeMetricFamily | CounterMetricFamily], spec: Spec) -> None:
+        (name, *labels), text, value = spec[0].split(), spec[1], spec[2]
+        if value is not None and name not in self._metrics:
+            metric = self._metrics[name] = family(PREFIX + name, text, labels=labels)
+            for key, number in value.items() if isinstance(value, Mapping) else [((), value)]:
+                metric.add_metric([key] if isinstance(key, str) else key, number)
+
+    def collect(self) -> list[Metric]:
+        return list(self._metrics.values())
+
+
+def exposition(
+    model: RunModel, measured: Measured, *, run: str, healthy: bool, now_mono_s: float
+) -> bytes:
+    """All metrics in Prometheus' text format, which appends `_total` to counters."""
+    scrape = _Scrape()
+    scrape.add(GaugeMetricFamily, ("run_info run", "Name of the run folder", {run: 1}))
+    scrape.add(GaugeMetricFamily, ("healthy", "1 while the job starts or progresses", healthy))
+    for spec in (*_gauges(model, now_mono_s), *_ettr_gauges(measured)):
+        scrape.add(GaugeMetricFamily, spec)
+    for spec in _counters(model):
+        scrape.add(CounterMetricFamily, spec)
+    for key, value in list(model.metrics.items())[:MAX_ROW_KEYS]:
+        name = exported_name(key).removeprefix(PREFIX)
+        scrape.add(GaugeMetricFamily, (name, f"{key} of the last committed step", value))
+    return generate_latest(scrape)

@@ -1,124 +1,107 @@
-"""What `torchtitan report` tells of a run, running or ended, from the files of its folder."""
+"""`torchtitan report`: describe a running, ended or crashed run from the files in its folder."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import asdict, replace
+from dataclasses import asdict
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.json_text import text_of
-from torchtitan_rl_ft.events.log import Event, Kind, read_events
+from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.metric_rows import read_metrics
+from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.events.types import decode_line
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import while_read
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
-from torchtitan_rl_ft.reports.summary import Summary, render, summarise
+from torchtitan_rl_ft.reports.following import follower_of
+from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
 
 SUPERVISOR = "supervisor"
 TRACE_FILE = "trace.json.gz"
 
+DETAIL_S = 2 * 3600.0
+"""ETTR details older than this are summed up while reading, because a run can last for weeks."""
+
+
+def is_running(folder: RunFolder) -> bool:
+    supervisor = folder.role(SUPERVISOR)
+    return supervisor is not None and bool(supervisor.alive())
+
 
 def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
-    """What the run came to so far. `outcome`: None takes it from the run's own events."""
-    folder = resolved.run_folder
-    mode = debug_mode(resolved.sections.rollout)
-    unread: list[int] = []
-    lines = read_events(folder.events, lambda line: unread.append(len(line)))
-    runs: list[Event] = []
-    # Metrics of an earlier job of the folder say nothing of a job that trains nobody.
-    trained = mode is not DebugMode.ROLLOUT_ONLY
-    published = mode is not DebugMode.TRAIN_ONLY
-    found = summarise(
-        _noting(lines, runs) if folder.events.exists() else [],
-        read_metrics(folder.metrics) if trained else [],
-        outcome=outcome or "",
-        total_steps=resolved.get("training.steps"),
-        transport=resolved.sections.rollout.weight_transport if published else "",
-        unread=unread,
+    """Summarize the run so far. Without `outcome`, take it from the run's events."""
+    follower, folder = follower_of(resolved, DETAIL_S), resolved.run_folder
+    follower.poll()
+    model = follower.model
+    return summarise(
+        model,
+        # If this job trains nothing, any metrics in the folder are an earlier job's.
+        read_metrics(folder.metrics) if model.job.groups else [],
+        outcome=outcome or _outcome(folder, model),
+        transport=resolved.sections.rollout.weight_transport if model.job.engines else "",
+        unreadable=follower.unreadable,
+        exports=[str(path) for path in (folder.export, folder.export_best) if path.is_dir()],
     )
-    exports = [str(path) for path in (folder.export, folder.export_best) if path.is_dir()]
-    found = replace(found, exports=exports)
-    return found if outcome is not None else replace(found, outcome=outcome_of(folder, runs))
 
 
-def _noting(events: Iterable[Event], runs: list[Event]) -> Iterator[Event]:
-    """The events, those of lives in `runs` too."""
-    for event in events:
-        if event.kind is Kind.RUN:
-            runs.append(event)
-        yield event
-
-
-def outcome_of(folder: RunFolder, ends: list[Event]) -> str:
-    """How the run ended, as the last of its RUN events says, or that it has not."""
-    supervisor = folder.role(SUPERVISOR)
-    if supervisor is not None and supervisor.alive():
+def _outcome(folder: RunFolder, model: RunModel) -> str:
+    if is_running(folder):
         return "running"
-    if ends and ends[-1].phase == "end":
-        return f"{ends[-1].cause} (exit code {ends[-1].data.get('exit_code')})"
-    return "ended without a word: its supervisor was killed" if ends else "never started"
+    if not model.segments or (run := model.segments[-1].run) is None:
+        return "never started"
+    if run.phase == "end":
+        return f"{run.cause} (exit code {run.exit_code})"
+    return "no final status: the supervisor was killed"
 
 
 def main_summary(folder: RunFolder, as_json: bool) -> int:
-    """`torchtitan report RUN`. Raises ConfigError when RUN holds no job."""
+    """`torchtitan report RUN`. Raises ConfigError if RUN holds no job."""
     resolved = Resolved.read(folder.path, only_to_look=True)
     summary = summary_of(resolved)
     lines = render(summary, str(folder.path))
     if (note := resolved.version_note) is not None:
         lines.append(f"{'note':<11}{note}")
-    _tell(as_json, _to_json(summary), lines)
+    _print(as_json, summary.to_json(), lines)
     return ExitCode.DONE
 
 
 def main_ledger(folder: RunFolder, as_json: bool) -> int:
-    """`torchtitan report --ledger RUN`: FAILED when the accounts do not hold. Raises
-    JournalError when there is no journal that can be read."""
+    """`torchtitan report --ledger RUN`. Returns FAILED if the audit finds a problem. Raises
+    JournalError if the journal cannot be read."""
     report = LedgerReport.of(folder.journal)
-    _tell(as_json, report.to_json(), report.lines())
+    _print(as_json, report.to_json(), report.lines())
     return ExitCode.DONE if report.audit.ok else ExitCode.FAILED
 
 
 def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
-    """`torchtitan report --trace [FILE] RUN`. Raises ConfigError when there is nothing to read, or
-    the file cannot be written."""
+    """`torchtitan report RUN --trace [FILE]`. Raises ConfigError."""
     path = Path(target) if target else folder.path / TRACE_FILE
     if path.is_dir():
         raise ConfigError(
-            f"--trace {target}: it is a directory. Name a file, or put the run folder first: "
+            f"--trace {target} is a directory. Name a file, or put the run folder first: "
             f"torchtitan report {target} --trace"
         )
     if not folder.events.exists():
         raise ConfigError(f"{folder.path} has no {folder.events.name}: no job ran there")
-    unread: list[int] = []
-    events = read_events(folder.events, lambda line: unread.append(len(line)))
+    tail = JsonlTail(folder.events, parse=decode_line)
+    events = chain.from_iterable(tail.blocks(tail.size()))
     try:
-        rows = read_metrics(folder.metrics)
-        found = write_trace(path, events, rows, {"run": folder.path.name})
+        found = write_trace(path, events, read_metrics(folder.metrics), {"run": folder.path.name})
     except OSError as e:
         raise ConfigError(f"the trace cannot be written to {path}: {e.strerror or e}") from e
-    report = {"file": str(path), **asdict(found), "unread_lines": len(unread)}
     lines = [f"trace: {path}: {found.line()}; open it at https://ui.perfetto.dev"]
-    if unread:
-        lines.append(f"{len(unread)} lines of {folder.events.name} are torn or of another version")
-    _tell(as_json, report, lines)
+    if tail.unreadable:
+        lines.append(skipped_lines(tail.unreadable))
+    _print(as_json, {"file": str(path), **asdict(found), "unread_lines": tail.unreadable}, lines)
     return ExitCode.DONE
 
 
-def _to_json(summary: Summary) -> dict[str, Any]:
-    means = {"first_reward": summary.first_reward, "last_reward": summary.last_reward}
-    if (saving := summary.saving) is not None:
-        means |= {"mtbf_s": saving.mtbf_s, "save_interval_s": saving.interval_s}
-    ettr = None if summary.ettr is None else summary.ettr.to_json()
-    outages = [o.to_json() for o in summary.outages]
-    return asdict(summary) | means | {"ettr": ettr, "outages": outages}
-
-
-def _tell(as_json: bool, found: dict[str, Any], lines: list[str]) -> None:
+def _print(as_json: bool, found: dict[str, Any], lines: list[str]) -> None:
     with while_read():
         print(text_of(found, indent=1) if as_json else "\n".join(lines))

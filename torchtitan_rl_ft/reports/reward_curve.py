@@ -18,7 +18,7 @@ def resample(values: Sequence[float], width: int) -> list[float]:
 
 
 def bounds(values: Sequence[float]) -> tuple[float, float]:
-    """The axis: 0..1 when all rewards lie there, else what they span."""
+    """The range of the axis: 0 to 1, widened to include all values."""
     low, high = min(0.0, *values), max(1.0, *values)
     return low, high
 
@@ -56,7 +56,7 @@ def save_png(
     evaluations: Sequence[tuple[int, float]] = (),
 ) -> None:
     """Write the curve to `path`, with the (step, reward) of each evaluation. Raises OSError."""
-    # Imported here: it takes longer than everything else in the process that draws.
+    # Imported here: matplotlib is slow to import.
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 

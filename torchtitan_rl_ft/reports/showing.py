@@ -1,42 +1,63 @@
-"""What the supervisor shows while its job runs: progress in the terminal, and the status page."""
+"""Run the console and the status page while the supervisor runs its job."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import threading
+from concurrent.futures import Future
 
 from rich.console import Console
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events.log import EventSink, warn
 from torchtitan_rl_ft.reports import status_page
 from torchtitan_rl_ft.reports.console import ProgressConsole
 from torchtitan_rl_ft.reports.following import follower_of
 
 logger = logging.getLogger(__name__)
 
+REFRESH_S = 0.25
+CLOSE_TIMEOUT_S = 10.0
 
-async def show(resolved: Resolved, events: EventLog) -> None:
-    """Until cancelled. Nothing waits for it: what earlier lives of the run have left is read while
-    the roles start (some seconds for 100 MB), and whatever fails here is a warning."""
+
+async def show(resolved: Resolved, events: EventSink) -> None:
+    """Runs until cancelled. Any failure is a warning.
+
+    The run model and its views live in a thread of their own, so that reading a long log or
+    measuring ETTR never delays the supervisor.
+    """
+    stop: Future[None] = Future()
+    thread = threading.Thread(
+        target=lambda: asyncio.run(_show(resolved, events, stop)), name="views", daemon=True
+    )
+    thread.start()
+    try:
+        await asyncio.Event().wait()
+    finally:
+        stop.set_result(None)
+        await asyncio.to_thread(thread.join, CLOSE_TIMEOUT_S)
+
+
+async def _show(resolved: Resolved, events: EventSink, stop: Future[None]) -> None:
     try:
         follower = follower_of(resolved)
-        await follower.catch_up()
-        console = ProgressConsole(follower, Console())
+        if any(stop.done() for _ in follower.read()):  # what is there already is not printed
+            return
+        stopped = asyncio.wrap_future(stop)
         async with status_page.served(resolved, follower, events) as url:
-            if url is not None:
-                console.say(f"status page: {url}/")
-            await _follow(console, events)
-            await asyncio.Event().wait()  # the page goes on without a terminal
+            try:
+                with contextlib.closing(ProgressConsole(follower, Console())) as console:
+                    if url is not None:
+                        console.say(f"status page: {url}/")
+                    while not stopped.done():
+                        console.poll()
+                        await asyncio.wait([stopped], timeout=REFRESH_S)
+            except Exception as e:  # a closed pipe, for example; the page stays up
+                logger.exception("the console failed")
+                warn(events, f"cannot print progress: {type(e).__name__}: {e}")
+            await stopped
     except Exception as e:
-        logger.exception("nothing is shown")
-        events.emit(Kind.WARN, cause=f"the run is not shown: {type(e).__name__}: {e}")
-
-
-async def _follow(console: ProgressConsole, events: EventLog) -> None:
-    """Progress is for people: when it cannot be shown (a closed pipe), the run goes on."""
-    try:
-        await console.follow()
-    except Exception as e:
-        logger.exception("the console has stopped")
-        events.emit(Kind.WARN, cause=f"progress is no longer shown: {type(e).__name__}: {e}")
+        logger.exception("the console and the status page failed")
+        warn(events, f"cannot show the console or the status page: {type(e).__name__}: {e}")

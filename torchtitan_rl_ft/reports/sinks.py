@@ -1,4 +1,4 @@
-"""TensorBoard and W&B of a run, as TorchTitan's section [metrics] says."""
+"""Start the TensorBoard and W&B sinks that TorchTitan's section [metrics] enables."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from torchtitan_rl_ft.reports.metric_sinks import Follower, MetricSink, MetricSi
 
 
 def sinks_of(resolved: Resolved, events: EventSink) -> MetricSinks:
-    """Started; nothing when neither is enabled. Their libraries are imported in the side thread."""
+    """The sinks import their libraries in the side thread."""
     folder, log_freq = resolved.run_folder, int(resolved.get("metrics.log_freq"))
     followers: dict[str, Follower] = {}
     if resolved.get("metrics.enable_tensorboard"):

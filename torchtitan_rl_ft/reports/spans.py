@@ -1,193 +1,158 @@
-"""Spans of one process, folded from its own events: what lasted, from when to when.
+"""OpenTelemetry spans of a run.
 
-Ids are a function of the run and of what a span is about, so that the spans of all roles for one
-step meet in one trace without a word between the roles:
+Ids are hashes of the run and of what a span is about, so the spans of all roles for one step meet
+in one trace without any coordination. A step that is trained again adds to the same trace.
 
     trace of a step           step (rollout role), train (each group) with its phases, install
     trace of a prompt group   rollout
-
-A step that is trained again, after a rewind, adds its spans to the same trace.
+    trace of an outage        recovery (supervisor) with its phases
 """
 
 from __future__ import annotations
 
 import hashlib
-import itertools
-from collections import OrderedDict
-from collections.abc import Hashable, Iterator
+import os
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.events.event_data import issued
-from torchtitan_rl_ft.events.log import Event, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.bounded import Recent
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.order import in_order
+from torchtitan_rl_ft.events.outage import Outage
 
-MAX_OPEN = 8192
-"""Things under way that are remembered; the oldest are forgotten."""
+
+def _random_id() -> int:
+    return int.from_bytes(os.urandom(8)) or 1
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Span:
-    """`trace_id` 16 bytes, `span_id` 8 bytes, as integers. Times are Unix seconds. `error`: what
-    it failed by."""
-
     name: str
     trace_id: int
-    span_id: int
-    parent_id: int | None = None
-    began_s: float
+    began_s: float  # Unix time
     ended_s: float
+    attributes: dict[str, Any]
+    parent_id: int | None = None
+    span_id: int = field(default_factory=_random_id)
     error: str | None = None
-    attributes: dict[str, Any] = field(default_factory=dict)
 
 
-def stable_id(n_bytes: int, *about: Any) -> int:
-    """Never 0, which would be no id."""
+def ids_of(*about: object) -> tuple[int, int]:
+    """The id of a trace and of its root span."""
     digest = hashlib.sha256("/".join(map(str, about)).encode()).digest()
-    return int.from_bytes(digest[:n_bytes]) or 1
+    return int.from_bytes(digest[:16]), int.from_bytes(digest[:8])
 
 
-def trace_of_step(run: str, step: int) -> int:
-    return stable_id(16, run, "step", step)
-
-
-def span_of_step(run: str, step: int) -> int:
-    return stable_id(8, run, "step", step)
-
-
-class _Recent(OrderedDict[Hashable, Any]):
-    """A dictionary that forgets its oldest entries."""
-
-    def __setitem__(self, key: Hashable, value: Any) -> None:
-        super().__setitem__(key, value)
-        if len(self) > MAX_OPEN:
-            self.popitem(last=False)
-
-
-class SpanFold:
-    """Feed it the events of one process in order; each call yields the spans that ended."""
+class ProcessSpans:
+    """Takes the events of one process, and yields each span when it ends."""
 
     def __init__(self) -> None:
-        self.committed_s = _Recent()
-        """step -> when it was committed, of the last few."""
-        self._numbers = itertools.count(1)
+        self.committed_s = Recent[int, float]()  # by step
         self._step_began_s: float | None = None
-        self._groups = _Recent()  # prompt group -> when it was drawn
-        self._published = _Recent()  # version -> when it was announced
-        self._up = _Recent()  # engine -> when it was up
-        self._phase: Event | None = None
-        self._train: tuple[Event, int] | None = None  # its first phase, its span's id
+        self._issued_s = Recent[int, float]()  # by prompt group
+        self._published_s = Recent[int | None, float]()  # by version
+        self._up_s: dict[str, float] = {}  # by engine
+        self._phase: ev.Phase | None = None
+        self._train: tuple[ev.Phase, int] | None = None  # its first phase and its span id
 
-    def add(self, event: Event) -> Iterator[Span]:
-        if event.role == "trainer" and event.kind is Kind.PHASE:
-            yield from self._trainer(event)
-        elif event.role == "rollout":
-            yield from self._rollout(event)
-        elif event.role == "serving":
-            yield from self._serving(event)
+    def add(self, event: ev.TypedEvent) -> Iterator[Span]:
+        now_s, run = event.wall_s, event.raw.run
+        if self._step_began_s is None or isinstance(event, ev.Supersede):
+            self._step_began_s = now_s
+        match event:
+            case ev.Phase(role="trainer"):
+                # `train` lasts from a group's first phase of a step to its first of the next.
+                yield from self.close(now_s)
+                if self._train is not None and self._train[0].step != event.step:
+                    (first, span_id), self._train = self._train, None
+                    yield _in_step("train", first, first.wall_s, now_s, {}, span_id=span_id)
+                self._phase, self._train = event, self._train or (event, _random_id())
+            case ev.Commit():
+                trace_id, span_id = ids_of(run, "step", event.step)
+                about = {"step": event.step, "of": event.name, "batch": event.batch}
+                about["participants"] = event.participants
+                yield Span("step", trace_id, self._step_began_s, now_s, about, span_id=span_id)
+                self.committed_s[event.step] = self._step_began_s = now_s
+            case ev.Issue():
+                self._issued_s.update(dict.fromkeys(event.group_ids, now_s))
+            case ev.Accept(group=int(group)) | ev.Drop(group=int(group)):
+                trace_id, began_s = ids_of(run, "group", group)[0], self._issued_s.pop(group, now_s)
+                about = {"group": group, "version": event.version}
+                yield Span("rollout", trace_id, began_s, now_s, about, error=event.cause)
+            case ev.Publish():
+                self._published_s[event.version] = now_s
+            case ev.Transition(old="starting"):
+                self._up_s[event.subject] = now_s
+            case ev.Install(step=int()):
+                # An install lasts from the publish, or from the engine's start if that was later.
+                loading_s = now_s - (event.load_ms + event.prove_ms) / 1e3
+                published_s = self._published_s.get(event.version, loading_s)
+                began_s = max(published_s, self._up_s.get(event.subject, 0.0))
+                about = {"version": event.version, **event.raw.data}
+                yield _in_step("install", event, began_s, now_s, about)
 
     def close(self, wall_s: float) -> Iterator[Span]:
-        """The phase that a process ends in."""
-        if self._phase is not None:
-            yield self._phase_span(self._phase, wall_s)
-            self._phase = None
+        """End the current phase."""
+        if self._phase is not None and self._train is not None:
+            phase, self._phase = self._phase, None
+            yield _in_step(phase.phase, phase, phase.wall_s, wall_s, {}, parent_id=self._train[1])
 
-    def _id(self, event: Event) -> int:
-        return stable_id(8, event.run, event.name, event.pid, event.attempt, next(self._numbers))
 
-    def _in_step(
-        self, name: str, event: Event, step: int, began_s: float, ended_s: float, **more: Any
-    ) -> Span:
-        attributes = {"step": step, "of": event.name, **more.pop("attributes", {})}
-        return Span(
-            name=name,
-            trace_id=trace_of_step(event.run, step),
-            span_id=more.pop("span_id", None) or self._id(event),
-            parent_id=more.pop("parent_id", span_of_step(event.run, step)),
-            began_s=began_s,
-            ended_s=ended_s,
-            attributes=attributes,
-            **more,
+def _in_step(
+    name: str,
+    event: ev.TypedEvent,
+    began_s: float,
+    ended_s: float,
+    about: dict[str, Any],
+    parent_id: int | None = None,
+    span_id: int | None = None,
+) -> Span:
+    trace_id, step_id = ids_of(event.raw.run, "step", event.step or 0)
+    about = {"step": event.step or 0, "of": event.name, **about}
+    return Span(
+        name, trace_id, began_s, ended_s, about, parent_id or step_id, span_id or _random_id()
+    )
+
+
+class RecoverySpans:
+    """Follows the run's event log from now on, and yields spans for each outage that has ended."""
+
+    def __init__(self, path: Path) -> None:
+        self._tail, self._run = (
+            JsonlTail(path, from_end=True, parse=ev.decode_line),
+            path.parent.name,
         )
+        self._model = RunModel(Job(groups=0))  # no ETTR
+        self._exported: set[tuple[str, float]] = set()
 
-    # Trainers -------------------------------------------------------------------------------
+    def read(self) -> Iterator[Span]:
+        for event in in_order(self._tail.read()):
+            self._model.add(event)
+        closed = {(o.name, o.began_s): o for o in self._model.outages.current() if o.closed}
+        exported, self._exported = self._exported, set(closed)
+        for key, outage in closed.items():
+            if key not in exported:
+                yield from self._spans(outage, time.time() - time.monotonic())
 
-    def _trainer(self, event: Event) -> Iterator[Span]:
-        """A group's share of step k lasts from its first phase of that step to the first of the
-        next; what it does with a committed state (report, publish, save) is in the next one."""
-        if self._phase is not None:
-            yield self._phase_span(self._phase, event.wall_s)
-        if self._train is None or self._train[0].step != event.step:
-            if self._train is not None:
-                first, span_id = self._train
-                ended_s = event.wall_s
-                yield self._in_step(
-                    "train", first, first.step or 0, first.wall_s, ended_s, span_id=span_id
-                )
-            self._train = event, self._id(event)
-        self._phase = event
-
-    def _phase_span(self, phase: Event, ended_s: float) -> Span:
-        parent = self._train[1] if self._train is not None else None
-        name = str(phase.phase)
-        return self._in_step(name, phase, phase.step or 0, phase.wall_s, ended_s, parent_id=parent)
-
-    # Rollout --------------------------------------------------------------------------------
-
-    def _rollout(self, event: Event) -> Iterator[Span]:
-        data = event.data
-        if self._step_began_s is None:
-            self._step_began_s = event.wall_s
-        if event.kind is Kind.COMMIT and event.step is not None:
-            self.committed_s[event.step] = event.wall_s
-            yield self._in_step(
-                "step",
-                event,
-                event.step,
-                self._step_began_s,
-                event.wall_s,
-                span_id=span_of_step(event.run, event.step),
-                parent_id=None,
-                attributes={"participants": data.get("participants"), "batch": data.get("batch")},
-            )
-            self._step_began_s = event.wall_s
-        elif event.kind is Kind.SUPERSEDE:
-            self._step_began_s = event.wall_s
-        elif event.kind is Kind.ISSUE:
-            for group in issued(event):
-                self._groups[group] = event.wall_s
-        elif event.kind in (Kind.ACCEPT, Kind.DROP) and "group" in data:
-            group = data["group"]
-            yield Span(
-                name="rollout",
-                trace_id=stable_id(16, event.run, "group", group),
-                span_id=self._id(event),
-                began_s=self._groups.pop(group, event.wall_s),
-                ended_s=event.wall_s,
-                error=event.cause if event.kind is Kind.DROP else None,
-                attributes={"group": group, "version": event.version},
-            )
-
-    # Serving --------------------------------------------------------------------------------
-
-    def _serving(self, event: Event) -> Iterator[Span]:
-        """An install lasts from the announcement of its version; of an engine that came up later,
-        from then on."""
-        data = event.data
-        if event.kind is Kind.PUBLISH and event.version is not None:
-            self._published[event.version] = event.wall_s
-        elif event.kind is Kind.TRANSITION and data.get("old") == "starting":
-            self._up[data.get("subject")] = event.wall_s
-        elif event.kind is Kind.INSTALL and event.step is not None:
-            took_s = sum(float(data.get(k, 0.0)) for k in ("load_ms", "prove_ms")) / 1000
-            began_s = max(
-                self._published.get(event.version, event.wall_s - took_s),
-                self._up.get(data.get("subject"), 0.0),
-            )
-            yield self._in_step(
-                "install",
-                event,
-                event.step,
-                began_s,
-                event.wall_s,
-                attributes={"version": event.version, **data},
-            )
+    def _spans(self, outage: Outage, to_wall_s: float) -> Iterator[Span]:
+        trace_id, span_id = ids_of(self._run, "recovery", outage.name, outage.began_s)
+        keys = (
+            "role",
+            "cause",
+            "samples_lost",
+            "samples_replayed",
+            "version_before",
+            "version_after",
+        )
+        about = {"of": outage.name} | {key: getattr(outage, key) for key in keys}
+        about |= {f"{phase}_s": round(s, 3) for phase, s in outage.phase_s.items()}
+        began_s, ended_s = outage.began_s + to_wall_s, outage.until_s + to_wall_s
+        yield Span("recovery", trace_id, began_s, ended_s, about, None, span_id, outage.cause)
+        for since_s, until_s, phase in outage.intervals:
+            began_s, ended_s = since_s + to_wall_s, until_s + to_wall_s
+            yield Span(phase, trace_id, began_s, ended_s, {"of": outage.name}, span_id)

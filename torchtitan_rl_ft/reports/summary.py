@@ -1,255 +1,199 @@
-"""What a run came to: derived from its events and metrics, shown when it ends."""
+"""The summary of a run, printed when it ends and by `torchtitan report`."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Sized
-from dataclasses import dataclass, field
+import statistics
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import Any
 
-from torchtitan_rl_ft.events.ettr import Ettr
-from torchtitan_rl_ft.events.event_data import number
-from torchtitan_rl_ft.events.fault_count import FaultCount
-from torchtitan_rl_ft.events.healing import Recovery, recoveries
-from torchtitan_rl_ft.events.life_accounts import LifeAccounts
-from torchtitan_rl_ft.events.lives import last_life, log_notes
-from torchtitan_rl_ft.events.log import Event, Kind, first_line
-from torchtitan_rl_ft.events.metric_rows import committed_rows
+from torchtitan_rl_ft.events.accounts import Ettr
+from torchtitan_rl_ft.events.history import Recovery, Segment
+from torchtitan_rl_ft.events.metric_rows import Row, committed_rows
+from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
-from torchtitan_rl_ft.events.outages import Outages
-from torchtitan_rl_ft.events.save_interval import SaveAdvice, advice_lines, save_advice
-from torchtitan_rl_ft.reports.ettr_text import ettr_rows, outage_lines
+from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
 from torchtitan_rl_ft.reports.reward_curve import terminal_curve
+from torchtitan_rl_ft.reports.save_advice import SaveAdvice
 
-FIRST_LAST_STEPS = 5
-"""Steps over which the first and the last reward are averaged."""
-
-
+MEAN_OF_STEPS = 5
 MAX_FAULT_LINES = 8
-"""Kinds of faults that the summary lists."""
-
-
-MAX_RECOVERIES = 3
-"""Heals that the summary lists, the last ones."""
+LAST_RECOVERIES = 3
 
 
 @dataclass(frozen=True)
 class Summary:
+    """The fields are the keys of `torchtitan report --json`."""
+
     outcome: str
-    steps: int
     total_steps: int
+    # Of the last run segment:
     wall_s: float
-    reward_steps: list[int]
-    rewards: list[float]
     eval_reward: float | None
     eval_prompts: int
-    phase_s: dict[str, float]  # summed time/* metrics, and start-up
+    phase_s: dict[str, float]  # the start-up, and the sums of the time/* metrics
     ettr: Ettr | None
     transport: str
-    faults: dict[str, int] = field(default_factory=dict)
-    dropped: int = 0
-    recoveries: list[Recovery] = field(default_factory=list)
-    saving: SaveAdvice | None = None
-    """Of all lives of the run."""
-
-    outages: list[Outage] = field(default_factory=list)
-    """Of all lives of the run."""
-
-    dumps: list[str] = field(default_factory=list)
-    """Files of rollout dumps, in the order of their steps."""
-
-    notes: list[str] = field(default_factory=list)
-    """What is wrong with the log that all this was read from."""
-
-    evaluations: list[tuple[int, float]] = field(default_factory=list)
-    """Step and held-out reward of each evaluation, including those before a resume."""
-
-    exports: list[str] = field(default_factory=list)
-    """Folders of exported models."""
+    faults: dict[str, int]
+    dropped: int
+    recoveries: list[Recovery]
+    dumps: list[str]
+    # Of all run segments:
+    steps: int
+    reward_steps: list[int]
+    rewards: list[float]
+    evaluations: list[tuple[int, float]]  # step and held-out reward
+    saving: SaveAdvice | None
+    outages: list[Outage]
+    exports: list[str]
+    notes: list[str]  # problems with the event log itself
 
     @property
     def first_reward(self) -> float | None:
-        head = self.rewards[:FIRST_LAST_STEPS]
-        return sum(head) / len(head) if head else None
+        return statistics.fmean(self.rewards[:MEAN_OF_STEPS]) if self.rewards else None
 
     @property
     def last_reward(self) -> float | None:
-        tail = self.rewards[-FIRST_LAST_STEPS:]
-        return sum(tail) / len(tail) if tail else None
+        return statistics.fmean(self.rewards[-MEAN_OF_STEPS:]) if self.rewards else None
 
-
-ETTR_KEEPS_S = 2 * 3600.0
-"""What is older is summed up while a run is read: it may have gone on for weeks."""
+    def to_json(self) -> dict[str, Any]:
+        found = asdict(self) | {"first_reward": self.first_reward, "last_reward": self.last_reward}
+        if self.saving is not None:
+            found |= {"mtbf_s": self.saving.mtbf_s, "save_interval_s": self.saving.interval_s}
+        ettr = None if self.ettr is None else self.ettr.to_json()
+        return found | {"ettr": ettr, "outages": [o.to_json() for o in self.outages]}
 
 
 def summarise(
-    events: Iterable[Event],
-    metrics: Iterable[Mapping[str, Any]],
+    model: RunModel,
+    metrics: Iterable[Row],
     *,
     outcome: str,
-    total_steps: int,
     transport: str,
-    unread: Sized = (),
+    unreadable: int = 0,
+    exports: Sequence[str] = (),
 ) -> Summary:
-    """`transport` is the configured one, empty when nothing is published; what serving reported of
-    a policy that was trained goes before. `unread`: the lines that were no event, once `events` is
-    at its end.
-    """
-    outages = Outages()
-    kept, accounts = _taken(events, outages)
-    life = last_life(kept)
-    rows = committed_rows(map(_needed, metrics))
-    rewarded = [r for r in rows if isinstance(r.get("reward/mean"), int | float)]
-    evals = [e for e in life if e.kind is Kind.EVAL and number(e, "reward") is not None]
-    settled = accounts.settled()
-    ratio = None if settled is None else settled.ettr()
-    dumped = [e for e in life if e.kind is Kind.DUMP and {"path", "reward"} <= e.data.keys()]
-    dumps = {e.step: e.data for e in dumped if e.step is not None}
-    rewards = {int(r["step"]): float(r["reward/mean"]) for r in rewarded}
-    if not rows:  # nobody trained
-        rewards = {s: d["reward"] for s, d in sorted(dumps.items()) if d["reward"] is not None}
-    trained = [e for e in life if e.kind is Kind.PUBLISH and e.step]  # initial weights are a folder
-    used = [e.data["transport"] for e in trained if "transport" in e.data]
+    """`model` must keep its segments. `transport` is the configured one, which is shown unless
+    serving reported another; it is empty if the job publishes nothing."""
+    last = model.segments[-1] if model.segments else Segment()
+    rows = committed_rows(
+        {k: v for k, v in row.items() if k in ("step", "reward/mean") or k.startswith("time/")}
+        for row in metrics
+    )
+    dumps = [last.dumps[step] for step in sorted(last.dumps)]
+    by_step = {r["step"]: r.get("reward/mean") for r in rows} or {d.step: d.reward for d in dumps}
+    rewards = {step: reward for step, reward in by_step.items() if reward is not None}
+    evaluations = committed_rows(
+        {"step": e.step, "reward": e.reward} for s in model.segments for e in s.evaluations
+    )
+    evaluation = next((e for e in reversed(last.evaluations) if e.reward is not None), None)
+    balance = model.balance()
+    ettr = None if balance is None else balance.ettr()
     return Summary(
         outcome=outcome,
-        steps=max((int(r["step"]) for r in rows), default=0),
-        total_steps=total_steps,
-        wall_s=life[-1].mono_s - life[0].mono_s if life else 0.0,
+        total_steps=model.job.total_steps,
+        wall_s=last.end_s - last.start_s,
+        eval_reward=None if evaluation is None else evaluation.reward,
+        eval_prompts=0 if evaluation is None else evaluation.prompts,
+        phase_s=_phases(rows, last, ettr),
+        ettr=ettr,
+        transport=last.transport or transport,
+        faults=dict(last.incidents),
+        dropped=last.drops,
+        recoveries=last.recoveries,
+        dumps=[dump.path for dump in dumps],
+        steps=rows[-1]["step"] if rows else 0,
         reward_steps=list(rewards),
         rewards=list(rewards.values()),
-        eval_reward=float(evals[-1].data["reward"]) if evals else None,
-        eval_prompts=int(evals[-1].data.get("prompts", 0)) if evals else 0,
-        phase_s=_phases(rows, life, ratio),
-        ettr=ratio,
-        transport=str(used[-1]) if used else transport,
-        faults=dict(_faults(life)),
-        dropped=sum(e.kind is Kind.DROP for e in life),
-        recoveries=recoveries(life),
-        saving=save_advice(kept),
-        outages=outages.all(),
-        dumps=[dumps[step]["path"] for step in sorted(dumps)],
-        notes=log_notes(kept, len(unread)),
-        evaluations=_evaluations(kept),
+        evaluations=[(e["step"], e["reward"]) for e in evaluations if e["reward"] is not None],
+        saving=SaveAdvice.of(model.segments) if model.segments else None,
+        outages=model.outages.all(),
+        exports=list(exports),
+        notes=_notes(unreadable, last.wall_jumps_s),
     )
 
 
-def _evaluations(events: Iterable[Event]) -> list[tuple[int, float]]:
-    rows = ({"step": e.step, "reward": number(e, "reward")} for e in events if e.kind is Kind.EVAL)
-    return [(r["step"], r["reward"]) for r in committed_rows(rows) if r["reward"] is not None]
-
-
-def _taken(events: Iterable[Event], outages: Outages) -> tuple[list[Event], LifeAccounts]:
-    """Accounts of all events, and the events but those of each prompt group, which are nearly all
-    of the memory."""
-    accounts = LifeAccounts(ETTR_KEEPS_S, ETTR_KEEPS_S, outages)
-    kept, last = list[Event](), None
-    for event in events:
-        accounts.add(event)
-        last = event
-        if event.kind is not Kind.ACCEPT:
-            kept.append(event)
-    accounts.rest()
-    if last is not None and last.kind is Kind.ACCEPT:  # when the run was last heard of
-        kept.append(last)
-    return kept, accounts
-
-
-def _needed(row: Mapping[str, Any]) -> Mapping[str, Any]:
-    """What a summary has of a step."""
-    return {k: v for k, v in row.items() if k in _KEYS or k.startswith("time/")}
-
-
-_KEYS = frozenset({"step", "reward/mean"})
-
-
-def _phases(
-    rows: Sequence[Mapping[str, Any]], life: Sequence[Event], ratio: Ettr | None
-) -> dict[str, float]:
-    """Of the steps of the last life. A trainer waits for its first batch while engines start: that
-    is start-up, not part of the first step."""
-    commits = {e.step: e.mono_s for e in life if e.kind is Kind.COMMIT}
-    of_life = [row for row in rows if row["step"] in commits]
+def _phases(rows: Sequence[Row], segment: Segment, ettr: Ettr | None) -> dict[str, float]:
+    commit_s = dict(segment.commit_s)
+    rows = [row for row in rows if row["step"] in commit_s]
     sums: dict[str, float] = defaultdict(float)
-    for row in of_life:
+    for row in rows:
         for key, value in row.items():
-            if key.startswith("time/") and key.endswith("_s") and isinstance(value, int | float):
-                sums[key[len("time/") : -len("_s")]] += value
-    if ratio is None:
+            if key.startswith("time/") and key.endswith("_s") and value is not None:
+                sums[key.removeprefix("time/").removesuffix("_s")] += value
+    if ettr is None:
         return dict(sums)
-    if of_life:
-        first = of_life[0]
-        since_start_s = commits[first["step"]] - life[0].mono_s - ratio.startup_s
-        early_s = min(
-            max(0.0, (first.get("time/step_s") or 0.0) - since_start_s),
-            first.get("time/wait_batch_s") or 0.0,
-        )
+    for first in rows[:1]:  # waiting for the first batch while engines start is start-up
+        after_startup_s = commit_s[first["step"]] - segment.start_s - ettr.startup_s
+        early_s = max(0.0, (first.get("time/step_s") or 0.0) - after_startup_s)
         for key in ("step", "wait_batch"):
-            sums[key] -= early_s
-    return {"start-up": ratio.startup_s} | dict(sums)
+            sums[key] -= min(early_s, first.get("time/wait_batch_s") or 0.0)
+    return {"start-up": ettr.startup_s, **sums}
 
 
-def _faults(life: Sequence[Event]) -> Counter[str]:
-    found: Counter[str] = Counter()
-    count = FaultCount()
-    for event in life:
-        subject = str(event.data.get("subject", event.name))
-        if count.begins(event.kind, event.phase, subject, event.cause):
-            found[f"{subject}: {first_line(event.cause)}"] += 1
-        elif event.kind is Kind.REFUSE:
-            found["refused commits"] += 1
-        elif event.kind is Kind.CHAOS and event.phase == "inject":
-            found[f"injected: {event.cause}"] += 1
-    return found
+def _notes(unreadable: int, wall_jumps_s: Sequence[float]) -> list[str]:
+    notes = [skipped_lines(unreadable)] if unreadable else []
+    if wall_jumps_s:
+        jumps = ", ".join(f"{jump_s:+.1f} s" for jump_s in wall_jumps_s[:3])
+        more = f" and {len(wall_jumps_s) - 3} more times" if len(wall_jumps_s) > 3 else ""
+        notes.append(f"the wall clock jumped by {jumps}{more}; durations are not affected")
+    return notes
+
+
+def skipped_lines(count: int) -> str:
+    lines = "1 line" if count == 1 else f"{count} lines"
+    return f"skipped {lines} of events.jsonl: truncated, or written by another version"
 
 
 def render(summary: Summary, run_folder: str) -> list[str]:
     """The summary as lines of text."""
-    lines = ["", *terminal_curve(summary.rewards), ""]
-    unit, done = "steps", summary.steps
-    trained: list[tuple[str, str]] = [
+    only_rollouts = summary.dumps and not summary.steps
+    unit, done = ("rollouts", len(summary.dumps)) if only_rollouts else ("steps", summary.steps)
+    listed = {(o.name, o.began_s) for o in summary.ettr.outages} if summary.ettr else set()
+    earlier = [o for o in summary.outages if (o.name, o.began_s) not in listed]
+    training = [
         ("time", _time_text(summary.phase_s)),
         *ettr_rows(summary.ettr),
-        *_rows("earlier", outage_lines(_earlier(summary))),
+        *labeled("earlier" if summary.ettr else "outages", longest_outages(earlier)),
     ]
-    if summary.dumps and not summary.steps:
-        unit, done, trained = "rollouts", len(summary.dumps), []
+    faults = [text if n == 1 else f"{text} (x{n})" for text, n in summary.faults.items()]
+    heals = [_recovery_line(r) for r in summary.recoveries]
     rows = [
         ("outcome", summary.outcome),
         (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
-        ("reward", _reward_text(summary)),
+        ("reward", _reward_text(summary, unit)),
         ("held-out", _eval_text(summary)),
-        *trained,
-        *([("transport", summary.transport)] if summary.transport else []),
+        *([] if only_rollouts else training),
+        ("transport", summary.transport),
         ("dropped", f"{summary.dropped} prompt groups or batches"),
-        *([("dumps", _dumps_text(summary.dumps))] if summary.dumps else []),
-        *_fault_rows(summary.faults),
-        *_rows("healed", _recovery_lines(summary.recoveries)),
-        *(_rows("saving", advice_lines(summary.saving)) if summary.saving is not None else []),
-        *_rows("model", summary.exports),
+        ("dumps", _dumps_text(summary.dumps)),
+        *labeled("faults", _some(faults[:MAX_FAULT_LINES], faults) or ["none"]),
+        *labeled("healed", _some(heals[-LAST_RECOVERIES:], heals)),
+        *labeled("MTBF", summary.saving.lines() if summary.saving else []),
+        *labeled("model", summary.exports),
         ("run folder", run_folder),
-        *_rows("note", summary.notes),
+        *labeled("note", summary.notes),
     ]
-    return lines + [f"{name:<11}{text}" for name, text in rows]
+    table = [f"{label:<11}{text}" for label, text in rows if text]
+    return ["", *terminal_curve(summary.rewards), "", *table]
 
 
-def _earlier(summary: Summary) -> list[Outage]:
-    """Outages of the lives before the last one, and what ended these."""
-    told = summary.ettr.outages if summary.ettr is not None else []
-    of_life = {(o.name, o.began_s) for o in told}
-    return [o for o in summary.outages if (o.name, o.began_s) not in of_life]
+def _some(shown: list[str], lines: Sequence[str]) -> list[str]:
+    more = len(lines) - len(shown)
+    return shown + ([f"and {more} more, see `torchtitan report --json`"] if more else [])
 
 
-def _reward_text(summary: Summary) -> str:
-    first, last = summary.first_reward, summary.last_reward
-    if first is None or last is None:
+def _reward_text(summary: Summary, unit: str) -> str:
+    if not summary.rewards:
         return "none: no step was committed"
-    n = min(FIRST_LAST_STEPS, len(summary.rewards))
-    unit = "steps" if summary.steps else "rollouts"
-    return f"{first:.3f} -> {last:.3f} (means of the first and last {n} {unit})"
+    n = min(MEAN_OF_STEPS, len(summary.rewards))
+    means = f"means of the first and last {n} {unit}"
+    return f"{summary.first_reward:.3f} -> {summary.last_reward:.3f} ({means})"
 
 
 def _dumps_text(dumps: Sequence[str]) -> str:
-    return dumps[0] if len(dumps) == 1 else f"{len(dumps)} files, {dumps[0]} to {dumps[-1]}"
+    return f"{len(dumps)} files, {dumps[0]} to {dumps[-1]}" if len(dumps) > 1 else "".join(dumps)
 
 
 def _eval_text(summary: Summary) -> str:
@@ -261,28 +205,13 @@ def _eval_text(summary: Summary) -> str:
 
 
 def _time_text(phase_s: Mapping[str, float]) -> str:
-    """Start-up, steps, and in brackets what the steps consist of, the longest first."""
+    """The start-up and the steps, and in parentheses the parts of the steps, longest first."""
     parts = {k: v for k, v in phase_s.items() if k not in ("start-up", "step") and v >= 0.05}
     inside = ", ".join(f"{k} {v:.1f}" for k, v in sorted(parts.items(), key=lambda p: -p[1]))
     text = ", ".join(f"{k} {phase_s[k]:.1f} s" for k in ("start-up", "step") if k in phase_s)
     return (f"{text} ({inside})" if inside else text) or "none"
 
 
-def _fault_rows(faults: Mapping[str, int]) -> list[tuple[str, str]]:
-    """A line per kind of fault, the label on the first."""
-    lines = [text if n == 1 else f"{text} (x{n})" for text, n in faults.items()]
-    more = len(lines) - MAX_FAULT_LINES
-    if more > 0:
-        lines[MAX_FAULT_LINES:] = [f"and {more} more, see events.jsonl"]
-    return _rows("faults", lines or ["none"])
-
-
-def _recovery_lines(found: Sequence[Recovery]) -> list[str]:
-    more = len(found) - MAX_RECOVERIES
-    lines = [recovery.line() for recovery in found[-MAX_RECOVERIES:]]
-    return lines + ([f"and {more} more, see events.jsonl"] if more > 0 else [])
-
-
-def _rows(label: str, lines: Sequence[str]) -> list[tuple[str, str]]:
-    """The label on the first line only."""
-    return [(label if i == 0 else "", line) for i, line in enumerate(lines)]
+def _recovery_line(recovery: Recovery) -> str:
+    phases = ", ".join(f"{p.replace('_', ' ')} {s:.2f}" for p, s in recovery.phase_s.items())
+    return f"{recovery.name} at step {recovery.step}: {recovery.total_s:.2f} s ({phases})"

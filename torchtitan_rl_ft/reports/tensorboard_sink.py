@@ -1,8 +1,7 @@
 """TensorBoard event files, written without torch.
 
-A START record with a step takes back what earlier files hold of that step and later (as
-`SummaryWriter(purge_step=...)` does), so a folder shows one history, whatever rewinds and restarts
-there were.
+A START record with a step withdraws that step and later ones from earlier files, like
+`SummaryWriter(purge_step=...)`. So the folder shows one history across rewinds and restarts.
 """
 
 from __future__ import annotations
@@ -29,9 +28,7 @@ _VERSION = "brain.Event:2"
 
 
 class TensorBoardSink:
-    """One event file for each time that it begins."""
-
-    name = "TensorBoard"
+    """Each call of `begin` starts a new event file."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -42,7 +39,7 @@ class TensorBoardSink:
         self.close()
         self._folder.mkdir(parents=True, exist_ok=True)
         self._files += 1
-        # Readers take the files in the order of their names.
+        # Readers sort the files by name.
         name = f"events.out.tfevents.{time.time_ns() / 1e9:.6f}.{socket.gethostname()}"
         self._file = open(self._folder / f"{name}.{os.getpid()}.{self._files}", "xb")  # noqa: SIM115
         self._record(Event(wall_time=time.time(), file_version=_VERSION))

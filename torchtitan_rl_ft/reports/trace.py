@@ -1,184 +1,200 @@
-"""One Perfetto trace of a run, made of its events and metrics alone (`torchtitan report --trace`).
+"""The Perfetto trace of a run (`torchtitan report --trace`).
 
-Each process of the run has a track with its phases (trainers, rollout) or states (engines); steps,
-batches and prompt groups have tracks with arrows from one to the next, each sample an asynchronous
-track (`sample_trace.py`), each fault a slice with its phases (`outages.py`). The events are read
-once, in the order of the file, and written as they come: kept are a few numbers of each step, and
-the prompt groups of the last ones.
+Each incarnation of a process has a track with its phases or engine states. Steps, batches and
+prompt groups are linked by arrows, each sample has an asynchronous track (`sample_trace.py`), and
+each outage of the run model is a slice. Events are written as they are read, in file order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.events.event_data import whole, wholes
-from torchtitan_rl_ft.events.lives import BEGINNINGS
-from torchtitan_rl_ft.events.log import Event, Kind, first_line
-from torchtitan_rl_ft.reports.fault_trace import FaultTrace
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.bounded import StepSet
+from torchtitan_rl_ft.events.log import Kind, first_line
+from torchtitan_rl_ft.events.metric_rows import Row
+from torchtitan_rl_ft.events.order import in_order
+from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.reports.sample_trace import SampleTrace
 from torchtitan_rl_ft.reports.timeline import Timeline
-from torchtitan_rl_ft.reports.trace_format import (
-    NO_ARGS,
-    Args,
-    Process,
-    TraceFile,
-    Track,
-    writing,
-)
+from torchtitan_rl_ft.reports.trace_format import NO_ARGS, Args, Process, TraceFile, Track, writing
 
-INSTANTS = frozenset(
-    {
-        Kind.FAULT,
-        Kind.WARN,
-        Kind.ANOMALY,
-        Kind.CHAOS,
-        Kind.RESTART,
-        Kind.ESCALATE,
-        Kind.REFUSE,
-        Kind.QUORUM,
-        Kind.HEAL,
-        Kind.PUBLISH,
-        Kind.LEND,
-        Kind.PROMOTE,
-        Kind.MOVE,
-        Kind.PARTIAL,
-        Kind.DROP,
-        Kind.CHECKPOINT,
-        Kind.RESTORE,
-        Kind.DUMP,
-        Kind.EVAL,
-        Kind.SESSION,
-        Kind.STOP,
-    }
-)
-"""Shown at their time on the track of the process that they are about."""
+NOT_DRAWN = (Kind.ISSUE, Kind.BEGIN, Kind.CONFIRM, Kind.FETCH)
+"""Every other kind without a drawing of its own is an instant on the track of its subject."""
 
-COUNTED = {
+COUNTERS = {
     "reward": ("reward/mean",),
     "policy age": ("policy_age/mean", "policy_age/max"),
     "ETTR": ("ettr/strict", "ettr/paper"),
 }
-"""Counters, of metrics.jsonl."""
+"""Counter tracks, with their keys of `metrics.jsonl`."""
 
 
 @dataclass
-class _Life:
-    """One process in the name of a role."""
-
+class _Incarnation:
     track: Track
     pid: int
     phase: str | None = None  # of the innermost open slice
-    over: bool = False
+    ended: bool = False
+
+    def enter(self, at_us: int, phase: str, args: Args = NO_ARGS) -> None:
+        if self.phase is not None:
+            self.track.end(at_us)
+        self.track.begin(at_us, phase, args)
+        self.phase = phase
+
+    def end(self, at_us: int, args: Args = NO_ARGS) -> None:
+        while self.track.depth:
+            self.track.end(at_us, args if self.track.depth == 1 else NO_ARGS)
+        self.phase, self.ended = None, True
 
 
 @dataclass
 class _Role:
-    """All lives of one name."""
-
     process: Process
-    lives: list[_Life] = field(default_factory=list)
+    incarnations: list[_Incarnation] = field(default_factory=list)
     installs: Track | None = None
 
-    @property
-    def last(self) -> _Life | None:
-        return self.lives[-1] if self.lives else None
 
-
-@dataclass(frozen=True)
+@dataclass
 class TraceReport:
-    """What was written."""
+    """What was written. `lives` counts the run segments."""
 
-    events: int
-    samples: int
-    steps: int
-    superseded: int
-    faults: int
-    lives: int
-    clocks: int
-    wall_jumps: int
+    events: int = 0
+    samples: int = 0
+    steps: int = 0
+    superseded: int = 0
+    faults: int = 0
+    lives: int = 0
+    clocks: int = 1
+    wall_jumps: int = 0
 
     def line(self) -> str:
         parts = [f"{self.steps} steps", f"{self.samples} samples", f"{self.events} events"]
         if self.faults:
-            parts.append(f"{self.faults} faults")
+            parts.append(f"{self.faults} outages")
         if self.superseded:
             parts.append(f"{self.superseded} steps superseded")
         if self.clocks > 1:
-            parts.append(f"{self.clocks} clocks, one after the other")
+            parts.append(f"{self.clocks - 1} restarts of the host's clock")
         return ", ".join(parts)
 
 
-class RunTrace:
-    """Fed event by event; `close` ends what is open."""
-
-    def __init__(self, file: TraceFile, metrics: Iterable[Mapping[str, Any]]) -> None:
-        self._file, self._timeline = file, Timeline()
+class _RunTrace:
+    def __init__(self, file: TraceFile, metrics: Iterable[Row]) -> None:
+        self._file, self._timeline, self.report = file, Timeline(), TraceReport()
         self._job = file.process("job")
-        self._steps, self._marks = self._job.track("steps"), self._job.track("lives, warnings")
-        self._faults = FaultTrace(file.process("faults"))
-        self._sample_trace = SampleTrace(file, self._timeline)
+        self._steps, self._marks = self._job.track("steps"), self._job.track("segments, warnings")
+        self._faults, self._fault_tracks = file.process("faults"), dict[str, Track]()
+        self._samples = SampleTrace(file, self._timeline)
         self._roles: dict[str, _Role] = {}
-        self._metrics = _by_commit(metrics)
-        self._now_us = self._since_us = 0
-        self._trained: set[int] = set()
-        self._held: dict[str, float] = {"accepted": 0, "sealed": 0}
+        keys = [key for group in COUNTERS.values() for key in group]
+        self._rows = {(r["step"], r.get("batch")): {k: r.get(k) for k in keys} for r in metrics}
+        self._now_us = self._step_began_us = self._accepted = self._sealed = 0
+        self._trained = StepSet()
         self._serving: set[str] = set()
-        self._counts = {"events": 0, "superseded": 0, "lives": 0, "steps": 0}
 
-    def add(self, event: Event) -> None:
-        clocks = self._timeline.clocks
-        told = self._timeline.add(event)
-        if self._timeline.clocks != clocks:
-            self._faults.write(self._timeline.former_us)
-        self._faults.add(event)
-        at_us = self._timeline.us(event.mono_s)
-        if told is not None:
-            self._marks.instant(at_us, told, scope="g")
-        if event.kind is Kind.RUN:
-            self._run(event, at_us)
-        self._now_us = max(self._now_us, at_us)
-        self._counts["events"] += 1
-        match event.kind:
-            case Kind.PHASE:
-                self._phase(event, at_us)
-            case Kind.SPAWN:
-                self._spawn(event, at_us)
-            case Kind.READY:
-                self._ready(event, at_us)
-            case Kind.EXIT:
-                self._exit(event, at_us)
-            case Kind.TRANSITION:
-                self._transition(event, at_us)
-            case Kind.INSTALL:
-                self._install(event, at_us)
-            case Kind.SUPERSEDE:
-                self._supersede(event, at_us)
-            case Kind.ACCEPT | Kind.SEAL | Kind.COMMIT:
-                self._batches(event, at_us)
-            case Kind.DROP:
-                self._sample_trace.drop(event)
-            case _:
-                pass
-        if event.kind in INSTANTS:
-            self._instant(event, at_us)
+    def write(self, events: Iterable[ev.TypedEvent]) -> None:
+        remaining = iter(events)
+        upcoming = next(remaining, None)
 
-    def close(self) -> TraceReport:
+        def draw_until_reboot() -> Iterator[ev.TypedEvent]:
+            nonlocal upcoming
+            while upcoming is not None:
+                self._draw(upcoming)
+                yield upcoming
+                upcoming = next(remaining, None)
+                if upcoming is not None and self._timeline.rebooted(upcoming):
+                    return
+
+        while upcoming is not None:  # outages are placed by the clock that measured them
+            outages = Outages()
+            for event in in_order(draw_until_reboot()):
+                outages.add(event)
+            self._draw_outages(outages)
         for role in self._roles.values():
-            for life in role.lives:
-                life.track.end_all(self._now_us, {"unfinished": True} if not life.over else {})
-        self._sample_trace.close(self._now_us)
-        self._faults.write(self._timeline.us)
+            for each in role.incarnations:
+                each.track.end_all(self._now_us, {"unfinished": True})
+        self._samples.close(self._now_us)
         self._marks.end_all(self._now_us)
-        return TraceReport(
-            **self._counts,
-            samples=self._sample_trace.samples,
-            faults=self._faults.written,
-            clocks=self._timeline.clocks,
-            wall_jumps=self._timeline.wall_jumps,
-        )
+        self.report.samples, self.report.clocks = self._samples.samples, self._timeline.clocks
+        self.report.wall_jumps = self._timeline.wall_jumps
+
+    def _draw_outages(self, outages: Outages) -> None:
+        us = self._timeline.us
+        for outage in outages.all():
+            if outage.name not in self._fault_tracks:
+                self._fault_tracks[outage.name] = self._faults.track(outage.name)
+            track = self._fault_tracks[outage.name]
+            args = outage.to_json() | {"over": outage.done_s is not None}
+            track.begin(us(outage.began_s), first_line(outage.cause)[:100] or "fault", args)
+            for since_s, until_s, phase in outage.intervals:
+                track.begin(us(since_s), phase)
+                track.end(us(until_s))
+            track.end(us(outage.until_s))
+            self.report.faults += 1
+
+    def _draw(self, event: ev.TypedEvent) -> None:
+        note, at_us = self._timeline.add(event), self._timeline.us(event.mono_s)
+        if note is not None:
+            self._marks.instant(at_us, note, scope="g")
+        data = event.raw.data
+        match event:
+            case ev.Phase():
+                args = {"attempt": event.raw.attempt}
+                writer = self._incarnation(event.name, event.writer_pid, at_us, args)
+                if writer.ended:
+                    writer.track.begin(at_us, "after its exit was reported")
+                    writer.ended = False
+                writer.enter(at_us, event.phase, _known({"step": event.step}))
+            case ev.Run():
+                self._run(event, at_us)
+            case ev.Spawn():
+                spawned = self._incarnation(event.subject, event.pid, at_us, data)
+                if spawned.phase is None and event.phase is None and not spawned.ended:
+                    spawned.enter(at_us, "starting")
+            case ev.Ready():
+                for last in self._role(event.subject).incarnations[-1:]:
+                    if last.phase == "starting":
+                        last.enter(at_us, "up", data)
+            case ev.Exit():
+                self._exit(event, at_us)
+            case ev.Transition():
+                self._transition(event, at_us)
+            case ev.Install():
+                role = self._role(event.subject)
+                role.installs = role.installs or role.process.track(f"{event.subject}, installs")
+                began_us = at_us - round(event.paused_ms * 1e3)
+                role.installs.slice(began_us, at_us, f"version {event.version}", data)
+                if event.version is not None:
+                    self._job.counter(at_us, "policy version", {"installed": event.version})
+            case ev.Accept():
+                self._samples.accept(event)
+                self._accepted += 1
+            case ev.Seal():
+                self._samples.seal(event)
+                self._count_buffer(at_us, -len(event.groups), 1)
+            case ev.Commit():
+                self._commit(event, at_us)
+                self._count_buffer(at_us, 0, -1)
+            case ev.Supersede():
+                self.report.superseded += max(0, event.from_step - event.to_step)
+                self._sealed += max(0, event.from_step - event.to_step)
+                text = f"superseded: steps after {event.to_step} are trained again"
+                self._steps.instant(at_us, text, {"cause": event.cause, **data}, scope="g")
+            case _ if event.kind not in NOT_DRAWN:
+                if isinstance(event, ev.Drop):
+                    self._samples.drop(event)
+                text = " ".join(filter(None, (event.phase, first_line(event.cause))))
+                args = _known({"step": event.step, "version": event.version, **data})
+                self._mark(
+                    event, at_us, f"{event.kind}: {text}"[:120] if text else event.kind, args
+                )
+        self._now_us = max(self._now_us, at_us)
+        self.report.events += 1
 
     # Processes ----------------------------------------------------------------------------
 
@@ -187,194 +203,95 @@ class RunTrace:
             self._roles[name] = _Role(self._file.process(name))
         return self._roles[name]
 
-    def _life(self, name: str, pid: int | None, at_us: int, args: Mapping[str, Any]) -> _Life:
-        """That of process `pid`; the one before it in this name is over."""
+    def _incarnation(self, name: str, pid: int | None, at_us: int, args: Args) -> _Incarnation:
+        """The incarnation with this pid, or without a pid the last. A new one ends the last."""
         role = self._role(name)
-        for life in reversed(role.lives):
-            if pid is None or life.pid == pid:
-                return life
-        if role.last is not None:
-            self._end(role.last, at_us)
-        number = len(role.lives) + 1
-        track = role.process.track(f"{name}, life {number}, process {pid}")
-        track.begin(at_us, f"life {number}", args)
-        role.lives.append(_Life(track, pid or 0))
-        return role.lives[-1]
+        for each in reversed(role.incarnations):
+            if pid in (None, each.pid):
+                return each
+        for last in role.incarnations[-1:]:
+            last.end(at_us)
+        label = f"incarnation {len(role.incarnations) + 1}"
+        track = role.process.track(f"{name}, {label}, process {pid}")
+        track.begin(at_us, label, args)
+        role.incarnations.append(_Incarnation(track, pid or 0))
+        return role.incarnations[-1]
 
-    def _enter(self, life: _Life, at_us: int, phase: str, args: Mapping[str, Any]) -> None:
-        if life.phase is not None:
-            life.track.end(at_us)
-        life.track.begin(at_us, phase, args)
-        life.phase, life.over = phase, False
-
-    def _end(self, life: _Life, at_us: int, args: Args = NO_ARGS) -> None:
-        while life.track.depth > 1:
-            life.track.end(at_us)
-        if life.track.depth:
-            life.track.end(at_us, args)
-        life.phase, life.over = None, True
-
-    def _of(self, event: Event, at_us: int) -> _Life:
-        """The life that writes the event."""
-        life = self._life(event.name, event.pid, at_us, {"attempt": event.attempt})
-        if life.over:  # told of its end before its last word was
-            life.track.begin(at_us, "after its end")
-            life.over = False
-        return life
-
-    def _spawn(self, event: Event, at_us: int) -> None:
-        name, pid = str(event.data.get("subject", event.name)), event.data.get("pid")
-        life = self._life(name, pid if isinstance(pid, int) else None, at_us, event.data)
-        if life.phase is None and event.phase is None and not life.over:
-            self._enter(life, at_us, "starting", {})
-
-    def _ready(self, event: Event, at_us: int) -> None:
-        name = str(event.data.get("subject", event.name))
-        life = self._role(name).last
-        if life is not None and life.phase == "starting":
-            self._enter(life, at_us, "up", event.data)
-
-    def _phase(self, event: Event, at_us: int) -> None:
-        args = {} if event.step is None else {"step": event.step}
-        self._enter(self._of(event, at_us), at_us, event.phase or "?", args)
-
-    def _exit(self, event: Event, at_us: int) -> None:
-        name, pid = str(event.data.get("subject", event.name)), event.data.get("pid")
-        args = {"end": event.cause, **event.data}
-        for life in self._role(name).lives:
-            if life.pid == pid and not life.over:
-                self._end(life, at_us, args)
-        self._serving.discard(name)
+    def _exit(self, event: ev.Exit, at_us: int) -> None:
+        args = {"end": event.cause, **event.raw.data}
+        for each in self._role(event.subject).incarnations:
+            if each.pid == event.pid:
+                each.end(at_us, args)
+        self._serving.discard(event.subject)
         if event.phase == "fault":
-            self._mark(name, at_us, f"ended: {first_line(event.cause)}", args)
+            self._mark(event, at_us, f"ended: {first_line(event.cause)}", args)
 
-    def _transition(self, event: Event, at_us: int) -> None:
-        name = str(event.data.get("subject", event.name))
-        new = str(event.data.get("new", "?"))
-        life = self._role(name).last or self._life(name, None, at_us, {})
-        if life.over:
+    def _transition(self, event: ev.Transition, at_us: int) -> None:
+        engine = self._incarnation(event.subject, None, at_us, {})
+        if engine.ended:
             return
-        args = {"cause": event.cause, "version": event.version}
-        self._enter(life, at_us, new, {k: v for k, v in args.items() if v is not None})
-        before = len(self._serving)
-        (self._serving.add if new == "serving" else self._serving.discard)(name)
-        if len(self._serving) != before:
-            self._job.counter(at_us, "engines that serve", {"engines": len(self._serving)})
+        engine.enter(at_us, event.new, _known({"cause": event.cause, "version": event.version}))
+        if (event.new == "serving") != (event.subject in self._serving):
+            self._serving ^= {event.subject}
+            self._job.counter(at_us, "engines serving", {"engines": len(self._serving)})
 
-    def _install(self, event: Event, at_us: int) -> None:
-        name = str(event.data.get("subject", event.name))
-        role = self._role(name)
-        if role.installs is None:
-            role.installs = role.process.track(f"{name}, installs")
-        took_ms = event.data.get("paused_ms")
-        took_us = round(took_ms * 1e3) if isinstance(took_ms, int | float) else 0
-        role.installs.slice(at_us - took_us, at_us, f"version {event.version}", event.data)
-        if event.version is not None:
-            self._job.counter(at_us, "policy version", {"installed": event.version})
-
-    def _instant(self, event: Event, at_us: int) -> None:
-        about = [event.phase, event.data.get("replica_id"), first_line(event.cause)]
-        words = [str(w) for w in about if w not in (None, "")]
-        name = str(event.data.get("subject", event.name))
-        args = {"step": event.step, "version": event.version, **event.data}
-        shown = f"{event.kind}: {' '.join(words)}"[:120] if words else str(event.kind)
-        self._mark(name, at_us, shown, {k: v for k, v in args.items() if v is not None})
-
-    def _mark(self, name: str, at_us: int, shown: str, args: Mapping[str, Any]) -> None:
-        role = self._roles.get(name)
-        track = role.last.track if role is not None and role.last is not None else self._marks
-        track.instant(at_us, shown, args)
+    def _mark(self, event: ev.TypedEvent, at_us: int, text: str, args: Args) -> None:
+        role = self._roles.get(event.subject)
+        track = role.incarnations[-1].track if role and role.incarnations else self._marks
+        track.instant(at_us, text, args)
 
     # The job ------------------------------------------------------------------------------
 
-    def _run(self, event: Event, at_us: int) -> None:
-        if event.phase not in BEGINNINGS:
-            self._marks.end_all(at_us, {"outcome": event.cause, **event.data})
+    def _run(self, event: ev.Run, at_us: int) -> None:
+        if not event.starts_segment:
+            self._marks.end_all(at_us, {"outcome": event.cause, **event.raw.data})
             return
-        killed = self._marks.depth > 0
-        outcome = {"outcome": "its supervisor was killed"} if killed else {}
+        outcome = {"outcome": "the supervisor was killed"} if self._marks.depth else {}
         self._marks.end_all(self._now_us, outcome)
         for name, role in self._roles.items():
-            if event.phase == "reattach" and (name.startswith("engine") or name == "serving"):
-                continue  # they outlive a job
-            for life in role.lives:
-                if not life.over:
-                    self._end(life, self._now_us, outcome)
-        self._counts["lives"] += 1
-        self._marks.begin(at_us, f"life {self._counts['lives']}: {event.phase}", event.data)
-        self._since_us = at_us
+            if not (event.phase == "reattach" and name.startswith(("engine", "serving"))):
+                for each in role.incarnations:
+                    each.end(self._now_us, outcome)
+        self.report.lives += 1
+        self._marks.begin(at_us, f"run segment {self.report.lives}: {event.phase}", event.raw.data)
+        self._step_began_us = at_us
 
-    def _batches(self, event: Event, at_us: int) -> None:
-        held = self._held
-        if event.kind is Kind.ACCEPT:
-            self._sample_trace.accept(event)
-            held["accepted"] += 1
-        elif event.kind is Kind.SEAL:
-            self._sample_trace.seal(event)
-            held["accepted"] = max(0, held["accepted"] - len(wholes(event, "groups")))
-            held["sealed"] += 1
-        else:
-            held["sealed"] = max(0, held["sealed"] - 1)
-            self._commit(event, at_us)
-        if event.kind is not Kind.ACCEPT:
-            shown = {"accepted groups": held["accepted"], "sealed batches": held["sealed"]}
-            self._job.counter(at_us, "buffer", shown)
-
-    def _commit(self, event: Event, at_us: int) -> None:
-        step = event.step or 0
-        again = " again" if step in self._trained else ""
-        self._trained.add(step)
-        self._counts["steps"] += 1
-        args = {k: v for k, v in event.data.items() if k != "token"}
-        began_us, ended_us = self._steps.slice(
-            min(self._since_us, at_us), at_us, f"step {step}{again}", args
+    def _count_buffer(self, at_us: int, accepted: int, sealed: int) -> None:
+        self._accepted, self._sealed = (
+            max(0, self._accepted + accepted),
+            max(0, self._sealed + sealed),
         )
-        self._since_us = ended_us
-        self._sample_trace.commit(event, began_us, self._steps)
-        row = self._metrics.get((step, whole(event, "batch")))
-        for name, values in (row or {}).items():
-            self._job.counter(at_us, name, values)
+        values = {"accepted groups": self._accepted, "sealed batches": self._sealed}
+        self._job.counter(at_us, "buffer", values)
 
-    def _supersede(self, event: Event, at_us: int) -> None:
-        last, first = event.data.get("from_step"), event.data.get("to_step")
-        if isinstance(last, int) and isinstance(first, int):
-            self._counts["superseded"] += max(0, last - first)
-            self._held["sealed"] += max(0, last - first)
-        shown = f"superseded: steps after {first} are trained again"
-        self._steps.instant(at_us, shown, {"cause": event.cause, **event.data}, scope="g")
+    def _commit(self, event: ev.Commit, at_us: int) -> None:
+        name = f"step {event.step}" + (" again" if event.step in self._trained else "")
+        self._trained.add(event.step)
+        self.report.steps += 1
+        args = {k: v for k, v in event.raw.data.items() if k != "token"}
+        began_us = min(self._step_began_us, at_us)
+        began_us, self._step_began_us = self._steps.slice(began_us, at_us, name, args)
+        self._samples.commit(event, began_us, self._steps)
+        row = self._rows.get((event.step, event.batch), {})
+        for counter, keys in COUNTERS.items():
+            if values := _known({key: row.get(key) for key in keys}):
+                self._job.counter(at_us, counter, values)
 
 
-def _by_commit(
-    metrics: Iterable[Mapping[str, Any]],
-) -> dict[tuple[Any, Any], dict[str, dict[str, float]]]:
-    """Values of the counters by (step, batch)."""
-    found = {}
-    for row in metrics:
-        counters = {}
-        for name, keys in COUNTED.items():
-            values = {k: row[k] for k in keys if isinstance(row.get(k), int | float)}
-            if values:
-                counters[name] = values
-        step, batch = row.get("step"), row.get("batch")
-        if isinstance(step, int) and isinstance(batch, int | None):
-            found[step, batch] = counters
-    return found
+def _known(args: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in args.items() if value is not None}
 
 
 def write_trace(
-    path: Path,
-    events: Iterable[Event],
-    metrics: Iterable[Mapping[str, Any]],
-    about: Mapping[str, Any],
+    path: Path, events: Iterable[ev.TypedEvent], metrics: Iterable[Row], about: Args
 ) -> TraceReport:
-    """Write the trace of a run to `path`, compressed when its name ends in .gz. Raises OSError."""
-    told = dict(about)
-    with writing(path, told) as file:
-        trace = RunTrace(file, metrics)
-        for event in events:
-            trace.add(event)
-        report = trace.close()
-        told |= {
+    """Write the trace to `path`, compressed if its name ends in .gz. Raises OSError."""
+    other_data = dict(about)
+    with writing(path, other_data) as file:
+        trace = _RunTrace(file, metrics)
+        trace.write(events)
+        report = trace.report
+        other_data |= {
             "lives": report.lives,
             "clocks": report.clocks,
             "wall_clock_was_set": report.wall_jumps,

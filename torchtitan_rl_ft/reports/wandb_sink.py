@@ -1,8 +1,7 @@
 """Weights & Biases: one run for each history.
 
-W&B takes no step twice, so a rewind begins another run of the same group, with what stands of the
-history before it; a restart goes on in the run that there is. Offline, unless WANDB_MODE says
-else; `wandb sync RUN/wandb/offline-run-*` uploads.
+W&B accepts each step only once, so a rewind starts a new run in the same group and copies the valid
+history into it. A restart continues the existing run. Runs are offline unless WANDB_MODE is set.
 """
 
 from __future__ import annotations
@@ -19,10 +18,8 @@ from torchtitan_rl_ft.reports.metric_sinks import History, titan_values
 class WandbSink:
     """Raises wandb's errors, OSError."""
 
-    name = "W&B"
-
     def __init__(self, folder: Path, config: Mapping[str, Any]) -> None:
-        """`folder`: the run folder; `config`: what the run page shows of the configuration."""
+        """`folder` is the run folder. W&B shows `config` on the page of the run."""
         self._folder, self._config = folder, dict(config)
         self._run: Any = None
         self._rewinds = -1
@@ -64,7 +61,7 @@ class WandbSink:
         self._run.log(dict(values), step=step)
 
     def flush(self) -> None:
-        """W&B writes by itself."""
+        """W&B flushes on its own."""
 
     def close(self) -> None:
         if self._run is not None:

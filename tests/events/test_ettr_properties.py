@@ -1,4 +1,4 @@
-"""What holds of the ETTR of every run, whatever happened in it."""
+"""Invariants of ETTR, on random histories."""
 
 import dataclasses
 import math
@@ -9,13 +9,11 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from run_events import Log
+from run_events import Log, followed, outages
 
 from torchtitan_rl_ft.events.ettr import measure, samples
-from torchtitan_rl_ft.events.live_ettr import LiveEttr
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.events.outage import PHASES
-from torchtitan_rl_ft.events.outages import outages
 
 SECONDS = st.floats(0.0, 20.0, allow_nan=False)
 CALM = st.tuples(st.just("step"), SECONDS, SECONDS)
@@ -28,7 +26,7 @@ STAYS = st.one_of(
     st.tuples(st.just("given_up"), SECONDS, st.booleans()),
     st.tuples(st.just("refuse"), SECONDS),
 )
-"""What changes nothing of what was before it."""
+"""Faults that do not change how earlier time is judged."""
 
 FAULTS = st.one_of(
     STAYS,
@@ -37,11 +35,11 @@ FAULTS = st.one_of(
 )
 
 
-def play(deeds, startup_s):
+def play(actions, startup_s):
     log = Log(groups=2, engines=2)
     log.start(startup_s=startup_s)
-    for deed, *args in deeds:
-        DEEDS[deed](log, *args)
+    for action, *args in actions:
+        ACTIONS[action](log, *args)
     return log.events
 
 
@@ -111,7 +109,7 @@ def life(log, ended, pause_s):
     log.start(startup_s=1.0, phase="resume")
 
 
-DEEDS = {
+ACTIONS = {
     "step": step,
     "kill_trainer": kill_trainer,
     "role": role,
@@ -148,8 +146,8 @@ def hold(events, whole_run=False):
 
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.one_of(CALM, FAULTS), max_size=12), SECONDS)
-def test_of_any_history(deeds, startup_s):
-    events = play(deeds, startup_s)
+def test_of_any_history(actions, startup_s):
+    events = play(actions, startup_s)
     hold(events, whole_run=True)
     found = hold(events)
     for sample in samples(events, 30.0, 7.0):
@@ -163,8 +161,8 @@ def test_of_any_history(deeds, startup_s):
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(CALM, min_size=1, max_size=12), SECONDS)
-def test_without_a_fault_only_waits_are_lost(deeds, startup_s):
-    found = hold(play(deeds, startup_s))
+def test_without_a_fault_only_waits_are_lost(actions, startup_s):
+    found = hold(play(actions, startup_s))
     assert found.outages == []
     for figure in (found.strict, found.paper):
         for causes in figure.lost_s.values():
@@ -175,9 +173,9 @@ def test_without_a_fault_only_waits_are_lost(deeds, startup_s):
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.one_of(CALM, FAULTS), min_size=3, max_size=8), st.randoms())
-def test_lines_that_come_in_any_order_break_nothing(deeds, random):
+def test_lines_that_come_in_any_order_break_nothing(actions, random):
     """Several processes write; some lines are missing, some are of a clock that jumped."""
-    events = [e for e in play(deeds, 1.0) if random.random() > 0.1]
+    events = [e for e in play(actions, 1.0) if random.random() > 0.1]
     random.shuffle(events)
     moved = [dataclasses.replace(e, wall_s=e.wall_s + random.choice([0, -1e6])) for e in events]
     hold(moved)
@@ -195,20 +193,21 @@ STEPS = st.tuples(st.just("step"), QUARTERS, QUARTERS)
     st.integers(0, 999),
     st.sampled_from([1.0, 20.0]),
 )
-def test_who_looks_on_comes_to_what_is_measured_at_the_end(deeds, seed, every_s):
-    """Reading pieces of lines, forgetting what is old."""
-    events, random = play(deeds, 1.0), Random(seed)
+def test_a_follower_agrees_with_a_measurement_at_the_end(actions, seed, every_s):
+    """It reads partial lines and sums up old details."""
+    events, random = play(actions, 1.0), Random(seed)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "events.jsonl"
-        live = LiveEttr(path, window_s=50.0, every_s=every_s)
+        live = followed(folder, ettr_window_s=50.0, ettr_sample_s=every_s)
         lines = b"".join(e.to_line() for e in events)
         with open(path, "ab", buffering=0) as f:
             while lines:
                 n = random.randint(1, 4000)
                 f.write(lines[:n])
                 lines = lines[n:]
-                live.measure()
-        found, wanted = live.measure_all().ettr, measure(events)
+                live.poll()
+                live.model.measure()
+        found, wanted = live.model.measure().ettr, measure(events)
     if wanted is None:
         assert found is None
         return

@@ -1,10 +1,10 @@
 """Recoveries of groups from events."""
 
 import pytest
+from run_events import summary as summary_of
 
-from torchtitan_rl_ft.events.healing import recoveries
 from torchtitan_rl_ft.events.log import Event, Kind
-from torchtitan_rl_ft.reports.summary import render, summarise
+from torchtitan_rl_ft.reports.summary import render
 
 
 def event(mono_s, kind, name="trainer-1", pid=7, **fields):
@@ -22,6 +22,10 @@ def event(mono_s, kind, name="trainer-1", pid=7, **fields):
         data=data,
         **known,
     )
+
+
+def recoveries(events):
+    return summary_of(events).recoveries
 
 
 def exit_of(mono_s, name="trainer-1"):
@@ -57,7 +61,6 @@ def test_a_group_that_was_killed_and_came_back():
     )
     assert found.total_s == pytest.approx(8.1)
     assert sum(found.phase_s.values()) == pytest.approx(found.total_s, rel=0.05)
-    assert found.line().startswith("trainer-1 at step 12: 8.10 s (detection 0.20, start 5.00,")
 
 
 def test_a_group_that_healed_without_a_restart_and_one_that_has_not_committed_yet():
@@ -102,7 +105,8 @@ def test_the_summary_shows_the_last_ones():
             heal(start_s + 6, pid=20 + i),
             event(start_s + 7, Kind.PHASE, pid=20 + i, phase="report", step=13),
         ]
-    summary = summarise(events, [], outcome="done", total_steps=5, transport="")
+    summary = summary_of(events)
     lines = [line for line in render(summary, "run") if "trainer-1 at step" in line]
     assert len(lines) == 3 and lines[0].startswith("healed")
+    assert "trainer-1 at step 12: 7.00 s (detection 0.00, start 5.00," in lines[0]
     assert any("2 more" in line for line in render(summary, "run"))

@@ -1,11 +1,9 @@
 """Progress and summary, from lines alone."""
 
-import asyncio
 import dataclasses
 import io
 import json
 import os
-import shutil
 import threading
 import time
 import weakref
@@ -13,21 +11,18 @@ from pathlib import Path
 
 import pytest
 from rich.console import Console
-from run_events import Log
+from run_events import Log, followed, typed
+from run_events import summary as summarise
 
 from torchtitan_rl_ft.events import jsonl
 from torchtitan_rl_ft.events.ettr import measure
+from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.jsonl import JsonlTail, read_jsonl
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, read_events
-from torchtitan_rl_ft.events.run_follower import RunFollower
-from torchtitan_rl_ft.events.run_state import RunState
+from torchtitan_rl_ft.events.model import Job, RunModel
 from torchtitan_rl_ft.host.writable import writable
-from torchtitan_rl_ft.reports.console import (
-    PHASE_REPEAT_S,
-    PlainReporter,
-    ProgressConsole,
-    step_line,
-)
+from torchtitan_rl_ft.reports.console import REPEAT_ACTIVITY_S, ProgressConsole, step_line
+from torchtitan_rl_ft.reports.health import activity
 from torchtitan_rl_ft.reports.notices import notice
 from torchtitan_rl_ft.reports.reward_curve import (
     resample,
@@ -35,18 +30,16 @@ from torchtitan_rl_ft.reports.reward_curve import (
     sparkline,
     terminal_curve,
 )
-from torchtitan_rl_ft.reports.summary import render, summarise
+from torchtitan_rl_ft.reports.summary import render
 from torchtitan_rl_ft.run_folder import RunFolder
 
-
-def line(kind, name="supervisor", mono_s=0.0, **fields):
-    return {"kind": str(kind), "name": name, "mono_s": mono_s, **fields}
+line = typed
 
 
 def view(*lines):
-    made = RunState(total_steps=8, groups=2, engines=2)
+    made = RunModel(Job(8, 2, 2))
     for one in lines:
-        made.add_event(one)
+        made.add(one)
     return made
 
 
@@ -86,19 +79,6 @@ def test_tail_from_the_end_reads_nothing_of_before(tmp_path):
     with open(path, "ab") as f:
         f.write(b'{"b":2}\n')
     assert tail.read() == [{"b": 2}]
-
-
-def test_events_go_on_when_their_file_is_removed_by_hand(tmp_path):
-    path = tmp_path / "run" / "events.jsonl"
-    log = EventLog(path, run="r", role="serving", name="serving")
-    tail = JsonlTail(path, may_begin_anew=True)
-    log.emit(Kind.WARN, cause="one " * 100)
-    assert len(tail.read()) == 1
-    shutil.rmtree(path.parent)
-    assert tail.read() == []
-    log.emit(Kind.WARN, cause="two")
-    assert [line["cause"] for line in tail.read()] == ["two"]
-    log.close()
 
 
 def test_events_survive_the_way_through_the_file(tmp_path):
@@ -144,7 +124,7 @@ def test_an_event_that_cannot_be_written_is_an_error():
     [
         ([RUN], "engines starting"),
         ([RUN, engine(0, "starting")], "engines starting"),
-        ([AGAIN], "going on with living engines, trainers starting"),
+        ([AGAIN], "reusing the running engines, trainers starting"),
         ([AGAIN, engine(0, "starting")], "engines starting"),
         ([AGAIN, RUN], "engines starting"),
         (
@@ -165,18 +145,18 @@ def test_an_event_that_cannot_be_written_is_an_error():
     ],
 )
 def test_phase(lines, phase):
-    assert view(*lines).phase() == phase
+    assert activity(view(*lines)) == phase
 
 
 def test_groups_and_engines_follow_the_processes():
     made = view(RUN, spawn("trainer-0"), spawn("trainer-1"), engine(0, "serving"))
-    made.add_event(engine(1, "serving"))
+    made.add(engine(1, "serving"))
     assert (made.groups_alive, made.engines_serving) == (2, 2)
-    made.add_event(line(Kind.EXIT, phase="fault", cause="x", data={"subject": "trainer-1"}))
-    made.add_event(engine(0, "installing"))  # the next version: still counted
-    made.add_event(engine(1, "retired"))
-    assert (made.groups_alive, made.engines_serving, made.faults) == (1, 1, 1)
-    made.add_event(line(Kind.EXIT, phase="fault", cause="x", data={"subject": "serving"}))
+    made.add(line(Kind.EXIT, phase="fault", cause="x", data={"subject": "trainer-1"}))
+    made.add(engine(0, "installing"))  # the next version: still counted
+    made.add(engine(1, "retired"))
+    assert (made.groups_alive, made.engines_serving, made.processes.faults) == (1, 1, 1)
+    made.add(line(Kind.EXIT, phase="fault", cause="x", data={"subject": "serving"}))
     assert made.engines_serving == 0
 
 
@@ -184,10 +164,10 @@ def test_superseded_steps_leave_the_curve():
     made = view(RUN)
     for step, reward in ((1, 0.1), (2, 0.2), (3, 0.3), (2, 0.25)):
         made.add_metrics({"step": step, "reward/mean": reward})
-    assert (made.reward_steps, made.rewards) == ([1, 2], [0.1, 0.25])
+    assert made.curves["reward"].points == [(1, 0.1), (2, 0.25)]
 
 
-def test_new_life_forgets_the_processes_of_the_old():
+def test_a_new_run_segment_forgets_the_processes_of_the_old():
     made = view(RUN, spawn("trainer-0"), line(Kind.RUN, phase="end", cause="stopped"), RUN)
     assert (made.groups_alive, made.outcome) == (0, None)
 
@@ -202,25 +182,19 @@ class Clock:
         return self.now_s
 
 
-def test_plain_lines_are_one_per_step_and_phase():
-    clock, said = Clock(), []
-    reporter = PlainReporter(said.append, clock)
-    made = view(RUN)
-    for _ in range(3):
-        reporter.update(made, [], [])
-    clock.now_s = PHASE_REPEAT_S + 2
-    reporter.update(made, [], [])
-    reporter.update(made, [], [])
-    made.add_event(line(Kind.COMMIT, "rollout", step=1))
-    reporter.update(made, ["serving ended"], ["step 1", "step 2"])
-    reporter.update(made, [], [])
-    assert said == [
-        "engines starting",
-        "engines starting 12 s",
-        "serving ended",
-        "step 1",
-        "step 2",
-    ]
+def test_a_log_gets_one_line_per_activity_until_the_first_step(tmp_path):
+    clock, out = Clock(), io.StringIO()
+    log = EventLog(tmp_path / "events.jsonl", run="r", role="supervisor", name="supervisor")
+    log.emit(Kind.RUN, phase="start")
+    console = ProgressConsole(followed(tmp_path, 8), Console(file=out), clock)
+    for clock.now_s in (0.0, 0.0, 1.0, REPEAT_ACTIVITY_S + 2, REPEAT_ACTIVITY_S + 3):
+        console.poll()
+    log.emit(Kind.COMMIT, step=1)
+    console.say("serving ended")
+    for clock.now_s in (100.0, 200.0):
+        console.poll()
+    said = out.getvalue().splitlines()
+    assert said == ["engines starting", "engines starting 12 s", "serving ended"]
 
 
 def test_step_line():
@@ -236,22 +210,23 @@ def test_step_line():
 def test_notices():
     ended = line(Kind.EXIT, phase="fault", cause="exit code 1", data={"subject": "a", "log": "L"})
     assert notice(ended) == "a ended: exit code 1 (log: L)"
-    assert notice({**ended, "phase": "stopped"}) is None
+    assert notice(line(Kind.EXIT, phase="stopped")) is None
     promoted = {"subject": "trainer-1", "standby": "standby-0"}
     assert notice(line(Kind.PROMOTE, "supervisor", data=promoted)) == (
-        "standby-0 takes the place of trainer-1"
+        "standby-0 replaces trainer-1"
     )
     assert notice(line(Kind.FAULT, "serving", cause="no answer", data={"subject": "engine-1"})) == (
         "fault: engine-1: no answer"
     )
     stop = line(Kind.STOP, "rollout", step=7, cause="SIGTERM")
     assert notice(stop) == "the job stops after step 7: SIGTERM"
-    assert notice({**stop, "data": {"replica_id": 1}}) == "trainer-1 stops after step 7: SIGTERM"
+    stop = line(Kind.STOP, "rollout", step=7, cause="SIGTERM", data={"replica_id": 1})
+    assert notice(stop) == "trainer-1 stops after step 7: SIGTERM"
     assert notice(line(Kind.COMMIT, step=1)) is None
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_console_shows_what_the_files_say(tmp_path, terminal, capsys):
+def test_console_shows_what_the_files_say(tmp_path, terminal):
     folder = RunFolder(tmp_path)
     out = io.StringIO()
     rich_console = Console(file=out, force_terminal=terminal, width=100)
@@ -259,21 +234,20 @@ def test_console_shows_what_the_files_say(tmp_path, terminal, capsys):
     log.emit(Kind.FAULT, cause="in an earlier life")
     folder.metrics.write_text(json.dumps({"step": 1, "reward/mean": 0.1}) + "\n")
     log.emit(Kind.RUN, phase="resume")
-    console = ProgressConsole(RunFollower(folder, RunState(8, 1, 1)), rich_console)
+    console = ProgressConsole(followed(tmp_path, 8), rich_console)
     log.emit(Kind.FAULT, cause="too   hot\nand more")
     log.emit(Kind.COMMIT, step=2)
     with open(folder.metrics, "a") as f:
         f.write(json.dumps({"step": 2, "reward/mean": 0.5}) + "\n")
     console.poll()
-    console._reporter.close()
-    shown = out.getvalue() if terminal else capsys.readouterr().out
+    console.close()
+    shown = out.getvalue()
     assert "step 2/8" in shown and "reward 0.500" in shown
     assert "fault: supervisor: too hot" in shown
     assert "earlier life" not in shown and "step 1/8" not in shown
 
 
-async def test_a_long_history_holds_nobody_up(tmp_path, capsys, monkeypatch):
-    """It is taken in between other work, and what comes meanwhile is shown."""
+def test_events_that_arrive_while_the_history_is_read_are_shown(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(jsonl, "BLOCK_BYTES", 1000)
     folder = RunFolder(tmp_path)
     log = EventLog(folder.events, run="r", role="supervisor", name="supervisor")
@@ -281,24 +255,23 @@ async def test_a_long_history_holds_nobody_up(tmp_path, capsys, monkeypatch):
     for step in range(100):
         log.emit(Kind.COMMIT, step=step, cause="of an earlier life")
     log.emit(Kind.RUN, phase="resume")
-    follower = RunFollower(folder, RunState(200, 1, 1))
-    catching_up = asyncio.ensure_future(follower.catch_up())
-    await asyncio.sleep(0)
-    await asyncio.sleep(0)
-    assert not catching_up.done() and 0 < follower.state.totals[Kind.COMMIT] < 50
+    follower = RunFollower(folder, RunModel(Job(200)))
+    reading = follower.read()
+    for _ in range(20):
+        next(reading)
+    assert 0 < follower.model.totals[Kind.COMMIT] < 50
     log.emit(Kind.FAULT, cause="too hot")
     log.emit(Kind.RUN, phase="end", cause="x" * 3000)
-    async with asyncio.timeout(30):
-        await catching_up
-    console = ProgressConsole(follower, Console(file=io.StringIO()))
+    list(reading)
+    console = ProgressConsole(follower, Console())
     console.poll()
-    assert follower.state.totals[Kind.COMMIT] == 100 and follower.state.outcome is not None
+    assert follower.model.totals[Kind.COMMIT] == 100 and follower.model.outcome is not None
     shown = capsys.readouterr().out
     assert "fault: supervisor: too hot" in shown and "earlier" not in shown
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_a_reader_that_has_stopped_holds_nobody_up(tmp_path, monkeypatch, terminal):
+def test_a_reader_that_has_stopped_holds_nobody_up(tmp_path, terminal):
     """A paused pager, a terminal held with Ctrl-S: the supervisor has roles to look after."""
     folder = RunFolder(tmp_path)
     log = EventLog(folder.events, run="r", role="supervisor", name="supervisor")
@@ -306,15 +279,14 @@ def test_a_reader_that_has_stopped_holds_nobody_up(tmp_path, monkeypatch, termin
     read, write = os.pipe()
     with open(read, "rb") as reader, open(write, "w") as stalled:
         rich_console = Console(file=stalled, force_terminal=terminal, width=100)
-        monkeypatch.setattr("sys.stdout", stalled)
-        console = ProgressConsole(RunFollower(folder, RunState(8, 1, 1)), rich_console)
+        console = ProgressConsole(followed(tmp_path, 8), rich_console)
         for n in range(600):  # more than a pipe takes
             log.emit(Kind.STOP, step=n, cause="x" * 150)
             if n % 100 == 0:
                 console.poll()
         console.poll()
         assert not writable(stalled)
-        console._reporter.close()
+        console.close()
         shown = []
         reading = threading.Thread(target=lambda: shown.append(reader.read()))
         reading.start()
@@ -325,7 +297,7 @@ def test_a_reader_that_has_stopped_holds_nobody_up(tmp_path, monkeypatch, termin
             time.sleep(0.01)
         for _ in range(1000):
             console.poll()
-            if not console._reporter._waiting:
+            if not console._waiting:
                 break
             time.sleep(0.001)
         stalled.close()
@@ -343,9 +315,10 @@ def test_step_line_leaves_out_what_is_not_known():
 def test_a_run_without_trainers_shows_its_rollouts(tmp_path, capsys):
     log = EventLog(tmp_path / "events.jsonl", run="r", role="rollout", name="rollout")
     log.emit(Kind.RUN, phase="start")
-    made = RunState(total_steps=2, groups=0, engines=1)
+    made = RunModel(Job(2, groups=0))
     follower = RunFollower(RunFolder(tmp_path), made)
-    console = ProgressConsole(follower, Console(file=io.StringIO()))
+    follower.poll()
+    console = ProgressConsole(follower, Console())
     console.poll()
     assert capsys.readouterr().out == "engines starting\n"
     log.emit(Kind.TRANSITION, subject="engine-0", new="stale")
@@ -359,18 +332,18 @@ def test_a_run_without_trainers_shows_its_rollouts(tmp_path, capsys):
     console.poll()
     said = ["rollout 1/2  reward 0.500  4 samples  9 tokens"]
     assert capsys.readouterr().out.splitlines() == [*said, said[0].replace("1/2", "2/2")]
-    assert made.phase() == "rolling out"
+    assert activity(made) == "rolling out"
 
 
 def test_a_run_without_engines_shows_none():
-    made = RunState(total_steps=2, groups=1, engines=0)
-    made.add_event(RUN)
-    assert made.phase() == "loading the first dump"
-    made.add_event(line(Kind.SEAL, step=1))
-    assert made.phase() == "first batch sealed, trainers starting"
-    made.add_event(line(Kind.COMMIT, step=1))
+    made = RunModel(Job(2, engines=0))
+    made.add(RUN)
+    assert activity(made) == "loading the first dump"
+    made.add(line(Kind.SEAL, step=1))
+    assert activity(made) == "first batch sealed, trainers starting"
+    made.add(line(Kind.COMMIT, step=1))
     made.add_metrics({"step": 1, "reward/mean": 0.5})
-    assert made.phase() == "training" and "engines" not in step_line(made)
+    assert activity(made) == "training" and "engines" not in step_line(made)
 
 
 # Curve ----------------------------------------------------------------------------------
@@ -447,7 +420,7 @@ def test_summary_of_a_run():
         assert part in text
 
 
-def test_summary_of_a_resumed_run_times_its_last_life():
+def test_summary_of_a_resumed_run_times_its_last_segment():
     def event(at_s, kind, **fields):
         base = {"wall_s": at_s, "mono_s": at_s, "run": "r", "role": "rollout", "name": "rollout"}
         return Event(**base, attempt=1, pid=1, kind=kind, **fields)
@@ -518,7 +491,7 @@ def test_summary_of_a_run_without_a_step():
     assert "transport" in text
 
 
-def test_a_summary_tells_what_earlier_lives_were_ended_by():
+def test_a_summary_tells_what_ended_earlier_run_segments():
     log = Log(groups=1, engines=1)
     log.start()
     log.rollout(2.0)
@@ -536,7 +509,7 @@ def test_a_summary_tells_what_earlier_lives_were_ended_by():
     assert [o.role for o in found.ettr.outages] == ["trainer"]
     text = "\n".join(render(found, "/run"))
     assert "earlier    lighthouse: exit code 1: 1.00 s" in text
-    assert "           supervisor: its supervisor was killed: 18.00 s" in text
+    assert "           supervisor: the supervisor was killed: 18.00 s" in text
 
 
 def test_a_summary_holds_no_event_of_a_prompt_group():

@@ -5,8 +5,11 @@ import math
 import pytest
 from run_events import Log
 
-from torchtitan_rl_ft.events.ettr import CAUSES, Accounts, measure, samples
+from torchtitan_rl_ft.events.ettr import measure, samples
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.slot_time import CAUSES
+from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows
 
 
@@ -47,8 +50,11 @@ def test_a_run_without_a_fault_loses_start_up_and_waits():
     assert found.strict.ratio == pytest.approx(25 / 70)
     assert found.strict.after_startup == pytest.approx(0.5)
     assert lost(found.strict) == {"trainer": {"wait": 20.0}, "engine": {"wait": 25.0}}
-    assert ("lost", "to faults nothing; to waiting engine 25.0 s, trainer 20.0 s (of 70.0 s slot "
-            "time, strict)") in ettr_rows(found)  # fmt: skip
+    assert [text for _, text in ettr_rows(found)[2:]] == [
+        "of 70.0 slot-seconds, by the strict definition",
+        "to faults: none",
+        "to waiting: engine 25.0, trainer 20.0",
+    ]
     # By the paper the job makes progress all the time after its start-up.
     assert found.paper.ratio == pytest.approx(25 / 35)
     assert found.paper.after_startup == 1.0
@@ -189,7 +195,7 @@ def test_windows_see_only_their_own_time():
     assert min(s.paper_window for s in found[2:]) < 1.0
 
 
-def test_a_follower_that_forgets_comes_to_the_same():
+def test_summing_up_old_details_changes_no_figure():
     log = job(groups=2, engines=2)
     for i in range(30):
         calm(log, 3)
@@ -197,14 +203,11 @@ def test_a_follower_that_forgets_comes_to_the_same():
             log.rollout(2.0)
             log.kill_trainer(i % 2, after_s=0.5, restart_s=4.0, reconnect_s=2.0)
             log.train(3.0)
-    accounts = Accounts()
-    for event in log.events:
-        accounts.add(event)
-        if event.kind is Kind.COMMIT:
-            accounts.compact(keep_s=60.0)
-    kept = sum(len(s.phases) + len(s.attempts) for s in accounts.slots.slots.values())
-    assert kept < 400
-    found, expected = accounts.settled(), measure(log.events)
+    model = RunModel(Job(ettr_sample_s=30.0))
+    for event in decode_all(log.events):
+        model.add(event)
+    found, expected = model.balance(), measure(log.events)
+    assert len(found.entries) < 400
     ettr = found.ettr()
     for kind in ("strict", "paper"):
         one, other = getattr(ettr, kind), getattr(expected, kind)

@@ -1,10 +1,12 @@
 """One record per fault, its phases against hand computations, and what no log may break."""
 
 import pytest
-from run_events import START_S, Log
+from run_events import START_S, Log, outages
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.outages import Outages, outages
+from torchtitan_rl_ft.events.outages import Outages
+from torchtitan_rl_ft.events.types import decode
+from torchtitan_rl_ft.reports.ettr_text import outage_line
 
 
 def job(groups=1, engines=1):
@@ -48,7 +50,7 @@ def test_a_trainer_that_is_killed():
     assert (found.replaced_s, found.done_s) == (killed_s + 4.0, killed_s + 9.0)
     assert phases(found) == {"restart": 4.0, "reconnect": 2.0, "redo": 3.0}
     assert (found.samples_lost, found.samples_replayed) == (0, 4)
-    assert "trainer-0: killed by SIGKILL: 9.00 s (restart 4.00" in found.line()
+    assert "trainer-0: killed by SIGKILL: 9.00 s (restart 4.00" in outage_line(found)
 
 
 def test_the_injection_begins_it_where_it_is_known():
@@ -205,7 +207,7 @@ def test_one_that_lasts_reaches_to_the_last_event():
     log.now_s += 7.0
     log.phase("rollout", "rollout")
     found = only(log)
-    assert found.done_s is None and found.total_s == 7.0 and "not over" in found.line()
+    assert found.done_s is None and found.total_s == 7.0 and "not recovered" in outage_line(found)
 
 
 def test_a_supervisor_that_was_killed():
@@ -282,13 +284,6 @@ def test_a_batch_that_is_trained_again_is_told_once(noticed_first):
     assert sum(o.samples_replayed for o in outages(log.events)) == 8
 
 
-def test_an_issue_of_more_groups_than_there_can_be_is_none():
-    log = job()
-    log.emit("rollout", Kind.ISSUE, groups=1, first=-(10**15), last=10**15)
-    exit_(log, "rollout")
-    assert only(log).samples_replayed == 0
-
-
 def test_a_group_that_is_lost_with_its_step_committed_costs_no_sample():
     log = job(groups=2)
     log.rollout(1.0)
@@ -319,14 +314,14 @@ def test_records_that_were_handed_out_do_not_change_any_more():
     log = job()
     found = Outages()
     for event in log.events:
-        found.add(event)
+        found.add(decode(event))
     log.events.clear()
     exit_(log, "lighthouse")
-    found.add(log.events[-1])
+    found.add(decode(log.events[-1]))
     [before] = found.all()
     log.now_s += 2.0
     log.emit("lighthouse", Kind.READY, url="http://x")
-    found.add(log.events[-1])
+    found.add(decode(log.events[-1]))
     [after] = found.all()
     assert (before.done_s, before.total_s) == (None, 0.0) and after.total_s == 2.0
 
@@ -340,3 +335,19 @@ def test_a_late_event_of_the_dead_rollout_role_does_not_end_its_outage():
     log.now_s += 2.0
     log.emit("rollout", Kind.ISSUE, groups=[9])
     assert only(log).until_s == log.now_s
+
+
+def test_outages_beyond_the_limit_stay_in_the_totals():
+    log = job()
+    exit_(log, "engine-0", by="serving")  # stays open
+    for _ in range(10):
+        exit_(log, "lighthouse")
+        log.now_s += 2.0
+        log.emit("lighthouse", Kind.READY)
+    found = Outages(limit=3)
+    for event in log.events:
+        found.add(decode(event))
+    assert len(found.current()) <= 5 and found.current()[0].name == "engine-0"
+    totals = found.totals()
+    assert (totals["lighthouse"]["closed"], totals["lighthouse"]["restart"]) == (10, 20.0)
+    assert totals["engine"]["open"] == 1

@@ -3,18 +3,19 @@
 import math
 
 import pytest
+from run_events import summary
 
 from torchtitan_rl_ft.events.log import Event, Kind
-from torchtitan_rl_ft.events.save_interval import (
-    advice_lines,
-    optimum_interval_s,
-    save_advice,
-)
+from torchtitan_rl_ft.reports.save_advice import optimum_interval_s
 
 
 def event(at_s, kind, name="supervisor", pid=1, **fields):
     base = {"wall_s": 1e9 + at_s, "mono_s": at_s, "run": "r", "name": name, "attempt": 1}
     return Event(**{**base, "role": name.partition("-")[0], "pid": pid, "kind": kind, **fields})
+
+
+def save_advice(events):
+    return summary(events).saving
 
 
 def died(at_s, subject):
@@ -33,10 +34,10 @@ def test_nothing_seen_advises_nothing():
     assert save_advice([]) is None
     found = save_advice([event(0.0, Kind.RUN, phase="start"), event(9.0, Kind.COMMIT, step=1)])
     assert (found.mtbf_s, found.save_cost_s, found.interval_s) == (None, None, None)
-    assert advice_lines(found) == ["MTBF: no fault in 9 s"]
+    assert found.lines() == ["no fault in 9 s"]
 
 
-def test_from_faults_saves_and_steps_of_all_lives():
+def test_from_faults_saves_and_steps_of_all_run_segments():
     first = [
         event(0.0, Kind.RUN, phase="start"),
         *(event(10.0 + 2 * k, Kind.COMMIT, "rollout", step=k) for k in range(4)),
@@ -67,8 +68,8 @@ def test_from_faults_saves_and_steps_of_all_lives():
     assert found.mtbf_s == pytest.approx(100 / 3)
     assert (found.save_cost_s, found.state_mtbf_s, found.step_s) == (0.5, 50.0, 2.0)
     assert found.interval_s == pytest.approx(math.sqrt(2 * 0.5 * 50.0))
-    assert found.interval_steps == 4
-    assert advice_lines(found) == [
-        "MTBF 33 s (engine 1, supervisor 1, trainer 1 in 100 s)",
-        "a save costs 0.50 s, trainers fail every 50 s: save every 7 s (checkpoint.interval 4)",
+    assert found.lines() == [
+        "33 s between faults (engine 1, supervisor 1, trainer 1 in 100 s)",
+        "a checkpoint takes 0.50 s and trainers fail every 50 s: save every 7 s "
+        "(checkpoint.interval = 4)",
     ]

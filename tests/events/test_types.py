@@ -1,0 +1,92 @@
+"""Emitters and the structs that their events are decoded to must not drift apart."""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+from released_figures import unpack
+from run_events import typed
+
+import torchtitan_rl_ft
+from torchtitan_rl_ft.events.log import Kind, read_events
+from torchtitan_rl_ft.events.model import DROP_LABELS
+from torchtitan_rl_ft.events.types import TYPES, TypedEvent, decode
+from torchtitan_rl_ft.journal import drop_kinds
+
+PACKAGE = Path(torchtitan_rl_ft.__file__).parent
+
+OPTIONAL = {
+    Kind.RUN: {"ranks", "exit_code"},
+    Kind.PARK: {"delay_s"},
+    Kind.PROMOTE: {"standby", "replaces"},
+    Kind.FAULT: {"limit_s"},
+    Kind.WARN: {"shared"},
+    Kind.CHAOS: {"fault"},
+    Kind.STOP: {"replica_id"},
+    Kind.DROP: {"group", "groups", "batch"},
+    Kind.PUBLISH: {"transport"},
+}
+"""Fields that only some emitters of a kind pass."""
+
+
+@pytest.fixture(scope="module")
+def emitters() -> dict[Kind, dict[str, set[str | None]]]:
+    """The keywords of each call that has `Kind.X` as an argument. None stands for `**fields`."""
+    found = defaultdict(dict)
+    for path in PACKAGE.rglob("*.py"):
+        source = path.read_text()
+        nodes = ast.walk(ast.parse(source)) if "Kind." in source else ()
+        for call in (node for node in nodes if isinstance(node, ast.Call) and node.keywords):
+            for owner, _, name in (ast.unparse(arg).partition(".") for arg in call.args):
+                if owner == "Kind" and name in Kind.__members__:
+                    where = f"{path.relative_to(PACKAGE)}:{call.lineno}"
+                    found[Kind[name]][where] = {keyword.arg for keyword in call.keywords}
+    return found
+
+
+def test_every_kind_has_a_struct():
+    assert set(TYPES) == set(Kind)
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_emitters_pass_the_fields_that_readers_expect(kind, emitters):
+    declared = set(TYPES[kind].__struct_fields__) - set(TypedEvent.__struct_fields__)
+    for where, keywords in emitters[kind].items():
+        missing = declared - keywords - OPTIONAL.get(kind, set())
+        assert None in keywords or not missing, f"{where} does not pass {missing}"
+    passed = set().union(*emitters[kind].values())
+    assert None in passed or declared <= passed, f"no emitter passes {declared - passed}"
+
+
+@pytest.mark.parametrize("case", ["killed", "chaos"])
+def test_every_event_of_the_release_fits_its_type(case, tmp_path):
+    assert [decode(event) for event in read_events(unpack(case, tmp_path) / "events.jsonl")]
+
+
+def test_data_of_the_wrong_type_is_named():
+    with pytest.raises(ValueError, match=r"Expected `int`, got `str` - at `\$.samples`"):
+        typed(Kind.SEAL, data={"samples": "many"})
+
+
+def test_the_subjects_pid_is_not_the_writers():
+    assert typed(Kind.SPAWN, pid=1).pid is None
+    spawn = typed(Kind.SPAWN, pid=1, data={"subject": "rollout", "pid": 2, "unknown": [1]})
+    assert (spawn.name, spawn.writer_pid, spawn.subject, spawn.pid) == (
+        "supervisor",
+        1,
+        "rollout",
+        2,
+    )
+
+
+def test_a_field_takes_precedence_over_a_released_sentence():
+    cause = "takes the place of engine-0"
+    assert typed(Kind.PROMOTE, cause=cause).replaces == "engine-0"
+    assert typed(Kind.PROMOTE, cause=cause, data={"replaces": "engine-1"}).replaces == "engine-1"
+
+
+def test_every_drop_kind_has_a_label():
+    assert set(DROP_LABELS) == set(drop_kinds.KINDS)

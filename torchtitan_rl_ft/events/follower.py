@@ -1,0 +1,68 @@
+"""Keep a run model up to date with the files of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain
+
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.metric_rows import Row, read_row
+from torchtitan_rl_ft.events.model import RunModel
+from torchtitan_rl_ft.events.order import in_order, last_segment_offset
+from torchtitan_rl_ft.events.types import TypedEvent, decode_line
+from torchtitan_rl_ft.run_folder import RunFolder
+
+
+class RunFollower:
+    """Folds new lines into `model`. Not thread-safe. Reading raises OSError.
+
+    Each poll applies every complete line, so all views of the model see the same events. A line
+    that is written late, after a poll has read a younger one, is applied out of order.
+    """
+
+    def __init__(self, folder: RunFolder, model: RunModel) -> None:
+        self.folder, self.model = folder, model
+        self._events = JsonlTail(folder.events, parse=decode_line)
+        self._metrics = JsonlTail(folder.metrics, parse=read_row)
+        self._listeners: list[tuple[Callable[[TypedEvent], None], Callable[[Row], None]]] = []
+
+    @property
+    def unreadable(self) -> int:
+        """Lines of the event log that are truncated or that this version cannot read."""
+        return self._events.unreadable
+
+    def listen(self, on_event: Callable[[TypedEvent], None], on_row: Callable[[Row], None]) -> None:
+        """Call back for each later line, after the model has applied it."""
+        self._listeners.append((on_event, on_row))
+
+    def poll(self) -> None:
+        for _ in self.read():
+            pass
+
+    def read(self) -> Iterator[None]:
+        """Apply what the files hold now. Yields after each line, so that a caller can give up."""
+        events_size, metrics_size = self._events.size(), self._metrics.size()
+        if self._events.offset == 0:  # ETTR is the expensive part, and only the last one is shown
+            measures_ettr, self.model.measures_ettr = self.model.measures_ettr, False
+            try:
+                yield from self._read_events(last_segment_offset(self.folder.events))
+            finally:
+                self.model.measures_ettr = measures_ettr
+        yield from self._read_events(events_size)
+        for row in chain.from_iterable(self._metrics.blocks(metrics_size)):
+            self.model.add_metrics(row)
+            for _, on_row in self._listeners:
+                on_row(row)
+            yield
+
+    def _read_events(self, until: int) -> Iterator[None]:
+        for event in in_order(chain.from_iterable(self._events.blocks(until))):
+            self.model.add(event)
+            for on_event, _ in self._listeners:
+                on_event(event)
+            yield
+
+    def skip_to_last_segment(self) -> None:
+        """Before the first poll: ignore earlier run segments, and the rows of earlier steps."""
+        self._events.offset = last_segment_offset(self.folder.events)
+        self._metrics.offset = self._metrics.size()

@@ -1,0 +1,265 @@
+"""The run model: the one fold over a run's events. Everything in `reports/` is a view of it.
+
+To add a metric:
+
+* A number per step: add it to the row that the trainer or the rollout role reports. It reaches
+  `metrics.jsonl`, Prometheus, OpenTelemetry, TensorBoard and W&B without further code.
+* A number derived from events: declare its fields in `types.py`, count it in `RunModel._count`,
+  and add a line to `reports/prometheus.py` and to `reports/status_json.py`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.accounts import Accounts, Balance, Ettr, EttrSample
+from torchtitan_rl_ft.events.bounded import Curve, StepSet
+from torchtitan_rl_ft.events.history import Segment
+from torchtitan_rl_ft.events.log import Event, Kind
+from torchtitan_rl_ft.events.metric_rows import Row
+from torchtitan_rl_ft.events.order import in_order, starts_segment
+from torchtitan_rl_ft.events.outages import Outages
+from torchtitan_rl_ft.events.processes import UPDATING, Processes, role_of
+
+MAX_SAMPLES = 200
+MAX_OUTAGES = 1000
+MAX_NOTABLE = 500
+MAX_ROUTINE = 60
+
+CURVES = {
+    "reward": "reward/mean",
+    "loss": "loss",
+    "step_s": "time/step_s",
+    "policy_age": "policy_age/mean",
+}
+"""The keys of `metrics.jsonl` that are kept as curves."""
+
+DROP_LABELS = {
+    "too_old": "too old",
+    "too_long": "prompt too long",
+    "filtered": "filter",
+    "generation_failed": "generation failed N times, the last one",
+    "reward_failed": "reward failed N times, the last one",
+    "crashed": "crashed N times, the last one",
+    "refused": "batch N was refused N times on numeric grounds",
+}
+"""The released JSON keys and Prometheus labels of the drop kinds."""
+
+_PROGRESS = (ev.Accept, ev.Seal, ev.Commit, ev.Dump, ev.Eval, ev.Publish, ev.Checkpoint)
+_ROUTINE = (ev.Commit, ev.Publish, ev.Checkpoint, ev.Dump)
+_FREQUENT = (ev.Phase, ev.Issue, ev.Partial, ev.Accept, ev.Seal, ev.Begin, ev.Confirm, ev.Quorum)
+
+
+@dataclass(frozen=True)
+class Job:
+    """What the model needs to know of the configuration."""
+
+    total_steps: int = 0
+    groups: int = 1  # 0 if nothing is trained
+    engines: int = 1  # 0 if batches come from dumps
+    ettr_window_s: float = 3600.0
+    ettr_sample_s: float = 300.0
+
+
+@dataclass(frozen=True)
+class Measured:
+    """ETTR of the current run segment; None before its first commit."""
+
+    ettr: Ettr | None = None
+    samples: list[EttrSample] = field(default_factory=list)
+
+
+class RunModel:
+    """Feed it events in clock order, and the rows of `metrics.jsonl`.
+
+    Its memory is bounded: ETTR details older than two sampling intervals are summed up. With
+    `detail_s` the model is one for a report instead, which keeps that many seconds of details, all
+    outages, and `segments`. With `whole_run`, ETTR spans all run segments.
+    """
+
+    def __init__(self, job: Job, *, detail_s: float | None = None, whole_run: bool = False) -> None:
+        self.job, self._detail_s, self._whole_run = job, detail_s, whole_run
+        self.measures_ettr = job.groups > 0  # read at the start of each run segment
+        self.processes = Processes()
+        self.outages = Outages(MAX_OUTAGES if detail_s is None else None)
+        self.segments: list[Segment] = []
+        self._accounts: Accounts | None = None
+        # Across run segments:
+        self.totals: Counter[Kind] = Counter()
+        self.step = self.sealed_step = 0
+        self.checkpoint_step: int | None = None
+        self.published: ev.TypedEvent | None = None  # has the newest version and its step
+        self.groups_issued = self.quorum_changes = 0
+        self.dropped: Counter[str] = Counter()  # prompt groups by DROP_LABELS
+        self.metrics: Row = {}
+        self.curves = {name: Curve() for name in CURVES}
+        self.eval_curve = Curve()
+        # The last events, numbered from 1. Routine ones must not push out the others.
+        self.notable: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_NOTABLE)
+        self.routine: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_ROUTINE)
+        self.last_number = 0
+        self.last_mono_s = 0.0
+        self._reset(None)
+
+    def _reset(self, first: ev.TypedEvent | None) -> None:
+        """Forget what belongs to one run segment."""
+        self.first_event = first
+        self.groups, self.engines = self.job.groups, self.job.engines
+        self.outcome: str | None = None
+        self.progress_mono_s: float | None = None
+        self.commits = self.batches_sealed = 0
+        self.dumped = StepSet()
+        self.training_began = False
+        self.quorum: ev.Quorum | None = None
+        self.quorum_since_mono_s = 0.0
+
+    # The fold ---------------------------------------------------------------------------
+
+    def add(self, event: ev.TypedEvent) -> None:
+        if self.first_event is None or starts_segment(event):  # roles started by hand have no RUN
+            self._start_segment(event)
+        faults = self.processes.faults
+        self._count(event)
+        self._remember(event)
+        self.processes.add(event)
+        self.outages.add(event)
+        if self.segments:
+            self.segments[-1].add(event, new_fault=self.processes.faults > faults)
+        if self._accounts is not None:
+            self._accounts.add(event)
+            if isinstance(event, ev.Commit):
+                every_s = self._detail_s or self.job.ettr_sample_s
+                self._accounts.compact(self._detail_s or max(10.0, 2 * every_s), every_s)
+
+    def add_metrics(self, row: Row) -> None:
+        self.metrics = row
+        for name, key in CURVES.items():
+            if (value := row.get(key)) is not None:
+                self.curves[name].add(row["step"], value)
+
+    def _start_segment(self, event: ev.TypedEvent) -> None:
+        self._reset(event)
+        if self._detail_s is not None:
+            self.segments.append(Segment(event.mono_s, event.wall_s))
+        if self.measures_ettr and not (self._whole_run and self._accounts):
+            outages = self.outages.all if self._whole_run else self.outages.current
+            self._accounts = Accounts(event.mono_s, outages)
+
+    def _count(self, event: ev.TypedEvent) -> None:
+        self.totals[event.kind] += 1
+        self.last_mono_s = event.mono_s
+        if isinstance(event, _PROGRESS):
+            self.progress_mono_s = event.mono_s
+        match event:
+            case ev.Run(phase="end"):
+                self.outcome = str(event.cause)
+            case ev.Issue():
+                self.groups_issued += len(event.group_ids)
+            case ev.Seal():
+                self.batches_sealed += 1
+                self.sealed_step = max(self.sealed_step, event.step)
+            case ev.Drop():
+                label = DROP_LABELS.get(event.drop_kind, event.drop_kind)
+                self.dropped[label] += len(event.group_ids)
+                if event.batch is not None:
+                    self.sealed_step = max(self.step, self.sealed_step - 1)
+            case ev.Dump():
+                self.dumped.add(event.step)
+            case ev.Eval(reward=float(reward)):
+                self.eval_curve.add(event.step, reward)
+            case ev.Begin():
+                self.training_began = True
+            case ev.Quorum():
+                if self.quorum is None or self.quorum.quorum_id != event.quorum_id:
+                    self.quorum_changes += 1
+                    self.quorum_since_mono_s = event.mono_s
+                self.quorum, self.training_began = event, True
+            case ev.Commit():
+                self.step, self.sealed_step = event.step, max(self.sealed_step, event.step)
+                self.commits += 1
+            case ev.Supersede():
+                self.step, self.sealed_step = event.to_step, max(self.sealed_step, event.to_step)
+            case ev.Checkpoint():
+                self.checkpoint_step = event.step
+            case ev.Publish(version=int()):
+                self.published = event
+            case ev.Install(version=int(version)) if self.version is None or version > self.version:
+                self.published = event
+            case ev.Scale() if role_of(event.subject) == "trainer":
+                self.groups = event.count
+            case ev.Scale():
+                self.engines = event.count
+
+    def _remember(self, event: ev.TypedEvent) -> None:
+        match event:
+            case ev.Transition() if event.old in UPDATING and event.new in UPDATING:
+                pass
+            case ev.Install() | ev.Publish(role="rollout"):  # serving reports the same version
+                pass
+            case _ if not isinstance(event, _FREQUENT):
+                self.last_number += 1
+                kept = self.routine if isinstance(event, _ROUTINE) else self.notable
+                kept.append((self.last_number, event))
+
+    # Derived figures --------------------------------------------------------------------
+
+    def balance(self) -> Balance | None:
+        return None if self._accounts is None else self._accounts.balance()
+
+    def measure(self) -> Measured:
+        """The cost grows with the ETTR details that are kept."""
+        if (balance := self.balance()) is None:
+            return Measured()
+        every_s = max(self.job.ettr_sample_s, (balance.end_s - balance.start_s) / MAX_SAMPLES)
+        return Measured(balance.ettr(), balance.samples(self.job.ettr_window_s, every_s))
+
+    @property
+    def version(self) -> int | None:
+        return None if self.published is None else self.published.version
+
+    @property
+    def held_versions(self) -> list[int]:
+        return sorted(e.version for e in self.processes.engines.values() if e.version is not None)
+
+    @property
+    def groups_alive(self) -> int:
+        return sum(p.alive for p in self.processes.roles.values() if role_of(p.name) == "trainer")
+
+    @property
+    def groups_up(self) -> int:
+        """Trainer groups that have finished starting."""
+        roles = self.processes.roles.values()
+        return sum(p.state == "up" for p in roles if role_of(p.name) == "trainer")
+
+    @property
+    def engines_serving(self) -> int:
+        return sum(engine.serving for engine in self.processes.engines.values())
+
+    @property
+    def buffered_batches(self) -> int:
+        """Batches that are sealed but not trained yet."""
+        return self.sealed_step - self.step
+
+    @property
+    def under_way(self) -> bool:
+        """Whether this run segment has committed a step, or dumped one if nothing is trained."""
+        return self.commits > 0 or (not self.groups and len(self.dumped) > 0)
+
+    def elapsed_s(self, now_mono_s: float) -> float:
+        """The duration of this run segment so far."""
+        if self.first_event is None:
+            return 0.0
+        end_s = now_mono_s if self.outcome is None else self.last_mono_s
+        return max(0.0, end_s - self.first_event.mono_s)
+
+
+def fold(events: Iterable[Event], *, whole_run: bool = False) -> RunModel:
+    """The exact model of a list of events. Nothing is summed up."""
+    model = RunModel(Job(), detail_s=math.inf, whole_run=whole_run)
+    for event in in_order(ev.decode_all(events), math.inf):
+        model.add(event)
+    return model

@@ -1,0 +1,187 @@
+"""The current state of each role and engine, and the count of their faults and restarts."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections import Counter
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import first_line
+
+UPDATING = frozenset({"serving", "stale", "installing", "paused"})
+"""The states that a healthy engine passes through for each new version."""
+
+MAX_REASON_CHARS = 300
+
+
+@functools.lru_cache(maxsize=4096)
+def role_of(name: str) -> str:
+    """The role of a process or rank: "trainer" for "trainer-1" and for "trainer-1.0"."""
+    return re.sub(r"-\d+(\.\d+)?$", "", name)
+
+
+def reason_of(event: ev.TypedEvent) -> str:
+    return first_line(event.cause)[:MAX_REASON_CHARS]
+
+
+@dataclass
+class Process:
+    """A role or an engine, across its incarnations."""
+
+    name: str
+    state: str = "starting"
+    """starting, up, restarting, ended or parked. Instead of "up", an engine has a state of
+    engines/states.py, "lent" or "unknown"."""
+
+    since_mono_s: float = 0.0  # when the state or phase last changed
+    pid: int | None = None
+    parent: str | None = None  # the role that supervises it
+    phase: str | None = None
+    step: int | None = None
+    restarts: int = 0  # in this run segment
+    reason: str = ""  # for its last exit, fault or restart
+    version: int | None = None
+    serving: bool = False  # an engine that serves, or is between two versions that it serves
+
+    @property
+    def alive(self) -> bool:
+        return self.state in ("starting", "up")
+
+    def enter(self, state: str, event: ev.TypedEvent) -> None:
+        self.state, self.since_mono_s = state, event.mono_s
+        self.serving = state == "serving" or (self.serving and state in UPDATING)
+        if state == "ended":
+            self.pid = None
+
+
+class Processes:
+    """The part of the run model that follows processes. Counters span all run segments."""
+
+    def __init__(self) -> None:
+        self.roles: dict[str, Process] = {}
+        self.engines: dict[str, Process] = {}
+        self.restarts: Counter[str] = Counter()  # by role
+        self.faults = 0
+        self._parked: dict[str, str] = {}  # process -> the role that parked it
+        self._condemned: set[str] = set()  # processes whose next exit is counted already
+
+    @property
+    def parked(self) -> list[str]:
+        """The job is degraded while any process is parked."""
+        return sorted(self._parked)
+
+    def add(self, event: ev.TypedEvent) -> None:
+        match event:
+            case ev.Phase():
+                role = self._process(event.name, event)
+                role.enter("up", event)
+                role.phase, role.step = event.phase, event.step
+                if role.name == event.name:
+                    role.pid = event.writer_pid
+            case ev.Run():
+                self._run(event)
+            case ev.Spawn():
+                self._spawn(event)
+            case ev.Ready() if role_of(event.subject) != "engine":
+                role = self._process(event.subject, event)
+                role.enter("up", event)
+                if role.pid is None and event.subject == event.name:  # started by hand
+                    role.pid = event.writer_pid
+            case ev.Fault():
+                self._fault(event)
+            case ev.Exit():
+                self._exit(event)
+            case ev.Restart():
+                process = self._restarted(event)
+                process.reason = reason_of(event)
+                if process.state == "ended":
+                    process.enter("restarting", event)
+            case ev.Park(phase="parked"):
+                self._process(event.subject, event).enter("parked", event)
+                self._parked[event.subject] = event.name
+            case ev.Park():
+                self._parked.pop(event.subject, None)
+            case ev.Scale(phase="removed"):
+                self.roles.pop(event.subject, None)
+                self.engines.pop(event.subject, None)
+            case ev.Promote(standby=str(standby)):
+                self.roles.pop(standby, None)  # it continues under the group's name
+            case ev.Transition() if role_of(event.subject) == "engine":
+                engine = self._process(event.subject, event)
+                engine.enter(event.new, event)
+                if event.version is not None:
+                    engine.version = event.version
+                if event.new in ("suspect", "retired"):
+                    engine.reason = reason_of(event)
+            case ev.Install() if event.subject in self.engines:
+                self.engines[event.subject].version = event.version
+            case ev.Lend() if event.subject in self.engines:
+                engine = self.engines[event.subject]
+                engine.enter("lent" if event.phase == "lend" else "restarting", event)
+                engine.reason = reason_of(event)
+
+    def _process(self, name: str, event: ev.TypedEvent) -> Process:
+        name = name.partition(".")[0]  # a rank counts as its group
+        known = self.engines if role_of(name) == "engine" else self.roles
+        if name not in known:
+            known[name] = Process(name)
+        if name != event.name:
+            known[name].parent = event.name
+        return known[name]
+
+    def _run(self, event: ev.Run) -> None:
+        self._parked.clear()
+        if not event.starts_segment:
+            for role in self.roles.values():
+                if role.state != "ended":
+                    role.enter("ended", event)
+            return
+        self.roles = {event.name: Process(event.name, "up", event.mono_s, event.writer_pid)}
+        if event.phase != "reattach":
+            self.engines = {}
+        for engine in self.engines.values():
+            engine.enter("unknown", event)
+            engine.restarts = 0
+
+    def _spawn(self, event: ev.Spawn) -> None:
+        self._condemned.discard(event.subject)
+        promoted = event.phase == "promoted"
+        process = self._restarted(event) if promoted else self._process(event.subject, event)
+        process.enter("starting", event)
+        process.pid, process.phase, process.step, process.version = event.pid, None, None, None
+
+    def _restarted(self, event: ev.TypedEvent) -> Process:
+        self._condemned.discard(event.subject)
+        self.restarts[role_of(event.subject)] += 1
+        process = self._process(event.subject, event)
+        process.restarts += 1
+        return process
+
+    def _fault(self, event: ev.Fault) -> None:
+        """A wedged rank or a broken engine is killed next, and that exit is the same fault. An
+        engine that only failed to install a version lives on."""
+        self.faults += 1
+        broken_engine = role_of(event.subject) == "engine" and event.version is None
+        if broken_engine or event.phase == "wedged":
+            self._condemned.add(event.subject)
+        name = event.subject.partition(".")[0]
+        if process := self.engines.get(name) or self.roles.get(name):
+            process.reason = reason_of(event)
+
+    def _exit(self, event: ev.Exit) -> None:
+        self.faults += event.phase == "fault" and event.subject not in self._condemned
+        self._condemned.discard(event.subject)
+        process = self._process(event.subject, event)
+        process.enter("ended", event)
+        process.phase, process.reason = None, reason_of(event)
+        # A restarted role gives its children new restart budgets.
+        self._parked = {name: by for name, by in self._parked.items() if by != event.subject}
+        if event.subject == "serving":  # its engines live on, and its other children die with it
+            for engine in self.engines.values():
+                if engine.state not in ("ended", "restarting"):
+                    engine.enter("unknown", event)
+            for role in self.roles.values():
+                if role.parent == "serving":
+                    role.enter("ended", event)

@@ -1,0 +1,30 @@
+"""Recover the fields that logs of the first release state only in a sentence.
+
+This is the only code that derives a fact from a cause. The prefixes are those that the release
+wrote, so they never change.
+"""
+
+from __future__ import annotations
+
+from torchtitan_rl_ft.events.log import Event, Kind
+
+_PROMOTION = "takes the place of "
+_DROP_KINDS = {
+    "too old": "too_old",
+    "prompt too long": "too_long",
+    "filter": "filtered",
+    "generation failed": "generation_failed",
+    "reward failed": "reward_failed",
+    "crashed": "crashed",
+}
+
+
+def upgrade(event: Event) -> dict[str, str]:
+    """The fields that the event's cause implies. Fields in the event's data take precedence."""
+    cause = event.cause or ""
+    if event.kind is Kind.PROMOTE and cause.startswith(_PROMOTION):
+        return {"replaces": cause.removeprefix(_PROMOTION)}
+    if event.kind is Kind.DROP:
+        kinds = (kind for prefix, kind in _DROP_KINDS.items() if cause.startswith(prefix))
+        return {"drop_kind": next(kinds, "refused")}
+    return {}

@@ -1,0 +1,370 @@
+"""One struct per kind of event. `decode` validates an event once, for all of its readers.
+
+A struct declares the keywords of `emit` that the run model or a view reads. Emitters may pass
+more. Fields have defaults because other versions wrote logs too; tests/events/test_types.py checks
+that every emitter passes them. `cause` is a sentence for people: never derive a figure from it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from torchtitan_rl_ft.events.log import Event, Kind, parse_event
+from torchtitan_rl_ft.events.released_logs import upgrade
+
+
+class TypedEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields that all kinds share."""
+
+    kind: Kind
+    wall_s: float
+    mono_s: float
+    role: str
+    name: str  # the process that wrote the event
+    writer_pid: int
+    subject: str  # the process that the event is about; by default the writer
+    raw: Any  # the Event, for views that pass on all of its data
+    phase: str | None = None
+    cause: str | None = None
+    step: int | None = None
+    version: int | None = None
+    late: bool = False  # written by a restarted rollout role on behalf of its predecessor
+
+
+# The job and its processes ------------------------------------------------------------------
+
+
+class Run(TypedEvent, frozen=True):
+    """The supervisor started or ended. Phase: start, resume, reattach, end."""
+
+    ranks: dict[str, float] = {}  # ranks per trainer group and per engine
+    exit_code: int | None = None
+
+    @property
+    def starts_segment(self) -> bool:
+        return self.phase in ("start", "resume", "reattach")
+
+
+class Spawn(TypedEvent, frozen=True):
+    """A process was started. Phase: none, promoted, adopted."""
+
+    pid: int | None = None
+
+
+class Ready(TypedEvent, frozen=True):
+    """A process answers requests."""
+
+
+class Exit(TypedEvent, frozen=True):
+    """A process ended. The phase is "fault" if that was unexpected."""
+
+    pid: int | None = None
+    returncode: int | None = None
+    signal: int | None = None
+    uptime_s: float | None = None
+    log: str | None = None
+    last_lines: list[str] = []
+
+
+class Restart(TypedEvent, frozen=True):
+    """A process will be restarted. The phase says how, for example "in_process"."""
+
+    attempt: int | None = None
+
+
+class Escalate(TypedEvent, frozen=True):
+    """Recovery moves on to the more drastic step that the phase names."""
+
+
+class Park(TypedEvent, frozen=True):
+    """A process exceeded its restart budget. Phase: parked, recovered, removed."""
+
+    delay_s: float | None = None  # until the next retry; None if only a user can retry it
+
+
+class Scale(TypedEvent, frozen=True):
+    """A user resized the job by one trainer group or engine. Phase: added, removed."""
+
+    count: int = 0  # the new number of groups or engines
+
+
+class Promote(TypedEvent, frozen=True):
+    """A standby replaces a lost trainer group or engine."""
+
+    standby: str | None = None  # the standby trainer that becomes the subject
+    replaces: str | None = None  # the lost engine, if the subject is a standby engine
+
+
+class Fault(TypedEvent, frozen=True):
+    """Something was found broken. The phase is "wedged" for a rank that hangs."""
+
+    limit_s: float = 0.0  # how long a wedged rank had made no progress
+
+
+class Warn(TypedEvent, frozen=True):
+    """Something is suspicious, and the run continues."""
+
+    shared: bool = False  # every process may report the same problem
+
+
+class Chaos(TypedEvent, frozen=True):
+    """A fault was injected on purpose. Phase: inject, lift."""
+
+    fault: str = ""  # kill, stop, slow, blackhole, fail or fill
+
+
+class Phase(TypedEvent, frozen=True):
+    """A trainer group or the rollout role entered a phase."""
+
+    phase: str = ""
+
+
+class Stop(TypedEvent, frozen=True):
+    """The job, or only the group `replica_id`, stops after this step."""
+
+    replica_id: int | None = None
+
+
+class Session(TypedEvent, frozen=True):
+    """The serving session changed owner. Phase: attach, detach, expire."""
+
+
+# Prompt groups and batches ------------------------------------------------------------------
+
+
+class Issue(TypedEvent, frozen=True):
+    """Prompt groups were drawn from the data source."""
+
+    first: int = 0
+    last: int = -1
+
+    @property
+    def group_ids(self) -> range:
+        return range(self.first, self.last + 1)
+
+
+class Partial(TypedEvent, frozen=True):
+    """Unfinished samples were found after a restart. Phase: resume, discard."""
+
+    tokens: int = 0
+
+
+class Move(TypedEvent, frozen=True):
+    """A request left an engine unfinished."""
+
+    request: str = ""
+    samples: int = 0
+    tokens: int = 0  # generated tokens that were kept
+
+    @property
+    def group(self) -> int | None:
+        """The prompt group in the request's id. Evaluation requests have none."""
+        found = re.match(r"group-(\d+)\.", self.request)
+        return None if found is None else int(found[1])
+
+
+class Leg(msgspec.Struct, frozen=True, array_like=True):
+    """One engine's share of a sample. Times count from the request."""
+
+    engine: str
+    sent_ms: float
+    first_token_ms: float | None
+    end_ms: float
+    tokens: int
+    queue_ms: float | None
+
+
+class GroupTrace(msgspec.Struct, frozen=True):
+    """The timing of a prompt group, recorded with `observability.trace_samples`."""
+
+    started_s: float
+    at_ms: tuple[float, float, float]  # requested, generated, rewarded
+    failed: int  # earlier tries
+    rewards: list[float | None]
+    legs: list[list[Leg]]  # per sample
+
+
+class Accept(TypedEvent, frozen=True):
+    """A prompt group was generated, rewarded and journaled."""
+
+    group: int = 0
+    took_s: float | None = None
+    trace: GroupTrace | None = None
+
+
+class Drop(TypedEvent, frozen=True):
+    """A prompt group was dropped, or a sealed batch with all of its groups."""
+
+    drop_kind: str = ""  # one of journal.drop_kinds.KINDS
+    group: int | None = None
+    batch: int | None = None
+    groups: list[int] = []
+
+    @property
+    def group_ids(self) -> list[int]:
+        return self.groups if self.group is None else [self.group]
+
+
+class Seal(TypedEvent, frozen=True):
+    """The batch of a step became final."""
+
+    step: int = 0
+    batch: int = 0
+    samples: int = 0
+    groups: list[int] = []
+
+
+class Dump(TypedEvent, frozen=True):
+    """A sealed batch was written to a file."""
+
+    step: int = 0
+    path: str = ""
+    samples: int = 0
+    tokens: int = 0
+    reward: float | None = None
+
+
+class Eval(TypedEvent, frozen=True):
+    """The policy was evaluated on held-out prompts."""
+
+    step: int = 0
+    reward: float | None = None
+    prompts: int = 0
+    unjudged: int = 0
+
+
+# Training -----------------------------------------------------------------------------------
+
+
+class Quorum(TypedEvent, frozen=True):
+    """A trainer group joined the quorum of a step."""
+
+    quorum_id: int = 0
+    participants: int = 0
+    members: list[str] = []
+    left: list[str] = []  # groups that were lost since a refused commit
+
+
+class Heal(TypedEvent, frozen=True):
+    """A trainer group loaded a peer's state."""
+
+    step: int = 0
+    bytes: int = 0
+    quorum_s: float = 0.0
+    transfer_s: float = 0.0
+    load_s: float = 0.0
+
+
+class Begin(TypedEvent, frozen=True):
+    """The ledger answered a group that asked to begin a step."""
+
+
+class Refuse(TypedEvent, frozen=True):
+    """A trainer group did not commit its step."""
+
+    batch: int | None = None
+    failing: list[str] = []  # groups that are known to be dead
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True):
+    """A trainer group's part in a commit. Its sample and token counts follow in the log."""
+
+    group: str
+
+
+class Commit(TypedEvent, frozen=True):
+    """The ledger recorded a step."""
+
+    step: int = 0
+    batch: int | None = None
+    participants: int | None = None
+    shares: list[Share] = []
+
+
+class Confirm(TypedEvent, frozen=True):
+    """Another trainer group reported the same commit."""
+
+
+class Supersede(TypedEvent, frozen=True):
+    """The ledger was rewound. The steps after `to_step` will be trained again."""
+
+    from_step: int = 0
+    to_step: int = 0
+
+
+class Anomaly(TypedEvent, frozen=True):
+    """A loss or gradient norm is far from those of earlier steps."""
+
+
+class Checkpoint(TypedEvent, frozen=True):
+    """A checkpoint is durable."""
+
+
+class Restore(TypedEvent, frozen=True):
+    """A checkpoint was loaded."""
+
+
+# Engines and weights ------------------------------------------------------------------------
+
+
+class Transition(TypedEvent, frozen=True):
+    """An engine changed state."""
+
+    old: str = ""
+    new: str = ""
+
+
+class Lend(TypedEvent, frozen=True):
+    """An engine's device was lent to a trainer, or came back. Phase: lend, return."""
+
+
+class Publish(TypedEvent, frozen=True):
+    """A policy version was announced. Both the ledger and serving report it."""
+
+    transport: str | None = None
+
+
+class Fetch(TypedEvent, frozen=True):
+    """A weight server received and verified a version."""
+
+
+class Install(TypedEvent, frozen=True):
+    """An engine loaded and verified a version."""
+
+    load_ms: float = 0.0
+    prove_ms: float = 0.0
+    paused_ms: float = 0.0
+
+
+TYPES: dict[Kind, type[TypedEvent]] = {
+    Kind(cls.__name__.lower()): cls for cls in TypedEvent.__subclasses__()
+}
+
+
+def decode(event: Event) -> TypedEvent:
+    """Raises ValueError if the event's data does not fit its kind."""
+    header = {**vars(event), "writer_pid": event.pid, "raw": event}
+    del header["pid"], header["attempt"]  # the data uses these names for the subject
+    fields = {"subject": event.name, **upgrade(event), **event.data, **header}
+    return msgspec.convert({k: v for k, v in fields.items() if v is not None}, TYPES[event.kind])
+
+
+def decode_all(
+    events: Iterable[Event], on_unread: Callable[[Event], None] = lambda event: None
+) -> Iterator[TypedEvent]:
+    """Decode the events that fit their kind, and pass the others to `on_unread`."""
+    for event in events:
+        try:
+            yield decode(event)
+        except ValueError:
+            on_unread(event)
+
+
+def decode_line(line: bytes) -> TypedEvent | None:
+    """None for a line that is no event. Raises ValueError like `decode`."""
+    event = parse_event(line)
+    return None if event is None else decode(event)

@@ -1,0 +1,75 @@
+"""How often a run fails, and how often it should therefore save a checkpoint."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import statistics
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.events.history import Segment
+
+
+def optimum_interval_s(save_cost_s: float, mtbf_s: float) -> float:
+    """The interval that minimizes saving plus redone work, if a save is short against the MTBF.
+
+    J. W. Young, "A first order approximation to the optimum checkpoint interval", Communications
+    of the ACM 17(9), 1974.
+    """
+    return math.sqrt(2.0 * save_cost_s * mtbf_s)
+
+
+@dataclass(frozen=True)
+class SaveAdvice:
+    """Observed over all run segments. None means that there is no observation yet."""
+
+    wall_s: float  # the time that the run was up
+    faults: dict[str, int]  # crashed processes by role
+    save_cost_s: float | None  # the median time for which a save blocks training
+    step_s: float | None  # the median time between commits
+
+    @classmethod
+    def of(cls, segments: Sequence[Segment]) -> SaveAdvice:
+        faults = Counter(name.partition("-")[0] for s in segments for name in s.crashes)
+        faults.update("supervisor" for s in segments[:-1] if not s.run or s.run.phase != "end")
+        costs_s = [cost_s for s in segments for cost_s in s.save_costs_s]
+        steps_s = [b[1] - a[1] for s in segments for a, b in itertools.pairwise(s.commit_s)]
+        return cls(
+            wall_s=sum(s.end_s - s.start_s for s in segments),
+            faults=dict(faults),
+            save_cost_s=statistics.median(costs_s) if costs_s else None,
+            step_s=statistics.median(steps_s) if steps_s else None,
+        )
+
+    @property
+    def mtbf_s(self) -> float | None:
+        return self.wall_s / sum(self.faults.values()) if self.faults else None
+
+    @property
+    def state_mtbf_s(self) -> float | None:
+        """The mean time between faults that can lose training state. With several replica groups
+        most of them lose none, so `interval_s` is a lower bound."""
+        faults = self.faults.get("trainer", 0) + self.faults.get("supervisor", 0)
+        return self.wall_s / faults if faults else None
+
+    @property
+    def interval_s(self) -> float | None:
+        if self.save_cost_s is None or self.state_mtbf_s is None:
+            return None
+        return optimum_interval_s(self.save_cost_s, self.state_mtbf_s)
+
+    def lines(self) -> list[str]:
+        if self.mtbf_s is None:
+            return [f"no fault in {self.wall_s:.0f} s"]
+        roles = ", ".join(f"{role} {n}" for role, n in sorted(self.faults.items()))
+        lines = [f"{self.mtbf_s:.0f} s between faults ({roles} in {self.wall_s:.0f} s)"]
+        if (interval_s := self.interval_s) is not None:
+            steps = self.step_s and max(1, round(interval_s / self.step_s))
+            lines.append(
+                f"a checkpoint takes {self.save_cost_s:.2f} s and trainers fail every "
+                f"{self.state_mtbf_s:.0f} s: save every {interval_s:.0f} s"
+                + (f" (checkpoint.interval = {steps})" if steps else "")
+            )
+        return lines

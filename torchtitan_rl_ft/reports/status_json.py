@@ -1,0 +1,127 @@
+"""The run model as JSON, for the status page and `torchtitan status --json`."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Mapping
+from dataclasses import astuple
+from typing import Any
+
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.model import Measured, RunModel
+from torchtitan_rl_ft.events.processes import MAX_REASON_CHARS, Process, reason_of, role_of
+from torchtitan_rl_ft.reports.health import activity
+
+MAX_OUTAGES = 100
+START_ORDER = ("supervisor", "lighthouse", "serving", "rollout", "trainer", "standby")
+
+
+def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[str, Any]:
+    def age_s(mono_s: float | None) -> float | None:
+        return None if mono_s is None else round(max(0.0, now_mono_s - mono_s), 1)
+
+    def listed(processes: Mapping[str, Process]) -> list[dict[str, Any]]:
+        keys = ("name", "state", "pid", "phase", "step", "restarts", "reason", "version")
+        return [
+            {key: getattr(p, key) for key in keys} | {"age_s": age_s(p.since_mono_s)}
+            for p in sorted(processes.values(), key=_start_order)
+        ]
+
+    processes, quorum, held = model.processes, model.quorum, model.held_versions
+    return {
+        "phase": activity(model),
+        "outcome": model.outcome,
+        "degraded": bool(processes.parked),
+        "parked": processes.parked,
+        "started_wall_s": model.first_event and model.first_event.wall_s,
+        "elapsed_s": round(model.elapsed_s(now_mono_s), 1),
+        "progress_age_s": age_s(model.progress_mono_s),
+        "step": model.step,
+        "total_steps": model.job.total_steps,
+        "commits": model.commits,
+        "dumped": len(model.dumped),
+        "groups": {"up": model.groups_up, "total": model.groups},
+        "engines_up": {"up": model.engines_serving, "total": model.engines},
+        "versions": {
+            "published": model.version,
+            "step": model.published and model.published.step,
+            "oldest_held": min(held, default=None),
+            "newest_held": max(held, default=None),
+            "checkpoint_step": model.checkpoint_step,
+        },
+        "quorum": None
+        if quorum is None
+        else {
+            "quorum_id": quorum.quorum_id,
+            "members": quorum.members,
+            "participants": quorum.participants,
+            "step": quorum.step,
+            "age_s": age_s(model.quorum_since_mono_s),
+        },
+        "roles": listed(processes.roles),
+        "engines": listed(processes.engines),
+        "buffered_batches": model.buffered_batches,
+        "faults": processes.faults,
+        "restarts": dict(processes.restarts),
+        "refused_commits": model.totals[Kind.REFUSE],
+        "heals": model.totals[Kind.HEAL],
+        "quorum_changes": model.quorum_changes,
+        "dropped": dict(model.dropped),
+        "metrics": model.metrics,
+        "curves": {name: curve.points for name, curve in model.curves.items()},
+        "eval_curve": model.eval_curve.points,
+        "last_event": model.last_number,
+        "measured": _measured_json(model, measured),
+    }
+
+
+def _measured_json(model: RunModel, measured: Measured) -> dict[str, Any]:
+    """`at_s` and `end_s` count from the start of the run segment."""
+    start_s = 0.0 if model.first_event is None else model.first_event.mono_s
+    count = sum(t["open"] + t["closed"] for t in model.outages.totals().values())
+    ettr = None
+    if measured.ettr is not None:
+        ettr = measured.ettr.to_json() | {"outages": count}
+        del ettr["slots"]
+    outages = [
+        o.to_json()
+        | {"cause": o.cause[:MAX_REASON_CHARS]}
+        | {"at_s": o.began_s - start_s, "end_s": o.until_s - start_s}
+        for o in model.outages.current()[-MAX_OUTAGES:]
+    ]
+    samples = [astuple(sample) for sample in measured.samples]
+    return {"ettr": ettr, "samples": samples, "outages": outages, "problem": None}
+
+
+def _start_order(process: Process) -> tuple[int, str, int, str]:
+    role = role_of(process.name)
+    position = START_ORDER.index(role) if role in START_ORDER else len(START_ORDER)
+    return position, role, len(process.name), process.name  # trainer-10 follows trainer-9
+
+
+def events_json(model: RunModel, after: int) -> dict[str, Any]:
+    """The kept events with a number above `after`. `missed` counts those that are not kept."""
+    kept = heapq.merge(model.notable, model.routine)
+    found = [_event_json(n, event) for n, event in kept if n > after]
+    missed = max(0, model.last_number - after - len(found))
+    return {"events": found, "last": model.last_number, "missed": missed}
+
+
+def _event_json(n: int, event: ev.TypedEvent) -> dict[str, Any]:
+    """The page needs no secret, so this leaves out the rest of the data, such as log lines."""
+    found: dict[str, Any] = {
+        "n": n,
+        "wall_s": event.wall_s,
+        "kind": event.kind,
+        "name": event.subject,
+        "phase": event.phase,
+        "cause": reason_of(event) or None,
+        "step": event.step,
+        "version": event.version,
+    }
+    if isinstance(event, ev.Transition):
+        found |= {"old": event.old, "new": event.new}
+    elif isinstance(event, ev.Refuse):
+        found["failing"] = event.failing
+    return {key: value for key, value in found.items() if value is not None}
