@@ -66,7 +66,7 @@ QUICK = ROOT / "outputs" / "ettr_live_quick.json"
 
 
 def machine() -> dict[str, Any]:
-    """What figures must not be compared across."""
+    """The properties of the machine that results depend on."""
     return {
         "cpus": os.cpu_count(),
         "memory_gib": round(psutil.virtual_memory().total / 2**30),
@@ -75,9 +75,8 @@ def machine() -> dict[str, Any]:
 
 
 def trace_of(arm: Arm, results: Results) -> list[TraceFault]:
-    """Drawn from the seed, placed by the step time of the arm without faults.
-
-    Raises ArmFailed: there is no such arm."""
+    """Draw the trace from the seed, scaled by the fault-free arm's step time. Raises ArmFailed if
+    that arm is missing."""
     if arm.faults == "none":
         return []
     calm = [
@@ -98,7 +97,7 @@ def trace_of(arm: Arm, results: Results) -> list[TraceFault]:
 
 
 def measure(arms: list[Arm], results: Results, keep: Path | None = None) -> list[str]:
-    """Run what has not been run; what failed, one line each. Run folders stay in `keep`."""
+    """Run the missing arms, and return a line per failure. Run folders stay in `keep`."""
     failed = []
     for i, arm in enumerate(arms):
         try:
@@ -121,7 +120,7 @@ def measure(arms: list[Arm], results: Results, keep: Path | None = None) -> list
 def run_one(
     arm: Arm, trace: list[TraceFault], keep: Path | None = None, tries: int = 2
 ) -> dict[str, Any]:
-    """Once more where it was disturbed. Raises ArmFailed, ValueError."""
+    """Run the arm, and repeat it if it was disturbed. Raises ArmFailed or ValueError."""
     began = time.monotonic()
     try:
         with tempfile.TemporaryDirectory(prefix="ettr_live_") as temp:
@@ -136,7 +135,7 @@ def run_one(
 
 
 def unused(parent: Path, name: str) -> Path:
-    """A new folder; that of an arm that was cut off stays as it is."""
+    """A new folder. That of an interrupted arm is left alone."""
     names = itertools.chain([name], (f"{name}.{i}" for i in itertools.count(1)))
     folder = next(f for n in names if not (f := parent.resolve() / n).exists())
     folder.mkdir(parents=True)
@@ -144,7 +143,7 @@ def unused(parent: Path, name: str) -> Path:
 
 
 def wanted(arms: Sequence[Arm], only: str) -> list[Arm]:
-    """Those whose key has this text, and the arms without faults that they are placed by."""
+    """The arms whose key contains the text, and the fault-free arms that they depend on."""
     chosen = [a for a in arms if only in key_of(a)]
     places = {(a.load, a.seed) for a in chosen}
     return [

@@ -37,13 +37,13 @@ figures of one run.
 
 MAX_FIGURES = 40
 ROUNDING = 1e-9
-"""What is nearer to 0 is 0."""
+"""Smaller magnitudes are shown as 0."""
 
 NOT_FIGURES = ("aims", "trials", "cases", "tables", "machine")
 
 
 def page(results: Path = RESULTS) -> str:
-    """The whole page. Raises ValueError: a file of results cannot be read."""
+    """The whole page. Raises ValueError if a result file cannot be read."""
     sections = [section(path) for path in _files(results)]
     met = [row for path in _files(results) for row in _aim_rows(path)]
     overview = markdown_table(("benchmark", "aim", "measured", "wanted", ""), met)
@@ -55,7 +55,7 @@ def _files(results: Path) -> list[Path]:
 
 
 def section(path: Path) -> str:
-    """Of one file of results."""
+    """The section for one result file."""
     lines = [f"## {path.stem}", "", *_told(path.stem)]
     if path.suffix == ".txt":
         kept = [x for x in path.read_text().splitlines() if not x.startswith("{")]
@@ -80,13 +80,13 @@ def section(path: Path) -> str:
 
 
 def _transports(found: dict[str, Any]) -> str:
-    """Of the jobs that were run, where that was noted."""
+    """The weight transports that the jobs used, if recorded."""
     told = [*found.get("arms", []), found.get("figures", {})]
     return ", ".join(sorted({t["transport"] for t in told if t.get("transport")}))
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Of a text file: the line of JSON with which it may end."""
+    """The JSON on the last line of a text file, if any."""
     text = path.read_text()
     if path.suffix == ".txt":
         text = next((x for x in text.splitlines() if x.startswith("{")), "{}")
@@ -107,7 +107,8 @@ def _aim_rows(path: Path) -> list[tuple[str, ...]]:
 
 
 def _wanted(aim: dict[str, Any]) -> str:
-    """As the benchmark says it; else an Aim, which has one side: the one where it is met."""
+    """Whether the aim is an upper or a lower bound. If unstated, infer it from whether it is
+    met."""
     if wanted := aim.get("wanted"):
         return str(wanted)
     value, goal = aim["value"], aim["aim"]
@@ -122,7 +123,7 @@ def _verdict(aim: dict[str, Any]) -> str:
 
 
 def _told(name: str) -> list[str]:
-    """What the benchmark says of itself: its first line, and how it is started."""
+    """The first line and the command from the benchmark's docstring."""
     for path in (ROOT / f"benchmarks/{name}.py", ROOT / f"benchmarks/{name}/__main__.py"):
         if path.exists():
             text = ast.get_docstring(ast.parse(path.read_text())) or ""
@@ -138,7 +139,7 @@ def _told(name: str) -> list[str]:
 
 
 def flat(value: Any, name: str = "") -> Iterator[tuple[str, str]]:
-    """Numbers and lists of numbers by the path to them; longer structures are left out."""
+    """Numbers and lists of numbers by their path. Larger structures are left out."""
     if isinstance(value, dict):
         for key, inner in value.items():
             if key not in NOT_FIGURES:
@@ -153,7 +154,7 @@ def flat(value: Any, name: str = "") -> Iterator[tuple[str, str]]:
 
 
 def _records(value: Any) -> tuple[list[str], list[list[str]]] | None:
-    """Head and rows of a list of equal records, else None."""
+    """The header and rows of a list of uniform records, else None."""
     if not (isinstance(value, list) and value and all(isinstance(v, dict) for v in value)):
         return None
     head = list(value[0])

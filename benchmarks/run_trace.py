@@ -31,7 +31,7 @@ from torchtitan_rl_ft.rollout.sample_times import GroupTimes
 
 SAMPLES_PER_GROUP, GROUPS_PER_STEP = 16, 64
 MESSAGES = 8
-"""That an engine streams of a sample."""
+"""Tokens per streamed message."""
 
 MAKE_TRACE = """
 import json, resource, sys, time
@@ -45,7 +45,7 @@ print(json.dumps({"code": code, "took_s": took_s, "peak_mib": peak_mib}))
 
 
 def legs_of(group: int, since_s: float) -> list[list[Any]]:
-    """One sample's way, told message by message as in the router."""
+    """Time one sample message by message, as the router does."""
     found = []
     for engine in ("engine-0", "engine-1")[: 2 if group % 10 == 0 else 1]:
         times = LegTimes(since_s + 0.001)
@@ -57,7 +57,7 @@ def legs_of(group: int, since_s: float) -> list[list[Any]]:
 
 
 def write(folder: Path, samples: int, *, traced: bool) -> float:
-    """Events of a run; microseconds that each ACCEPT took, with what it tells."""
+    """Write the events of a run. Returns the microseconds that each ACCEPT took."""
     folder.mkdir()
     log = EventLog(folder / "events.jsonl", run="run", role="rollout", name="rollout")
     log.emit(Kind.RUN, phase="start")

@@ -1,5 +1,4 @@
-"""What a finished arm came to: from its events, its journal and the driver's word. Pure but for
-`account`, which reads the files."""
+"""Compute an arm's results from its events, its journal and the driver's record."""
 
 from __future__ import annotations
 
@@ -25,11 +24,11 @@ from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.run_folder import RunFolder
 
 TOO_OLD = "too old"
-"""How the reason of such a drop begins (rollout/sealing.py)."""
+"""The prefix of the reason for dropping a stale prompt group."""
 
 
 def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
-    """The arm's entry in the results. Raises ValueError: it is no run of this arm."""
+    """The arm's entry in the results. Raises ValueError if the run does not match the arm."""
     folder = RunFolder(ran.folder)
     events = list(read_events(folder.events))
     restarts = arm.strategy == "full_restart"
@@ -124,10 +123,9 @@ def outage_phases(outages: Sequence[Outage]) -> dict[str, list[dict[str, float]]
 def restart_phases(
     events: Sequence[Event], restarts: Sequence[Restart]
 ) -> dict[str, list[dict[str, float]]]:
-    """Of each restart of the whole job, in seconds. detect: from the injection until the exit was
-    seen; restart: until the new job rolls out, for which its trainers wait; reconnect: until its
-    first batch is sealed; redo: until that is committed. Then catch_up: until what was committed
-    before is, too."""
+    """Seconds by phase for each restart of the whole job. detect lasts until the exit is seen,
+    restart until the new job generates, reconnect until its first batch is sealed, redo until that
+    is committed, and catch_up until the earlier steps are committed again."""
     found = []
     lives_s = [-math.inf, *(r.started_mono_s for r in restarts)]
     for restart, life_s in zip(restarts, lives_s, strict=False):
@@ -168,7 +166,7 @@ def _first_s(events: Sequence[Event], kind: Kind) -> float | None:
 
 
 def back_s(phase_s: dict[str, float]) -> float:
-    """Until it works again: of a restarted job until its first commit, before it has caught up."""
+    """Time until the job works again. For a restarted job, until its first commit."""
     return sum(phase_s.values()) - phase_s.get("catch_up", 0.0)
 
 
@@ -177,9 +175,9 @@ def medians(phases: Sequence[dict[str, float]]) -> dict[str, float]:
 
 
 def samples(arm: Arm, journal: LedgerReport) -> dict[str, int]:
-    """As `torchtitan report --ledger` has it. trained: in the committed history. too_old: dropped
-    for the age of their policy, as without faults. lost: dropped for anything else, or missing.
-    Raises ValueError: the accounts do not hold."""
+    """Count samples like `torchtitan report --ledger`: trained, too_old (dropped for their policy
+    age, as without faults), and lost (dropped otherwise, or missing). Raises ValueError if the
+    audit fails."""
     if journal.audit.problems:
         raise ValueError(f"{journal.folder}: {journal.audit.problems}")
     load = LOADS[arm.load]

@@ -1,4 +1,4 @@
-"""The arms of the live benchmark: which job runs under which trace. Pure."""
+"""The arms of the live benchmark: which job runs under which fault trace."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from benchmarks.live.trace import Faults, TraceFault
 Strategy = Literal["no_fault", "role_isolated", "full_restart"]
 
 METHOD = 2
-"""Raised when the way of measuring changes: saved results of another one are measured anew."""
+"""Increase this when the method changes, so that saved results are measured again."""
 
 GROUPS, ENGINES = 2, 2
 
 
 @dataclass(frozen=True)
 class Load:
-    """What makes a step as long as it is: prompt groups, samples of each, tokens of an answer at
-    most; and whether rollouts wait for the step before (rl.mode)."""
+    """What determines the step time: prompt groups, samples per group, response length, and
+    rl.mode."""
 
     prompt_groups: int
     samples: int
@@ -49,7 +49,7 @@ LOADS = {
 
 @dataclass(frozen=True)
 class Arm:
-    """One run. `standby`: recovery.standby of role_isolated."""
+    """One run. `standby` is recovery.standby for role_isolated."""
 
     strategy: Strategy
     faults: Faults
@@ -61,7 +61,7 @@ class Arm:
 
     @property
     def name(self) -> str:
-        """As tables and plots call it; unique among the arms of a load and a seed."""
+        """The name in tables and plots, unique per load and seed."""
         parts = [self.strategy, *([] if self.faults == "none" else [self.faults])]
         if self.strategy == "role_isolated":
             parts.append("spare" if self.standby == "spare" else "cold")
@@ -71,7 +71,7 @@ class Arm:
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """What goes to `torchtitan run`, beside the debug job's file."""
+        """The arguments of `torchtitan run`, besides the debug job's file."""
         keys = [
             *("--training.steps", str(self.steps)),
             *("--checkpoint.interval", str(self.checkpoint_every_steps)),
@@ -95,7 +95,7 @@ class Arm:
 
 
 def config_hash(arm: Arm, trace: Sequence[TraceFault]) -> str:
-    """Of all that an arm's result depends on, but for the code and the machine."""
+    """A hash of everything that an arm's result depends on, except the code and the machine."""
     told = {
         "method": METHOD,
         "arm": asdict(arm),
@@ -106,7 +106,7 @@ def config_hash(arm: Arm, trace: Sequence[TraceFault]) -> str:
 
 
 def plan(*, quick: bool, seeds: Sequence[int] | None = None, steps: int | None = None) -> list[Arm]:
-    """All arms in the order of running: what others take their trace from comes first."""
+    """All arms in running order. Fault-free arms come first, because the traces depend on them."""
     first, *more = seeds or ((0,) if quick else (0, 1, 2))
     if quick:
         return _arms("short", steps or 30, first)

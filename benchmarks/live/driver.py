@@ -1,8 +1,5 @@
-"""One arm, run: a real debug job, its faults from outside, and whoever restarts it.
-
-The faults are injected by this process, in all arms alike, so that a restart of the whole job need
-not start an injector again.
-"""
+"""Run one arm: a real debug job, with faults and whole-job restarts from outside. This process
+injects the faults in every arm, so that a restarted job need not start an injector."""
 
 from __future__ import annotations
 
@@ -36,7 +33,7 @@ from job_run import SUPERVISOR  # noqa: E402
 from job_run import Job as TestJob  # noqa: E402
 
 POLL_S = 0.01
-"""The most by which an exit is noticed late; our supervisor needs no longer than that either."""
+"""The longest delay in noticing an exit, which matches our supervisor's."""
 
 DEATH_LIMIT_S, DEATH_POLL_S = 30.0, 0.005
 
@@ -47,8 +44,8 @@ DISCARDED = "full restart"
 
 
 class Job(TestJob):
-    """Ends with this process, however that ends: the next arm, or the next run, has the machine
-    for itself. To be started from the main thread."""
+    """A job that dies with this process, so that it cannot disturb the next arm. Start it from the
+    main thread."""
 
     def spawn(self, name: str, *command: str, **env: str) -> subprocess.Popen[bytes]:
         bound = (sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()))
@@ -56,17 +53,17 @@ class Job(TestJob):
 
 
 class ArmFailed(Exception):
-    """The job did not come to its last step; the message has its story."""
+    """The job did not reach its last step. The message has its logs."""
 
 
 class Disturbed(ArmFailed):
-    """A process ended that nobody had struck (a port that another program took): a restart of the
-    whole job for that would be charged to the baseline."""
+    """A process exited without an injected fault. A restart for that would be unfair to the
+    baseline."""
 
 
 @dataclass(frozen=True)
 class Restart:
-    """The whole job was ended and started again: monotonic seconds, and whose exit was why."""
+    """One restart of the whole job: the process that caused it, and monotonic times."""
 
     subject: str
     seen_mono_s: float
@@ -82,7 +79,7 @@ class Ran:
 
 
 class _OneRun(InjectionLog):
-    """A job that starts from step 0 again, for want of a checkpoint, meets no fault twice."""
+    """Keeps its memory when the job restarts from step 0, so that no fault strikes twice."""
 
     def run_started(self, wall_s: float) -> None:
         pass
@@ -90,7 +87,7 @@ class _OneRun(InjectionLog):
 
 @contextlib.contextmanager
 def injecting(job: Job, trace: Sequence[TraceFault]) -> Iterator[None]:
-    """The faults of `trace` strike the job meanwhile. Raises what the injector raised."""
+    """Inject the faults of `trace` while the context lasts. Raises what the injector raised."""
     folder = job.folder
     folder.path.mkdir(parents=True, exist_ok=True)
     events = EventLog(folder.events, run=folder.path.name, role="chaos", name="chaos")
@@ -119,7 +116,7 @@ def injecting(job: Job, trace: Sequence[TraceFault]) -> Iterator[None]:
 
 
 class Exits:
-    """Sees the exit of any trainer, engine or rollout role of one life of a job."""
+    """Detects the exit of any trainer, engine or rollout role in one run segment."""
 
     def __init__(self, job: Job) -> None:
         self._tail = JsonlTail(job.folder.events, from_end=True)
@@ -135,8 +132,7 @@ class Exits:
             os.close(fd)
 
     def look(self) -> str | None:
-        """Whose process has ended; waits for `POLL_S` at most. What was committed before that is
-        in `step` then."""
+        """The name of a process that exited, after waiting at most `POLL_S`. Updates `step`."""
         gone = self._read()
         ready = self._poll.poll(1000 * POLL_S)
         if ready:
@@ -145,7 +141,7 @@ class Exits:
         return gone
 
     def _read(self) -> str | None:
-        """Follow the events; whose process had ended before it could be watched."""
+        """Read new events. Returns a process that exited before it could be watched."""
         gone = None
         for line in self._tail.read():
             data = line.get("data", {})
@@ -198,7 +194,7 @@ def _end(job: Job, end_mono_s: float) -> None:
 
 
 def _restarting(job: Job, arm: Arm, restarts: list[Restart], end_mono_s: float) -> None:
-    """Start the job again whenever one of its processes has ended, until it is over."""
+    """Restart the job whenever one of its processes exits, until it finishes."""
     keys, exits = arm.keys, Exits(job)
     job.start(*keys)
     while True:
@@ -215,7 +211,7 @@ def _restarting(job: Job, arm: Arm, restarts: list[Restart], end_mono_s: float) 
 
 
 def _first_exit(job: Job, exits: Exits, steps: int, end_mono_s: float) -> str | None:
-    """None: the job has made its last step, or has ended by itself. Raises ArmFailed."""
+    """None if the job finished or ended by itself. Raises ArmFailed."""
     while job.processes[SUPERVISOR].poll() is None:
         subject = exits.look()
         if exits.step >= steps:
@@ -230,9 +226,8 @@ def _first_exit(job: Job, exits: Exits, steps: int, end_mono_s: float) -> str | 
 
 
 def discard_rollouts(folder: RunFolder) -> None:
-    """A restart of the whole job without a journal of rollouts begins at its newest checkpoint with
-    nothing: what is after it in this one's journal is taken out. Takes some hundredths of a
-    second."""
+    """Remove everything after the newest checkpoint from the journal, because the baseline has no
+    journal of rollouts. Takes a few hundredths of a second."""
     events = EventLog(folder.events, run=folder.path.name, role="benchmark", name="benchmark")
     with contextlib.closing(events), Journal.open(folder.journal, events=events) as journal:
         tokens = dict(enumerate(journal.tokens))
@@ -249,8 +244,7 @@ def discard_rollouts(folder: RunFolder) -> None:
 
 
 def _end_at_once(job: Job) -> None:
-    """The supervisor first: it would start again what else dies. With it the kernel ends the roles
-    that it started."""
+    """Kill the supervisor first, or it would restart the others. The kernel kills its roles."""
     supervisor = job.processes[SUPERVISOR]
     supervisor.kill()
     supervisor.wait()

@@ -1,4 +1,4 @@
-"""Results on disk, saved arm by arm, so that a run that was cut off goes on where it was."""
+"""Results on disk. Each arm is saved when it ends, so that an interrupted run can continue."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class Results:
     and replaces an older one of its `key`."""
 
     def __init__(self, path: Path, machine: dict[str, Any], steps: dict[str, int]) -> None:
-        """`steps`: of the arms to come, by load. Raises ValueError: the file is none of this
-        format, of another machine, or of runs of another length, with how to mend it."""
+        """`steps` gives the length of the coming arms by load. Raises ValueError if the file has
+        another format, machine or run length."""
         self._path = path
         self.data: dict[str, Any] = {"format": FORMAT, "machine": machine, "arms": []}
         if not path.exists():
@@ -51,7 +51,7 @@ class Results:
 
 
 def _comparable(data: dict[str, Any], machine: dict[str, Any], steps: dict[str, int]) -> None:
-    """Raises ValueError: figures that do not belong into one table."""
+    """Raises ValueError for results that cannot share a table."""
     if data["machine"] != machine:
         raise ValueError(f"measured on another machine, {data['machine']}, this is {machine}")
     for arm in data["arms"]:

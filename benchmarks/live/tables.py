@@ -1,4 +1,4 @@
-"""Saved arms as rows of a table, and the aims. Pure."""
+"""Saved arms as table rows, and the aims."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Saved = dict[str, Any]
 
 @dataclass(frozen=True)
 class Row:
-    """One arm of a load over its seeds: means, with the least and the most strict ratio."""
+    """One arm of a load: means over its seeds, and the range of the strict ratio."""
 
     load: str
     name: str
@@ -90,7 +90,7 @@ HEAD = (
 
 
 def cells(row: Row) -> tuple[str, ...]:
-    """Of a row, under `HEAD`."""
+    """The cells of a row, matching `HEAD`."""
     recovery = ", ".join(f"{role} {s:.2f}" for role, s in row.recovery_s.items())
     return (
         row.load,
@@ -111,8 +111,8 @@ def cells(row: Row) -> tuple[str, ...]:
 
 
 def aims(found: Sequence[Row]) -> dict[str, Aim]:
-    """Those that can be told: on the load with the shorter step, against the better one of the two
-    baselines."""
+    """The aims that can be checked, on the load with the shorter step and against the better
+    baseline."""
     main = {r.name: r for r in found if r.load == "short"}
     baselines = [main[name] for name in BASELINES if name in main]
     wanted: dict[str, Aim] = {}
@@ -130,7 +130,7 @@ def aims(found: Sequence[Row]) -> dict[str, Aim]:
 
 
 def unmeasured(found: Sequence[Row]) -> list[str]:
-    """What the aims still need."""
+    """The arms that the aims still need."""
     main = {r.name: r for r in found if r.load == "short"}
     lacking = [name for name in (OURS, *BASELINES) if name not in main]
     lacking += [

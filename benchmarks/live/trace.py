@@ -1,4 +1,4 @@
-"""Fault traces of the live benchmark: what dies when, the same for every strategy. Pure."""
+"""Fault traces of the live benchmark: which process dies when, the same for every strategy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ WINDOW_STEPS = 10
 every window of 10 % of 100 steps."""
 
 LAST_STEPS = 0.5
-"""Steps before the end of a run in which nothing strikes: the run could end before the fault."""
+"""The last steps get no fault, because the run could end before it."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class TraceFault:
 
     @property
     def line(self) -> str:
-        """In the language of faults (torchtitan_rl_ft/chaos/plan.py)."""
+        """The fault in the syntax of torchtitan_rl_ft/chaos/plan.py."""
         return f"kill {self.subject} at step {self.step} plus {self.phase_offset_s:.3f} s"
 
     def to_json(self) -> dict[str, Any]:

@@ -82,7 +82,7 @@ def test_a_group_that_healed_without_a_restart_and_one_that_has_not_committed_ye
     assert second.total_s == pytest.approx(0.3)
 
 
-def test_an_end_that_nobody_told_is_not_that_of_an_earlier_process():
+def test_an_unreported_exit_is_not_confused_with_an_earlier_one():
     told = [
         exit_of(1.0),
         event(5.0, Kind.PHASE, phase="quorum", step=1),

@@ -55,7 +55,7 @@ def test_steps_behind_the_checkpoint_are_superseded_and_counted_once():
     assert [e.mono_s for e in found] == sorted(e.mono_s for e in found)
 
 
-def test_a_life_that_goes_on_at_the_tip_supersedes_nothing():
+def test_a_segment_that_resumes_at_the_tip_supersedes_nothing():
     events = [
         event(0.0, Kind.RUN, phase="start"),
         event(1.0, Kind.COMMIT, step=1),
@@ -65,7 +65,7 @@ def test_a_life_that_goes_on_at_the_tip_supersedes_nothing():
     assert rewound(events) == events
 
 
-def test_a_life_without_a_commit_changes_nothing():
+def test_a_segment_without_a_commit_changes_nothing():
     events = [
         event(0.0, Kind.RUN, phase="start"),
         event(1.0, Kind.COMMIT, step=1),

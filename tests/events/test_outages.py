@@ -112,7 +112,7 @@ def test_a_wedged_rank_was_silent_for_its_limit():
     assert phases(only(log)) == {"detect": 6.0, "restart": 5.0, "reconnect": 2.0, "redo": 3.0}
 
 
-def test_a_group_that_begins_again_in_its_processes():
+def test_a_group_that_restarts_in_process():
     log = job()
     log.emit("trainer-0", Kind.RESTART, phase="in_process", cause="a step failed",
              subject="trainer-0", attempt=1)  # fmt: skip
@@ -123,7 +123,7 @@ def test_a_group_that_begins_again_in_its_processes():
     assert phases(only(log)) == {"restart": 1.0, "reconnect": 2.0, "redo": 3.0}
 
 
-def test_a_process_whose_end_nobody_told_is_known_by_its_successor():
+def test_an_unreported_exit_is_inferred_from_the_successor():
     log = job()
     log.phase("trainer-0", "quorum")
     last_s = log.now_s
@@ -145,7 +145,7 @@ def test_a_second_fault_before_the_first_is_over_is_a_record_of_its_own():
     assert first.until_s == second.began_s and second.total_s == 9.0
 
 
-def test_the_end_of_an_engine_whose_connection_broke_first_is_told():
+def test_the_cause_names_the_signal_that_broke_an_engines_connection():
     log = job(engines=2)
     log.engine("engine-0", "suspect", cause="Connection reset by peer")
     log.emit("serving", Kind.EXIT, phase="fault", cause="Connection reset by peer",
@@ -153,7 +153,7 @@ def test_the_end_of_an_engine_whose_connection_broke_first_is_told():
     assert only(log).cause == "Connection reset by peer; ended by SIGKILL"
 
 
-def test_a_spare_takes_the_place_of_a_lost_engine():
+def test_a_standby_replaces_a_lost_engine():
     log = job(engines=2)
     log.engine("engine-0", "suspect", cause="does not answer")
     log.now_s += 1.0
@@ -229,8 +229,8 @@ def test_a_supervisor_that_ended_by_itself_is_no_fault():
     assert outages(log.events) == []
 
 
-def test_the_host_was_started_again_between_two_lives():
-    """Its monotonic clock has begun anew."""
+def test_the_host_rebooted_between_two_run_segments():
+    """Its monotonic clock restarted."""
     log = job()
     log.now_s = 3.0
     log.start(startup_s=1.0, phase="resume")
@@ -263,7 +263,7 @@ def refuse(log, name, batch, step):
 
 
 @pytest.mark.parametrize("noticed_first", [True, False])
-def test_a_batch_that_is_trained_again_is_told_once(noticed_first):
+def test_a_batch_that_is_trained_again_counts_once(noticed_first):
     log = Log(groups=3)
     log.start()
     sealed(log, [1, 2])

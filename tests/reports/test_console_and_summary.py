@@ -271,7 +271,7 @@ def test_events_that_arrive_while_the_history_is_read_are_shown(tmp_path, capsys
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_a_reader_that_has_stopped_holds_nobody_up(tmp_path, terminal):
+def test_a_stalled_reader_does_not_block_the_console(tmp_path, terminal):
     """A paused pager, a terminal held with Ctrl-S: the supervisor has roles to look after."""
     folder = RunFolder(tmp_path)
     log = EventLog(folder.events, run="r", role="supervisor", name="supervisor")
@@ -491,7 +491,7 @@ def test_summary_of_a_run_without_a_step():
     assert "transport" in text
 
 
-def test_a_summary_tells_what_ended_earlier_run_segments():
+def test_a_summary_shows_what_ended_earlier_run_segments():
     log = Log(groups=1, engines=1)
     log.start()
     log.rollout(2.0)

@@ -1,4 +1,4 @@
-"""The ETTR of a run that goes on, as its lines of metrics tell it."""
+"""The ETTR keys in the rows of metrics.jsonl."""
 
 import pytest
 from run_events import Log, followed
@@ -19,7 +19,7 @@ def told(metrics):
     return metrics()
 
 
-def test_lines_tell_what_a_report_would(tmp_path):
+def test_rows_agree_with_a_report(tmp_path):
     path, now_s = tmp_path / "events.jsonl", 0.0
     metrics = EttrMetrics(followed(tmp_path, 60, 2, 2, 40.0, 20.0), lambda: now_s)
     assert told(metrics) == dict.fromkeys(KEYS)

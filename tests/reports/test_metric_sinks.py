@@ -13,7 +13,7 @@ from torchtitan_rl_ft.reports.wandb_sink import WandbSink
 
 
 class Run:
-    """A run's metrics.jsonl, and one life of the rollout role after another."""
+    """A run's metrics.jsonl, and successive incarnations of the rollout role."""
 
     def __init__(self, path):
         self.path, self.metrics, self.commit = path, path / "metrics.jsonl", 0
@@ -66,7 +66,7 @@ def test_a_restart_goes_on_and_repeats_nothing(run):
     assert run.shown() == [(s, float(s)) for s in (1, 2, 3, 4)]
 
 
-def test_a_life_that_ended_before_it_noted_how_far_it_was_is_taken_back(run):
+def test_steps_written_after_the_last_saved_cursor_are_not_duplicated(run):
     run.commits(1, 2)
     run.tensorboard().follow()
     noted = (run.path / "tb/.written.json").read_bytes()
@@ -94,7 +94,7 @@ def test_what_a_rewind_undoes_is_not_shown(run):
     assert run.shown() == [(1, 1.0), (2, 2.5), (3, 3.25)]
 
 
-def test_the_files_of_another_run_in_the_folder_are_not_gone_on_from(run):
+def test_the_cursor_of_an_earlier_run_in_the_folder_is_ignored(run):
     run.commits(1, 2, 3)
     run.tensorboard().follow()
     run.metrics.unlink()

@@ -304,7 +304,7 @@ def test_an_error_in_the_export_is_one_warning(start, receiver, tmp_path, monkey
     assert "ZeroDivisionError" in warning and [r.name for r in receiver.logs] == ["rl_ft.stop"]
 
 
-def test_values_that_opentelemetry_does_not_know_are_told_as_text(start, receiver):
+def test_values_that_opentelemetry_does_not_know_are_sent_as_text(start, receiver):
     log, _ = start(receiver.endpoint)
     log.emit(Kind.WARN, cause="no file \udcff.py", seed=2**70, small=-(2**63), ok=True)
     log.close()

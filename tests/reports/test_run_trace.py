@@ -119,7 +119,7 @@ def test_a_sample_is_followed_from_engine_to_engine_into_its_step(path: Path) ->
     assert {"reward", "buffer"} <= {e["name"] for e in counters}
 
 
-def test_lives_and_superseded_steps_are_marked(path: Path) -> None:
+def test_run_segments_and_superseded_steps_are_marked(path: Path) -> None:
     history = History().start().step(1, 1, [1], samples=1).step(2, 2, [2], samples=1)
     history.later(5).start("resume")  # its supervisor was killed
     history.tell("rollout", Kind.SUPERSEDE, pid=9, from_step=2, to_step=1, cause="no holder")
@@ -146,7 +146,7 @@ def test_a_wall_clock_that_is_set_moves_nothing(path: Path) -> None:
     assert any("the wall clock jumped by -7200" in name for name in named(path, "i"))
 
 
-def test_a_monotonic_clock_that_begins_anew_goes_on_by_the_wall_clock(path: Path) -> None:
+def test_the_wall_clock_bridges_a_reboot(path: Path) -> None:
     history = History().start().step(1, 1, [1])
     history.mono_s, history.wall_s = 3.0, history.wall_s + 600
     report = history.start("resume").step(2, 2, [2]).write(path)
@@ -202,7 +202,7 @@ def test_an_outage_is_a_slice_with_its_phases(path: Path) -> None:
     assert sum(took_us.values()) == whole_us == pytest.approx(outage.total_s * 1e6, abs=2)
 
 
-def test_an_outage_tells_what_the_report_tells(path: Path) -> None:
+def test_an_outage_in_the_trace_agrees_with_the_report(path: Path) -> None:
     """Of what was in flight too, with lines that come late."""
     history = History().start().step(1, 1, [1, 2])
     history.tell("rollout", Kind.SEAL, step=2, batch=2, samples=8, groups=[3, 4])
@@ -268,7 +268,7 @@ def test_events_that_lack_everything_are_no_crash(path: Path) -> None:
     check(path)
 
 
-def test_the_command_tells_of_torn_lines(tmp_path: Path, capsys: Any) -> None:
+def test_the_command_reports_torn_lines(tmp_path: Path, capsys: Any) -> None:
     history = History().start().step(1, 1, [1], samples=3)
     lines = [e.to_line() for e in history.events]
     torn = [*lines[:4], lines[4][:30] + b"\n", b"not json\n", *lines[4:], lines[-1][:-9]]

@@ -74,7 +74,7 @@ async def test_every_route_answers(client):
         ("", False),
     ],
 )
-async def test_a_name_that_somebody_has_bound_to_loopback_is_refused(client, host, allowed):
+async def test_a_foreign_host_header_is_refused(client, host, allowed):
     assert is_loopback(host) is allowed
     for route in ROUTES:
         async with client.get(route, headers={"Host": host}) as answer:
@@ -82,7 +82,7 @@ async def test_a_name_that_somebody_has_bound_to_loopback_is_refused(client, hos
             assert allowed or len(await answer.read()) < 100
 
 
-async def test_it_can_only_be_looked_at(client):
+async def test_it_is_read_only(client):
     """Nor is anything of another role behind it: torchft's page can kill."""
     for route in (*ROUTES, "/replica/trainer-0/kill", "/status", "/v1/status"):
         for method in ("POST", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS"):
@@ -93,7 +93,7 @@ async def test_it_can_only_be_looked_at(client):
             assert answer.status == 404
 
 
-async def test_it_tells_neither_the_token_nor_what_is_in_files(client, resolved, log):
+async def test_it_reveals_neither_the_token_nor_log_lines(client, resolved, log):
     token = resolved.run_folder.token(create=True)
     log.emit(
         Kind.EXIT, phase="fault", cause="exit code 1", subject="a", last_lines=["IN A LOG"], t=token
@@ -213,7 +213,7 @@ async def test_a_port_in_use_is_one_warning_and_another_one(tmp_path, told):
     assert f"status port {port}" in event["cause"] and url in event["cause"]
 
 
-async def test_those_who_leave_connections_open_take_a_bounded_number(resolved, told, monkeypatch):
+async def test_idle_connections_are_limited(resolved, told, monkeypatch):
     """Each is a file of the supervisor, which has processes to start."""
     monkeypatch.setattr(limited_runner, "MOST_CONNECTIONS", 8)
     monkeypatch.setattr(limited_runner, "KEEPALIVE_S", 0.3)
