@@ -144,7 +144,8 @@ async def test_steps_without_incident_are_one_line_and_faults_stay_in_sight(serv
         rows = "[...document.querySelectorAll('#events tr')].map((r) => r.innerText)"
         found = await tab.run(rows)
         steps = [r for r in found if "committed" in r]
-        assert 0 < len(steps) < 6, found
+        # Five incidents, in clock order: two exits, a drop, the new engine, and the heal.
+        assert len(steps) == 6, found
         assert f"–{STEPS}" in steps[0] and "published" in steps[0] and "saved" in steps[0]
         assert any("exit fault" in r for r in found), found
 
