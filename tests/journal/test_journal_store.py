@@ -196,7 +196,8 @@ def test_events_tell_what_is_on_disk(tmp_path: Path) -> None:
         Kind.CHECKPOINT,
         Kind.PUBLISH,
     ]
-    assert events.events[2] == {"kind": Kind.DROP, "cause": "filtered", "group": 5}
+    dropped = {"kind": Kind.DROP, "cause": "filtered", "group": 5, "drop_kind": "refused"}
+    assert events.events[2] == dropped
     assert events.events[4]["from_step"] == 1 and events.events[4]["to_step"] == 0
 
 

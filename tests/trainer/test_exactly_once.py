@@ -20,6 +20,7 @@ from trainer_run import TrainerRun
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.events.log import Kind, read_events
+from torchtitan_rl_ft.events.types import decode
 from torchtitan_rl_ft.journal.checkpoints import MARKER, read_marker
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.notices import Notices
@@ -195,7 +196,7 @@ def test_each_refused_step_is_told_with_the_group_that_failed(struck):
     lines = Counter(
         e.step
         for e in events
-        for text in told.of(json.loads(e.to_line()))
+        for text in told.of(decode(e))
         if text.startswith(f"step {e.step} refused")
     )
     assert lines and max(lines.values()) == 1

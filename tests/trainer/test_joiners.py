@@ -14,8 +14,8 @@ import pytest
 from slow_link import SlowLinkThread
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
-from torchtitan_rl_ft.events.healing import recoveries
 from torchtitan_rl_ft.events.log import read_events
+from torchtitan_rl_ft.events.model import fold
 from torchtitan_rl_ft.host.ports import free_port
 
 pytestmark = pytest.mark.timeout(400)
@@ -161,7 +161,8 @@ def test_a_slow_heal_is_told_with_its_phases(alone, joiner):
     assert "slow heal" in warning["cause"] and "heal_warn_share = 0.4" in warning["cause"]
     mine = [e for e in run.events("phase") if e["pid"] == heal["pid"]]
     assert "forward_backward" not in {e["phase"] for e in mine if e["mono_s"] < heal["mono_s"]}
-    told = [r for r in recoveries(list(read_events(run.run.events))) if r.name == "trainer-1"][-1]
+    heals = fold(read_events(run.run.events)).segments[-1].recoveries
+    told = [r for r in heals if r.name == "trainer-1"][-1]
     assert told.phase_s["transfer"] > 1.0
     assert sum(told.phase_s.values()) == pytest.approx(told.total_s, rel=0.05)
     assert_groups_equal(run, (0, 1), at_least=3)

@@ -3,14 +3,10 @@ work, and no outage of the job."""
 
 from __future__ import annotations
 
-import json
-
 from run_events import Log
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.outages import outages
-from torchtitan_rl_ft.events.run_members import Members
-from torchtitan_rl_ft.events.slots import Slots
+from torchtitan_rl_ft.events.model import fold
 
 
 def a_run_with_a_relay_that_dies() -> Log:
@@ -27,15 +23,8 @@ def a_run_with_a_relay_that_dies() -> Log:
     return log
 
 
-def members_of(log: Log) -> Members:
-    members = Members()
-    for event in log.events:
-        members.add(json.loads(event.to_line()))
-    return members
-
-
 def test_a_relay_is_a_process_with_restarts_of_its_own_kind() -> None:
-    members = members_of(a_run_with_a_relay_that_dies())
+    members = fold(a_run_with_a_relay_that_dies().events).processes
     relay = members.roles["relay-0"]
     assert (relay.state, relay.restarts, relay.reason) == ("up", 1, "killed by SIGKILL")
     assert members.restarts["relay"] == 1
@@ -43,16 +32,13 @@ def test_a_relay_is_a_process_with_restarts_of_its_own_kind() -> None:
 
 def test_it_is_no_place_of_work_and_its_loss_no_outage() -> None:
     log = a_run_with_a_relay_that_dies()
-    assert outages(log.events) == []
-    work = Slots()
-    for event in log.events:
-        work.add(event)
-    work.settle()
-    assert set(work.slots) == {"trainer-0", "engine-0"}
+    log.commit()
+    ettr = fold(log.events).measure().ettr
+    assert ettr.outages == [] and set(ettr.slots) == {"trainer-0", "engine-0"}
 
 
 def test_it_ends_with_serving() -> None:
     log = a_run_with_a_relay_that_dies()
     log.emit("supervisor", Kind.EXIT, subject="serving", phase="fault", cause="killed by SIGKILL")
-    relay = members_of(log).roles["relay-0"]
+    relay = fold(log.events).processes.roles["relay-0"]
     assert (relay.state, relay.pid) == ("ended", None)

@@ -48,7 +48,7 @@ class Injector:
         self._folder, self._schedule, self._targets = folder, schedule, targets
         self._log, self._events, self._clock = log, events, clock
         self._holds = holds or Holds(folder)
-        self._tail = JsonlTail(folder.events, may_begin_anew=True, parse=read_event)
+        self._tail = JsonlTail(folder.events, parse=read_event)
         self._ended = threading.Event()
         self._holding: list[threading.Thread] = []
         self._writing = threading.Lock()

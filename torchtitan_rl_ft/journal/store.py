@@ -211,7 +211,9 @@ class Journal(History, Partials):
                 (reason, self._wall_s(), group_id),
             )
             forget(db, group_id)
-            self._outbox.put(db, Kind.DROP, cause=reason, group=group_id)
+            self._outbox.put(
+                db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason)
+            )
 
     # Batches --------------------------------------------------------------------------------
 
@@ -354,7 +356,15 @@ class Journal(History, Partials):
                 db.execute("UPDATE plan SET step = 1 - step WHERE step > ?", (step,))
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
                 ids = [g for (g,) in groups]
-                self._outbox.put(db, Kind.DROP, cause=reason, step=step, batch=batch_id, groups=ids)
+                self._outbox.put(
+                    db,
+                    Kind.DROP,
+                    cause=reason,
+                    step=step,
+                    batch=batch_id,
+                    groups=ids,
+                    drop_kind=drop_kinds.OTHER,
+                )
             last = len(self._plan)
             for later in range(step, last):
                 self._plan[later] = self._plan[later + 1]

@@ -18,7 +18,6 @@ from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.profile_steps import parse_steps
-from torchtitan_rl_ft.events.live_ettr import LiveEttr
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
@@ -217,16 +216,9 @@ def _ledger(
         max_numeric_refusals=sections.recovery.max_numeric_refusals,
         publishes=debug_mode(sections.rollout) is not DebugMode.TRAIN_ONLY,
         exits=exits_of(resolved),
-        of_run=_ettr_metrics(resolved),
+        of_run=EttrMetrics.of(resolved),
         evaluations=evaluations,
     )
-
-
-def _ettr_metrics(resolved: Resolved) -> EttrMetrics:
-    section = resolved.sections.observability
-    window_s, every_s = section.ettr_window_s, section.ettr_sample_s
-    live = LiveEttr(resolved.run_folder.events, window_s=window_s, every_s=every_s)
-    return EttrMetrics(live, every_s)
 
 
 class _Plugins(NamedTuple):

@@ -19,7 +19,7 @@ class FirstCommit:
     def __init__(self, events: Path, group: str, *, trainers: bool = True) -> None:
         self._group = group
         self._wanted = (Kind.PHASE, "report") if trainers else (Kind.SEAL, None)
-        self._tail = JsonlTail(events, may_begin_anew=True, from_end=True, parse=read_event)
+        self._tail = JsonlTail(events, from_end=True, parse=read_event)
         self._since_mono_s = time.monotonic()
         self._seen = False
 
