@@ -47,7 +47,7 @@ from report import Aim, finish
 from serving_pool import open_pool
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.launch import SGLangLauncher
+from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -96,7 +96,7 @@ async def real_engines(folder: Path) -> AsyncIterator[tuple[Bench, EventList]]:
     model = make_tiny_model(folder / "model", 0, SPEC)
     rollout = RolloutSection(**settings(engines=2, engine_args=ENGINE_ARGS))
     run, events = RunFolder(folder / "run"), EventList()
-    launcher = SGLangLauncher(rollout, model, run, on_cpu=True)
+    launcher = SGLangCommands(rollout, model, run, on_cpu=True)
     connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(connector=connector) as http:
         service = ServingService(rollout, run, events, launcher, http, DiskTransport())
@@ -181,7 +181,7 @@ class Recorder:
                 await engine.gone.wait()
             delay_s = time.monotonic() - began
         except TimeoutError:
-            engine.condemn("benchmark: missed")
+            engine.mark_dead("benchmark: missed")
         self._trials.append(Trial(case.name, case.kind, delay_s, engine.reason))
         if undo is not None:
             await undo()

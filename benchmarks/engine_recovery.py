@@ -36,7 +36,7 @@ from job_run import Job  # noqa: E402
 from policies import token_of, write_policy  # noqa: E402
 
 from torchtitan_rl_ft.config.sections import RolloutSection  # noqa: E402
-from torchtitan_rl_ft.engines.launch import SGLangLauncher, has_accelerator  # noqa: E402
+from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator  # noqa: E402
 from torchtitan_rl_ft.events.log import EventList, Kind  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
@@ -131,7 +131,7 @@ async def engines(folder: Path, standby: int) -> AsyncIterator[Bench]:
         engine_restart_window_s=0.5,  # every start is the first one: no delays
     )
     run = RunFolder(folder / "run")
-    launcher = SGLangLauncher(rollout, model, run, on_cpu=not has_accelerator())
+    launcher = SGLangCommands(rollout, model, run, on_cpu=not has_accelerator())
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
         service = ServingService(rollout, run, EventList(), launcher, http, DiskTransport())
         try:

@@ -174,12 +174,12 @@ async def test_one_that_does_not_drain_goes_and_its_successor_waits(
             await pool.service.release(1.0)
         assert time.monotonic() - began < 4
         assert pool.seen("exit", pid=pid)
-        starts = dict(pool.launcher.starts)
+        starts = dict(pool.commands.starts)
         await asyncio.sleep(1.0)
-        assert pool.launcher.starts == starts
+        assert pool.commands.starts == starts
         await publish(pool, 1, wait="first")
         assert len(await asked) == 2
-        await pool.until(lambda: pool.launcher.starts[0] == 2)
+        await pool.until(lambda: pool.commands.starts[0] == 2)
 
 
 async def test_weights_lost_with_the_memory_are_caught(tmp_path: Path, model: Path) -> None:

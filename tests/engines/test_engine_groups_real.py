@@ -17,7 +17,7 @@ from serving_role import serving_role
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.groups import slot_plans
-from torchtitan_rl_ft.engines.launch import SGLangLauncher
+from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.generation import GenerationFailed, checked_samples
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -90,7 +90,7 @@ def test_sglangs_parser_takes_the_arguments_of_all_groups(tmp_path: Path) -> Non
             EngineGroup(name="reference", role="frozen", model="/m"),
         ],
     )
-    launcher = SGLangLauncher(rollout, tmp_path / "model", RunFolder(tmp_path), on_cpu=False)
+    launcher = SGLangCommands(rollout, tmp_path / "model", RunFolder(tmp_path), on_cpu=False)
     launches = [launcher.prepare(plan.slot) for plan in slot_plans(rollout)]
     argvs = [node[3:] for launch in launches for node in launch.nodes]
     done = subprocess.run(

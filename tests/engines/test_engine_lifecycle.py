@@ -21,10 +21,10 @@ from tombstone import Tombstone
 from torchtitan_rl_ft.engines.client import EngineUnreachable
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.engines.launch import Launch
-from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.host.footprint import IPC_PREFIXES, SHM
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 
 @pytest.fixture(scope="module")
@@ -315,9 +315,9 @@ async def test_a_new_engine_at_the_address_of_a_dead_one_is_another(
     async with open_pool(tmp_path, model, faults={0: start, 1: start}) as pool:
         await pool.publish(0)
         old = engine(pool, 1)
-        port, prepare = old.client.url.rsplit(":", 1)[1], pool.launcher.prepare
+        port, prepare = old.client.url.rsplit(":", 1)[1], pool.commands.prepare
 
-        def at_the_same_address(slot: int) -> Launch:
+        def at_the_same_address(slot: int) -> EngineCommand:
             launch = prepare(slot)
             nodes = [
                 [f"--port={port}" if a.startswith("--port=") else a for a in node]
@@ -325,7 +325,7 @@ async def test_a_new_engine_at_the_address_of_a_dead_one_is_another(
             ]
             return replace(launch, nodes=tuple(nodes), url=old.client.url)
 
-        pool.launcher.prepare = at_the_same_address
+        pool.commands.prepare = at_the_same_address
         asking = [asyncio.create_task(pool.generate(f"g{i}", n=1)) for i in range(10)]
         await asyncio.sleep(0.15)
         assert old.in_flight == 5

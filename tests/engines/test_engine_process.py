@@ -1,19 +1,19 @@
-"""What is known of an engine's processes, looked at by several threads at once."""
+"""Concurrent observations of an engine's processes."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from torchtitan_rl_ft.engines.process import EngineProcess
-from torchtitan_rl_ft.host.process import Adopted
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
 
 @pytest.fixture
@@ -25,28 +25,24 @@ def forking() -> Iterator[subprocess.Popen[bytes]]:
         process.kill()
 
 
-def test_an_engine_is_observed_and_read_at_the_same_time(
+async def test_an_engine_is_observed_and_read_at_the_same_time(
     forking: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
-    """An exit while it starts: the last look falls together with one that is in work."""
+    """If an engine exits while it starts, its last observation overlaps a running one."""
     root = ProcessId.of(forking.pid)
-    engine = EngineProcess((Adopted(root, Path(os.devnull)),), "", "", tmp_path)
-    errors: list[Exception] = []
+    engine = EngineProcess((await LocalLauncher().find(root, Path(os.devnull)),), "", "", tmp_path)
 
-    def observe() -> None:
-        try:
-            for _ in range(20):
-                engine.observe()
-        except Exception as e:
-            errors.append(e)
+    async def observe() -> None:
+        for _ in range(20):
+            await engine.observe()
 
-    threads = [threading.Thread(target=observe) for _ in range(3)]
-    for thread in threads:
-        thread.start()
-    seen = 0
-    while any(thread.is_alive() for thread in threads):
+    observing = asyncio.gather(*(observe() for _ in range(3)))
+    seen: frozenset[ProcessId] = frozenset()
+    while not observing.done():
         engine.work()
-        record = engine.record(0, "policy", "active")
-        assert len(record.members) >= seen  # nothing that was seen is forgotten
-        seen = len(record.members)
-    assert not errors and root in engine.members
+        members = engine.record(0, "policy", "active").members
+        assert members >= seen
+        seen = members
+        await asyncio.sleep(0)
+    await observing
+    assert root in engine.members

@@ -9,9 +9,9 @@ from policies import tiny_model
 from serving_pool import open_pool
 
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 DIES = {"die_at_start": True}
 HALVES = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
@@ -81,7 +81,7 @@ async def test_a_failed_retry_spares_the_rest_of_its_unit(tmp_path, model):
     settings = {"groups": HALVES, "engine_max_restarts": 1, "parking": ParkingTimes(0.01, 60)}
     async with open_pool(tmp_path, model, faults={1: [DIES, DIES, DIES, {}]}, **settings) as pool:
         await pool.until(lambda: pool.states() == ["stale", "stale"])
-        assert pool.launcher.starts == {0: 2, 1: 4}
+        assert pool.commands.starts == {0: 2, 1: 4}
 
 
 async def test_parked_slots_leave_first_and_the_others_keep_their_numbers(tmp_path, model):

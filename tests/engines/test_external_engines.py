@@ -19,12 +19,12 @@ from policies import tiny_model, token_of, write_policy
 from serving_pool import FAKE, Pool, open_pool
 
 from torchtitan_rl_ft.engines.external import EXTERNAL_KEY_ENV
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 
 @pytest.fixture(scope="module")

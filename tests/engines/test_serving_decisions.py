@@ -8,16 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchtitan_rl_ft.engines.parking import ChildPolicy, ParkingTimes
-from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.serving.sampling.router import choose
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes, RestartPolicy
 
 # Budget -----------------------------------------------------------------------------------------
 
 
 def test_the_first_restart_is_immediate_then_delays_double() -> None:
-    policy = ChildPolicy("engine-0", 6, 100, ParkingTimes.of, EventList())
-    retries = [policy.next_start(second) for second in range(8)]
+    policy = RestartPolicy(ParkingTimes.of().limits(6, 100))
+    retries = [policy.failed(second) for second in range(8)]
     assert [r.delay_s for r in retries] == [0.0, 0.0, 0.5, 1.0, 2.0, 4.0, 30.0, 60.0]
     assert [r.parked for r in retries] == [False] * 6 + [True] * 2
 
@@ -26,11 +25,11 @@ def test_the_first_restart_is_immediate_then_delays_double() -> None:
 def test_never_more_starts_than_allowed_in_a_window(
     gaps: list[float], max_starts: int, window_s: float
 ) -> None:
-    policy = ChildPolicy("engine-0", max_starts, window_s, ParkingTimes.of, EventList())
+    policy = RestartPolicy(ParkingTimes.of().limits(max_starts, window_s))
     now, starts = 0.0, []
     for gap in gaps:
         now += gap
-        retry = policy.next_start(now)
+        retry = policy.failed(now)
         if policy.recovered():
             continue
         assert 0 <= retry.delay_s <= policy.limits.backoff_max_s

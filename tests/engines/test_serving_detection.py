@@ -183,7 +183,7 @@ async def test_checks_at_the_same_time_retire_once(tmp_path: Path, model: Path) 
         # What comes late changes nothing.
         first.suspect("late")
         first.clear_suspicion("late")
-        assert not first.condemn("late")
+        assert not first.mark_dead("late")
         assert first.state is EngineState.RETIRED
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from torchtitan_rl_ft.config.groups import engine_groups
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
-from torchtitan_rl_ft.engines.duties import Duty
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen, shortage, slot_plans
+from torchtitan_rl_ft.engines.roles import EngineRole
 from torchtitan_rl_ft.engines.unit import Unit
 
 PREFILL = EngineGroup(name="p", role="prefill", engines=2)
@@ -30,7 +30,7 @@ def test_without_groups_every_slot_is_a_unit_of_the_policy() -> None:
         (2, "policy", 2, 2),
         (3, "policy", 3, 3),
     ]
-    assert [p.duty for p in plans] == [Duty.ACTIVE] * 3 + [Duty.STANDBY]
+    assert [p.role for p in plans] == [EngineRole.ACTIVE] * 3 + [EngineRole.STANDBY]
 
 
 def test_halves_are_shared_out_to_units() -> None:

@@ -11,7 +11,7 @@ import pytest
 from torchtitan_rl_ft.config.placement import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.launch import (
-    SGLangLauncher,
+    SGLangCommands,
     check_model_folder,
     interpreter_problem,
 )
@@ -23,9 +23,9 @@ from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 POLICY = EngineGroup(name="policy")
 
 
-def launcher(tmp_path: Path, on_cpu: bool = True, **rollout: object) -> SGLangLauncher:
+def launcher(tmp_path: Path, on_cpu: bool = True, **rollout: object) -> SGLangCommands:
     section = RolloutSection(**rollout)
-    return SGLangLauncher(section, tmp_path / "model", RunFolder(tmp_path), on_cpu=on_cpu)
+    return SGLangCommands(section, tmp_path / "model", RunFolder(tmp_path), on_cpu=on_cpu)
 
 
 def test_an_engine_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,7 +70,7 @@ def test_sglang_is_told_its_address(tmp_path, monkeypatch):
 
 def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
     rollout = RolloutSection(engine_python="python")
-    made = SGLangLauncher(rollout, Path("/model"), RunFolder(tmp_path), on_cpu=False)
+    made = SGLangCommands(rollout, Path("/model"), RunFolder(tmp_path), on_cpu=False)
     assert made.fingerprint(1) == "ff87a1980a8b49c4"
 
 
@@ -132,7 +132,7 @@ def test_another_interpreter_runs_the_launcher_by_path(tmp_path: Path) -> None:
 
 def test_scratch_is_short_enough_for_a_socket_and_empty(tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 100)
-    launch = SGLangLauncher(RolloutSection(), tmp_path, RunFolder(deep), on_cpu=True).prepare(0)
+    launch = SGLangCommands(RolloutSection(), tmp_path, RunFolder(deep), on_cpu=True).prepare(0)
     assert len(str(launch.scratch)) < 80
     launch.scratch.rmdir()
     again = launcher(tmp_path / "r")

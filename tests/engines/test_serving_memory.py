@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from torchtitan_rl_ft.engines.client import EngineClient
-from torchtitan_rl_ft.engines.memory import NotIdle, drain
+from torchtitan_rl_ft.engines.drain import NotIdle, drain
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 
 

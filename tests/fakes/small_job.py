@@ -12,7 +12,7 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.roles import job, session
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.lifecycle import Duty
+from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 
 WAIT = "while [ ! -e {end} ]; do sleep 0.05; done; exit $(cat {end})"
@@ -22,8 +22,8 @@ def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     (serving,) = (s for s in real_specs(sections, folder) if s.name == "serving")
     wait = ("/bin/sh", "-c", WAIT.format(end=folder.path / "end"))
     groups = sections.fault_tolerance.replica_groups
-    trainers = [RoleSpec(f"trainer-{g}", Duty.WORKER, wait) for g in range(groups)]
-    return [serving, RoleSpec("rollout", Duty.DRIVER, wait), *trainers]
+    trainers = [RoleSpec(f"trainer-{g}", RoleKind.WORKER, wait) for g in range(groups)]
+    return [serving, RoleSpec("rollout", RoleKind.DRIVER, wait), *trainers]
 
 
 if __name__ == "__main__":

@@ -481,12 +481,12 @@ async def role_apps(folder: Path) -> dict[str, web.Application]:
     run = resolved.run_folder
     make_tiny_model(run.model, 0)
     events = EventList()
-    launcher = serving.SGLangLauncher(resolved.sections.rollout, run.model, run, on_cpu=True)
-    serve = serving._serve(resolved, launcher, events)
+    commands = serving.SGLangCommands(resolved.sections.rollout, run.model, run, on_cpu=True)
+    serve = serving._serve(resolved, commands, events)
     roll_out = rollout._run(resolved, run, events)
     with (
         patch.dict(os.environ, {TOKEN_ENV: "token", "XDG_STATE_HOME": str(folder / "state")}),
-        patch.object(serving, "guard", AsyncMock()),  # no warden
+        patch.object(serving.ReaperProcess, "open", AsyncMock()),  # no reaper
         patch.object(rpc_server, "start", caught),
         patch.object(rollout, "start", caught),
         patch.object(ServingService, "open", AsyncMock()),  # no engines

@@ -124,7 +124,7 @@ def job(tmp_path) -> Iterator[SmallJob]:
 
 
 def check_kept(job: SmallJob) -> None:
-    """Exactly serving, engines and warden are there, closed, and belong to nobody."""
+    """Exactly serving, engines and reaper are there, closed, and belong to nobody."""
     job.wait_for_session_alone(within_s=8)
     job.wait_for_session_state("kept")
     assert all(e.alive() for e in job.engines()) and job.serving_id().alive()
@@ -275,18 +275,22 @@ def test_a_serving_role_that_hangs_is_replaced(job):
     check_nothing(job)
 
 
-def test_the_session_folder_is_removed_and_an_engine_hangs_when_it_is_adopted(job):
-    """Serving writes the folder again; its successor finds the engines in it, and does not take
-    the silent one for one on its start."""
+def test_serving_fails_loudly_if_its_session_folder_is_removed(job):
+    job.start().up()
+    engines, serving = job.engines(), job.serving_id()
+    shutil.rmtree(job.session.path)
+    job.wait_for(lambda: not serving.alive(), "the end of serving", 20)
+    assert any("session.json was removed" in e.cause for e in job.events(Kind.FAULT))
+    assert not any(e.alive() for e in engines)
+    job.up()
+    assert job.finish(0) == ExitCode.DONE, job.story()
+    check_nothing(job)
+
+
+def test_an_adopted_engine_that_hangs_is_not_mistaken_for_a_starting_one(job):
     job.start("--rollout.install_timeout_s", "4").up()
     assert job.publish(0) == 1
-    (hung, healthy), folder = job.engines(), job.session.path
-    shutil.rmtree(folder)
-    names = {"session.json", "engines.json", "token", "serving.lock", "warden.lock"}
-    whole = lambda: folder.is_dir() and names <= {p.name for p in folder.iterdir()}  # noqa: E731
-    job.wait_for(whole, "the folder", 10)
-    job.wait_for(lambda: job.session_record().warden.alive(), "a warden", 5)
-    assert job.engines() == [hung, healthy]
+    hung, healthy = job.engines()
     os.kill(hung.pid, signal.SIGSTOP)
     process.kill(job.serving_id())
     job.wait_for(lambda: not hung.alive(), "the end of the frozen engine", 20)
@@ -374,10 +378,10 @@ def test_interrupted(job, keep):
 @pytest.mark.parametrize("serving_dies_too", [False, True])
 def test_a_retained_session_ends_by_itself(job, serving_dies_too):
     job.start("--rollout.retain_ttl", "3").up()
-    if serving_dies_too:  # and before it the warden, which is started again
+    if serving_dies_too:  # and before it the reaper, which is started again
         first = job.session_record().warden
         process.kill(first)
-        job.wait_for(lambda: job.session_record().warden != first, "another warden", 10)
+        job.wait_for(lambda: job.session_record().warden != first, "another reaper", 10)
         job.wait_for(lambda: job.events(Kind.WARN), "the warning, which follows the record", 10)
         assert len(job.events(Kind.WARN)) == 1
     job.kill()

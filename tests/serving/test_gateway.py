@@ -19,12 +19,12 @@ import aiohttp
 import pytest
 
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
-from torchtitan_rl_ft.engines.kept_child import ChildFailed
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway import gateway as gateway_module
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, smg_program
+from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 
 FAKE = Path(__file__).parent.parent / "fakes" / "fake_gateway.py"
 A, B = "http://127.0.0.1:11001", "http://127.0.0.1:11002"
@@ -170,11 +170,11 @@ async def test_a_gateway_that_never_starts_ends_with_its_log(
     def program(port: int, metrics_port: int) -> list[str]:
         return [sys.executable, "-c", "raise SystemExit('no such thing')"]
 
-    monkeypatch.setattr("torchtitan_rl_ft.engines.kept_child.STARTS", 2)
+    monkeypatch.setattr("torchtitan_rl_ft.supervisor.sidecar.MAX_STARTS", 2)
     async with aiohttp.ClientSession() as http:
         folder = RunFolder(tmp_path)
         gateway = Gateway(lambda: folder, EventList(), http, Changes(), list, program=program)
-        with pytest.raises(ChildFailed) as failure:
+        with pytest.raises(SidecarFailed) as failure:
             await gateway.run()
     text = str(failure.value)
     assert "was started 2 times within 60 s; last: exit code 1" in text

@@ -48,7 +48,7 @@ SLOW = {0: [{"token_s": 0.05}], 1: [{"token_s": 0.05}]}
 
 
 async def test_requests_bypass_a_parked_gateway(tmp_path, model, monkeypatch):
-    monkeypatch.setattr("torchtitan_rl_ft.engines.kept_child.STARTS", 1)
+    monkeypatch.setattr("torchtitan_rl_ft.supervisor.sidecar.MAX_STARTS", 1)
     async with open_pool(tmp_path, model, router="smg", engines=1) as pool:
         await pool.publish(0)
         await until_listed(pool, 1)

@@ -18,7 +18,7 @@ from policies import tiny_model
 from serving_role import ServingRole, serving_role
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.launch import SGLangLauncher
+from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.run_folder import RunFolder
 
 pytestmark = pytest.mark.timeout(240)
@@ -37,7 +37,7 @@ class Owner:
     @classmethod
     def of(cls, folder: Path) -> Owner:
         run = RunFolder(folder)
-        launcher = SGLangLauncher(RolloutSection(), tiny_model(run.model), run, on_cpu=True)
+        launcher = SGLangCommands(RolloutSection(), tiny_model(run.model), run, on_cpu=True)
         launch = launcher.prepare(0)
         return cls(launch.nodes[0], launch.env, launch.url, folder / "engine.log")
 

@@ -14,6 +14,7 @@ import pytest
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import serving
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -24,7 +25,7 @@ from torchtitan_rl_ft.session_folder import Owner, SessionFolder
 STEPS = {
     "the record": (SessionFolder, "write"),
     "the token": (SessionFolder, "write_token"),
-    "the warden": (serving.process, "spawn"),
+    "the reaper": (process, "spawn"),
     "the engines": (ServingService, "open"),
     "the server": (serving.server, "start"),
     "the address": (Ownership, "ready"),
@@ -53,28 +54,28 @@ async def test_a_start_that_fails_rolls_back(home: Path, step: str) -> None:
     resolved.run_folder.token(create=True)
     before = json.dumps(resolved.values)
     rollout = resolved.sections.rollout
-    launcher = serving.SGLangLauncher(rollout, home / "model", resolved.run_folder, on_cpu=True)
+    commands = serving.SGLangCommands(rollout, home / "model", resolved.run_folder, on_cpu=True)
     events = EventLog(run / "events.jsonl", run="run", role="serving", name="serving")
-    wardens: list[ProcessId] = []
-    spawn = serving.process.spawn
+    reapers: list[ProcessId] = []
+    spawn = process.spawn
 
     def noted(*args, **kwargs):
         child = spawn(*args, **kwargs)
-        wardens.append(child.id)
+        reapers.append(child.id)
         return child
 
     place, name = STEPS[step]
     with contextlib.ExitStack() as stack:
         stack.enter_context(patch.object(ServingService, "open", AsyncMock()))
-        stack.enter_context(patch.object(serving.process, "spawn", noted))
+        stack.enter_context(patch.object(process, "spawn", noted))
         stack.enter_context(patch.object(place, name, side_effect=Broken(step)))
         with pytest.raises(Broken, match=step):
-            await serving._serve(resolved, launcher, events)
+            await serving._serve(resolved, commands, events)
     events.close()
     session = SessionFolder("s")
     assert session.read() is None
-    await asyncio.wait_for(asyncio.gather(*map(serving.process.wait_gone, wardens)), 5.0)
-    assert len(wardens) == (step in ("the engines", "the server", "the address"))
+    await asyncio.wait_for(asyncio.gather(*map(process.wait_gone, reapers)), 5.0)
+    assert len(reapers) == (step in ("the engines", "the server", "the address"))
     with session.serving_lock():  # let go
         pass
     assert json.dumps(resolved.values) == before
@@ -93,9 +94,9 @@ async def test_nothing_is_started_for_a_job_that_has_died(home: Path, monkeypatc
     dead = Owner(1, 1.0, socket.gethostname(), "a", str(run))  # pid 1 did not begin then
     monkeypatch.setenv("TORCHTITAN_RL_FT_JOB", dead.environment()["TORCHTITAN_RL_FT_JOB"])
     rollout = resolved.sections.rollout
-    launcher = serving.SGLangLauncher(rollout, home / "model", resolved.run_folder, on_cpu=True)
+    commands = serving.SGLangCommands(rollout, home / "model", resolved.run_folder, on_cpu=True)
     events = EventLog(run / "events.jsonl", run="run", role="serving", name="serving")
-    assert await serving._serve(resolved, launcher, events) == ExitCode.FAILED
+    assert await serving._serve(resolved, commands, events) == ExitCode.FAILED
     events.close()
     assert "has died: nothing is started" in capsys.readouterr().err
     assert SessionFolder("s").read() is None

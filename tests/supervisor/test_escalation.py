@@ -1,6 +1,4 @@
-"""The one table of recovery: which rung, when it is used up, what the page shows."""
-
-from pathlib import Path
+"""The escalation ladder: the first rung for each fault, and when a rung is used up."""
 
 import pytest
 import torch
@@ -17,20 +15,14 @@ from torchtitan_rl_ft.supervisor.escalation import (
     Rung,
     fault_of_exit,
     retry_at,
-    tables,
 )
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 from torchtitan_rl_ft.trainer.process.inprocess import fault_of
 
-DOCS = Path(__file__).parents[2] / "docs"
 TWO = RestartLimits(max_restarts=2, window_s=100.0)
 ALL = (Rung.IN_PROCESS, Rung.ROLE, Rung.GROUP)
-
-
-def test_the_page_shows_the_table():
-    assert tables() in (DOCS / "faults.md").read_text()
 
 
 def test_every_fault_has_a_first_rung():

@@ -1,4 +1,4 @@
-"""Standby trainers as the keeper sees them: real processes, small stand-ins."""
+"""Standby trainers under the job supervisor: real processes, small stand-ins."""
 
 import asyncio
 import json
@@ -9,17 +9,17 @@ import time
 from pathlib import Path
 
 import pytest
+from test_job_supervisor import FOREVER, Job, end_all, sh
 from test_restart_policy import failed_at
-from test_supervisor_keeper import FOREVER, Job, end_all, sh
 
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.roles.job import role_specs
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.lifecycle import Action, Duty, after_exit
+from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
-from torchtitan_rl_ft.supervisor.standby import FirstCommit, OwnPlaces, Standbys, choose
+from torchtitan_rl_ft.supervisor.standby import FirstCommit, Standbys, choose
 
 FAKE = str(Path(__file__).parents[1] / "fakes" / "fake_standby.py")
 ROLLOUT = ("rollout", "driver", FOREVER)
@@ -57,7 +57,7 @@ def test_the_first_ready_and_free_one_is_chosen(standbys, chosen):
 )
 def test_a_standby_that_cannot_be_kept_does_not_end_the_run(returncode, restarts_s, ending, action):
     verdict = after_exit(
-        Duty.STANDBY,
+        RoleKind.STANDBY,
         returncode,
         ending=ending,
         now_s=1000.0,
@@ -85,18 +85,21 @@ def test_a_first_commit_is_one_that_its_group_reports_from_now_on(tmp_path):
     assert one.seen()
 
 
-class PlacesTold(OwnPlaces):
+class RecordedSlots:
     def __init__(self):
-        self.forgone = []
+        self.returned = []
 
-    async def forgo(self, place):
-        self.forgone.append(place)
+    async def borrow(self, group):
+        return None
+
+    async def give_back(self, group):
+        self.returned.append(group)
 
 
 def test_one_that_ends_as_it_is_promoted_is_no_group(tmp_path, monkeypatch):
     """Its end was seen while its answer was under way: it may have a successor by then."""
     monkeypatch.setenv("TORCHTITAN_RL_FT_TOKEN", "t")
-    events, places = EventList(), PlacesTold()
+    events, slots = EventList(), RecordedSlots()
 
     class Sleeping(Standbys):
         def _ask(self, standby, body):
@@ -107,11 +110,11 @@ def test_one_that_ends_as_it_is_promoted_is_no_group(tmp_path, monkeypatch):
             return True
 
     async def main():
-        standbys = Sleeping(RunFolder(tmp_path), events, places)
+        standbys = Sleeping(RunFolder(tmp_path), events, slots)
         first = standbys.started("standby-0", 1, None)
         assert await standbys.promote("trainer-1", "killed") is None
         assert not first.promoted.done()
-        assert places.forgone == ["trainer-1"]
+        assert slots.returned == ["trainer-1"]
         assert not [e for e in events.events if e["kind"] == Kind.PROMOTE]
 
     loop = asyncio.new_event_loop()

@@ -1,4 +1,4 @@
-"""Borrowed places of standby trainers, and what `check` says of standby keys."""
+"""Borrowed slots of standby trainers, and what `check` says of standby keys."""
 
 import asyncio
 import os
@@ -10,11 +10,12 @@ from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.events.log import EventList, Kind
-from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
-from torchtitan_rl_ft.supervisor.loans import BorrowedPlaces
-from torchtitan_rl_ft.supervisor.standby import NoPlace, Standbys
+from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot
+from torchtitan_rl_ft.supervisor.launchers.base import ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.standby import Standbys
 
 
 class Serving:
@@ -35,40 +36,40 @@ class Serving:
         return [path for path, _ in self.asked]
 
 
-def places(serving, ranks=1):
+def slots(serving, ranks=1):
     events = EventList()
-    return BorrowedPlaces(serving, "attempt-a", ranks, events), events
+    return BorrowedSlots(serving, "attempt-a", ranks, events), events
 
 
 def test_a_place_without_devices_is_returned_at_the_first_commit():
     serving = Serving()
-    borrowed, _ = places(serving)
-    assert asyncio.run(borrowed.take("trainer-1")) is None
+    borrowed, _ = slots(serving)
+    assert asyncio.run(borrowed.borrow("trainer-1")) is None
     path, body = serving.asked[0]
     assert path == "/v1/lend"
     assert (body["borrower"], body["attempt"]) == ("trainer-1", "attempt-a")
-    asyncio.run(borrowed.settle("trainer-1"))
+    asyncio.run(borrowed.on_first_commit("trainer-1"))
     assert serving.asked[1] == ("/v1/return", {"slot": 1, "attempt": "attempt-a"})
-    asyncio.run(borrowed.settle("trainer-1"))
+    asyncio.run(borrowed.on_first_commit("trainer-1"))
     assert serving.paths == ["/v1/lend", "/v1/return"]
 
 
 def test_devices_stay_with_the_process_on_them_and_are_returned_at_its_end():
     serving = Serving([4, 5])
-    borrowed, _ = places(serving, ranks=2)
-    assert asyncio.run(borrowed.take("trainer-1")) == [4, 5]
-    asyncio.run(borrowed.settle("trainer-1"))
+    borrowed, _ = slots(serving, ranks=2)
+    assert asyncio.run(borrowed.borrow("trainer-1")) == [4, 5]
+    asyncio.run(borrowed.on_first_commit("trainer-1"))
     assert serving.paths == ["/v1/lend"]
-    with pytest.raises(NoPlace, match="its own"):
-        asyncio.run(borrowed.take("trainer-1"))
+    with pytest.raises(NoSlot, match="its own"):
+        asyncio.run(borrowed.borrow("trainer-1"))
     assert serving.paths == ["/v1/lend", "/v1/return"]
 
 
 def test_a_place_that_is_too_small_is_returned_at_once():
     serving = Serving([4])
-    borrowed, _ = places(serving, ranks=2)
-    with pytest.raises(NoPlace, match="a group takes 2"):
-        asyncio.run(borrowed.take("trainer-0"))
+    borrowed, _ = slots(serving, ranks=2)
+    with pytest.raises(NoSlot, match="a group takes 2"):
+        asyncio.run(borrowed.borrow("trainer-0"))
     assert serving.paths == ["/v1/lend", "/v1/return"]
 
 
@@ -76,21 +77,21 @@ def test_a_place_that_is_too_small_is_returned_at_once():
 def test_no_engine_to_spare_is_no_place(error):
     serving = Serving()
     serving.errors["/v1/lend"] = error
-    borrowed, _ = places(serving)
-    with pytest.raises(NoPlace, match="no engine's place"):
-        asyncio.run(borrowed.take("trainer-0"))
+    borrowed, _ = slots(serving)
+    with pytest.raises(NoSlot, match="cannot borrow"):
+        asyncio.run(borrowed.borrow("trainer-0"))
 
 
 def test_a_return_that_fails_is_told_and_tried_again_when_the_group_is_lost_again():
     serving = Serving()
-    borrowed, events = places(serving)
-    asyncio.run(borrowed.take("trainer-0"))
+    borrowed, events = slots(serving)
+    asyncio.run(borrowed.borrow("trainer-0"))
     serving.errors["/v1/return"] = RoleUnreachable("no answer")
-    asyncio.run(borrowed.settle("trainer-0"))
+    asyncio.run(borrowed.on_first_commit("trainer-0"))
     assert [e["kind"] for e in events.events] == [Kind.WARN]
     serving.errors.clear()
-    with pytest.raises(NoPlace):
-        asyncio.run(borrowed.take("trainer-0"))
+    with pytest.raises(NoSlot):
+        asyncio.run(borrowed.borrow("trainer-0"))
     assert serving.paths[-1] == "/v1/return"
 
 
@@ -100,16 +101,20 @@ def test_a_standby_that_dies_before_it_comes_leaves_no_place_borrowed(
 ):
     monkeypatch.setenv("TORCHTITAN_RL_FT_TOKEN", "t")
     serving = Serving(devices)
-    borrowed, events = places(serving)
+    borrowed, events = slots(serving)
     folder = RunFolder(tmp_path)
 
     async def lose_both() -> object:
-        child = process.spawn(["sleep", "60"], log=tmp_path / "log", env=dict(os.environ))
+        launcher = LocalLauncher()
+        (place,) = await launcher.reserve()
+        child = await launcher.start(
+            place, ProcessSpec(["sleep", "60"], os.environ, tmp_path / "log")
+        )
         standbys = Standbys(folder, events, borrowed)
         standbys.started("standby-0", 1, child)
         closed = "http://127.0.0.1:9"
         folder.announce(
-            RoleAddress("standby-0", closed, child.pid, child.id.start_time, 1, gethostname())
+            RoleAddress("standby-0", closed, child.id.pid, child.id.start_time, 1, gethostname())
         )
         promoted = await standbys.promote("trainer-1", "killed by SIGKILL")
         await child.wait()

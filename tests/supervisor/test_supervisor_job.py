@@ -21,7 +21,7 @@ from torchtitan_rl_ft.roles import job
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.run_folder import RUN_ENV, TOKEN_ENV, ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, ServingAt, SessionFolder, SessionRecord
-from torchtitan_rl_ft.supervisor.lifecycle import Duty
+from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 
 HARNESS = textwrap.dedent(
     """
@@ -29,10 +29,10 @@ HARNESS = textwrap.dedent(
     from torchtitan_rl_ft.config.resolve import resolve
     from torchtitan_rl_ft.roles import job, supervisor
     from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-    from torchtitan_rl_ft.supervisor.lifecycle import Duty
+    from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 
     given = json.loads(sys.argv[1])
-    specs = [RoleSpec(n, Duty(d), tuple(argv)) for n, d, argv in given["roles"]]
+    specs = [RoleSpec(n, RoleKind(d), tuple(argv)) for n, d, argv in given["roles"]]
     job.role_specs = lambda sections, folder: specs
     sys.exit(supervisor.main(resolve(given["argv"])))
     """
@@ -285,13 +285,13 @@ def test_role_started_by_hand_makes_what_is_missing_once(home):
 def test_roles_of_a_job(home):
     resolved = resolve(arguments(home / "run", "--fault_tolerance.replica_groups", "3"))
     specs = job.role_specs(resolved.sections, resolved.run_folder)
-    assert [(s.name, s.duty) for s in specs] == [
-        ("lighthouse", Duty.SERVICE),
-        ("serving", Duty.SERVICE),
-        ("rollout", Duty.DRIVER),
-        ("trainer-0", Duty.WORKER),
-        ("trainer-1", Duty.WORKER),
-        ("trainer-2", Duty.WORKER),
+    assert [(s.name, s.kind) for s in specs] == [
+        ("lighthouse", RoleKind.SERVICE),
+        ("serving", RoleKind.SERVICE),
+        ("rollout", RoleKind.DRIVER),
+        ("trainer-0", RoleKind.WORKER),
+        ("trainer-1", RoleKind.WORKER),
+        ("trainer-2", RoleKind.WORKER),
     ]
     assert specs[-1].argv[1:] == (
         "-m", "torchtitan_rl_ft", "run", "--role", "trainer",

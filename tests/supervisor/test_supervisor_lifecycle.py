@@ -5,44 +5,44 @@ from test_restart_policy import failed_at
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe
-from torchtitan_rl_ft.supervisor.lifecycle import Action, Duty, after_exit
+from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 LIMITS = RestartLimits(max_restarts=3, window_s=100.0, backoff_s=1.0, backoff_max_s=3.0)
 
 
-def verdict(duty, returncode, restarts_s=(), ending=False, now_s=1000.0):
-    return after_exit(duty, returncode, failed_at(restarts_s, LIMITS), ending=ending, now_s=now_s)
+def verdict(kind, returncode, restarts_s=(), ending=False, now_s=1000.0):
+    return after_exit(kind, returncode, failed_at(restarts_s, LIMITS), ending=ending, now_s=now_s)
 
 
 @pytest.mark.parametrize(
-    ("duty", "returncode", "ending", "action"),
+    ("kind", "returncode", "ending", "action"),
     [
-        (Duty.DRIVER, 0, False, Action.DONE),
-        (Duty.WORKER, 0, False, Action.FINISHED),
-        (Duty.SERVICE, 0, False, Action.RESTART),
-        (Duty.DRIVER, 1, False, Action.RESTART),
-        (Duty.WORKER, -9, False, Action.RESTART),
-        (Duty.SERVICE, -11, False, Action.RESTART),
-        (Duty.WORKER, ExitCode.CONFIG, False, Action.PARK),
-        (Duty.SERVICE, ExitCode.CONFIG, False, Action.PARK),
-        (Duty.WORKER, ExitCode.NUMERIC, False, Action.FAIL),
-        (Duty.WORKER, ExitCode.WRONG_RESULT, False, Action.PARK),
-        (Duty.WORKER, 0, True, Action.FINISHED),
-        (Duty.WORKER, 1, True, Action.STOPPED),
-        (Duty.WORKER, ExitCode.CONFIG, True, Action.STOPPED),
-        (Duty.SERVICE, 0, True, Action.STOPPED),
-        (Duty.DRIVER, 0, True, Action.STOPPED),
+        (RoleKind.DRIVER, 0, False, Action.DONE),
+        (RoleKind.WORKER, 0, False, Action.FINISHED),
+        (RoleKind.SERVICE, 0, False, Action.RESTART),
+        (RoleKind.DRIVER, 1, False, Action.RESTART),
+        (RoleKind.WORKER, -9, False, Action.RESTART),
+        (RoleKind.SERVICE, -11, False, Action.RESTART),
+        (RoleKind.WORKER, ExitCode.CONFIG, False, Action.PARK),
+        (RoleKind.SERVICE, ExitCode.CONFIG, False, Action.PARK),
+        (RoleKind.WORKER, ExitCode.NUMERIC, False, Action.FAIL),
+        (RoleKind.WORKER, ExitCode.WRONG_RESULT, False, Action.PARK),
+        (RoleKind.WORKER, 0, True, Action.FINISHED),
+        (RoleKind.WORKER, 1, True, Action.STOPPED),
+        (RoleKind.WORKER, ExitCode.CONFIG, True, Action.STOPPED),
+        (RoleKind.SERVICE, 0, True, Action.STOPPED),
+        (RoleKind.DRIVER, 0, True, Action.STOPPED),
     ],
 )
-def test_action(duty, returncode, ending, action):
-    assert verdict(duty, returncode, ending=ending).action is action
+def test_action(kind, returncode, ending, action):
+    assert verdict(kind, returncode, ending=ending).action is action
 
 
 @pytest.mark.parametrize("code", [ExitCode.CONFIG, ExitCode.NUMERIC])
 def test_code_that_no_restart_mends_becomes_the_exit_code_of_the_run(code):
-    assert verdict(Duty.WORKER, code).exit_code == code
-    assert verdict(Duty.WORKER, code).delay_s is None
+    assert verdict(RoleKind.WORKER, code).exit_code == code
+    assert verdict(RoleKind.WORKER, code).delay_s is None
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_code_that_no_restart_mends_becomes_the_exit_code_of_the_run(code):
     ],
 )
 def test_restarts_are_bounded_by_count_and_time_and_slow_down(restarts_s, action, delay_s):
-    found = verdict(Duty.SERVICE, 1, restarts_s)
+    found = verdict(RoleKind.SERVICE, 1, restarts_s)
     assert (found.action, found.delay_s) == (action, delay_s)
 
 
@@ -67,7 +67,7 @@ def test_backoff_has_a_ceiling():
 
 
 def test_used_up_budget_is_named():
-    found = verdict(Duty.SERVICE, 1, [980.0, 990.0, 999.0])
+    found = verdict(RoleKind.SERVICE, 1, [980.0, 990.0, 999.0])
     assert found.reason == "3 restarts within 100 s are used up"
     assert found.exit_code == ExitCode.FAILED
 

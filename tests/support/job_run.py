@@ -230,7 +230,7 @@ class Job:
         return record
 
     def session_processes(self) -> set[ProcessId]:
-        """Serving, engines and warden, and all below them."""
+        """Serving, engines and reaper, and all below them."""
         return living_processes(self.session) if self.session is not None else set()
 
     def generate_status(self, timeout_s: float = 1.0) -> int:

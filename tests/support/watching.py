@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog
-from torchtitan_rl_ft.roles.watcher import Lessons, Watcher, job_limits
+from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.run_folder import RunFolder
 
 
@@ -19,8 +19,8 @@ def watched(folder: RunFolder) -> Generator[None]:
     resolved = Resolved.read(folder.path)
     events = EventLog(folder.events, run=folder.path.name, role="supervisor", name="supervisor")
     recovery = resolved.sections.recovery
-    lessons = Lessons.of(resolved) if recovery.calc_ft_timeouts else None
-    watcher = Watcher(folder, events, job_limits(resolved), lessons=lessons)
+    learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
+    watcher = HangDetector(folder, events, job_limits(resolved), learned=learned)
     loop = asyncio.new_event_loop()
     task = loop.create_task(watcher.run())
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.engines.duties import STANDS_BY, Duty
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole
 
-LENT = "its place is lent"
+LENT = "its slot is lent"
 
 
 @dataclass
@@ -52,21 +52,24 @@ def _objection(record: EngineRecord, fingerprints: Mapping[int, str]) -> str | N
     return None
 
 
-def inherited_duties(
+def inherited_roles(
     plans: Sequence[SlotPlan], adopted: Mapping[int, EngineRecord]
-) -> dict[int, Duty]:
-    """The duty of each slot: as many active and standby ones in each group as planned. An adopted
-    engine keeps the duty that it had, as far as that goes."""
-    found = {p.slot: p.duty for p in plans}
-    movable = [p for p in plans if p.duty in (Duty.ACTIVE, Duty.STANDBY)]
+) -> dict[int, EngineRole]:
+    """The role of each slot: as many active and standby ones in each group as planned. An adopted
+    engine keeps the role that it had, as far as that goes."""
+    found = {p.slot: p.role for p in plans}
+    movable = [p for p in plans if p.role in (EngineRole.ACTIVE, EngineRole.STANDBY)]
 
     def last_to_stand_by(plan: SlotPlan) -> tuple[int, bool, int]:
         record = adopted.get(plan.slot)
         had = 1 if record is None else 0 if record.duty in STANDS_BY else 2
-        return had, plan.duty is not Duty.STANDBY, plan.slot
+        return had, plan.role is not EngineRole.STANDBY, plan.slot
 
     for group in {p.group.name for p in movable}:
         own = sorted((p for p in movable if p.group.name == group), key=last_to_stand_by)
-        standby = sum(p.duty is Duty.STANDBY for p in own)
-        found |= {p.slot: Duty.STANDBY if i < standby else Duty.ACTIVE for i, p in enumerate(own)}
+        standby = sum(p.role is EngineRole.STANDBY for p in own)
+        found |= {
+            p.slot: EngineRole.STANDBY if i < standby else EngineRole.ACTIVE
+            for i, p in enumerate(own)
+        }
     return found

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from torchtitan_rl_ft.engines.client import EngineClient
-from torchtitan_rl_ft.engines.duties import Boundary, Duty
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.process import EngineProcess
 from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate
 from torchtitan_rl_ft.engines.states import EngineState, StateMachine
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
@@ -45,8 +45,8 @@ class Engine:
         self.name = client.name
         self._machine = StateMachine(self.name, events)
         self._changes, self._clock = changes, clock
-        self.duty = Duty.ACTIVE
-        self.joins: Boundary | None = None
+        self.role = EngineRole.ACTIVE
+        self.joins: RefillGate | None = None
         """When it may take a version; None: at once."""
         self.was_up = False
         """An adopted one that had come up before: it has no start before it."""
@@ -64,7 +64,7 @@ class Engine:
         self.gone = asyncio.Event()
         self.quiet = asyncio.Lock()
         """Held by an install and by a check: neither runs beside the other."""
-        self.condemned = ""
+        self.dead_reason = ""
         """Why it has to go, once it was found dead; never taken back."""
         self.checking: asyncio.Task[Any] | None = None
         """The check in work, or the last one (`Prober`)."""
@@ -117,11 +117,11 @@ class Engine:
         self.history.moved_mono_s = self._clock()
         self._changes.notify()
 
-    def condemn(self, reason: str) -> bool:
+    def mark_dead(self, reason: str) -> bool:
         """Have it retired; False when that was decided before."""
-        if self.condemned:
+        if self.dead_reason:
             return False
-        self.condemned = reason
+        self.dead_reason = reason
         self.attention.set()
         return True
 
@@ -143,7 +143,7 @@ class Engine:
     def record(self, memory: Memory | None = None) -> EngineRecord:
         """`memory`: other than what is known of it now."""
         now = Memory.RELEASED if self.client.released else Memory.HELD
-        known = self.process.record(self.slot, self.group.name, str(self.duty))
+        known = self.process.record(self.slot, self.group.name, str(self.role))
         return replace(known, up=self.was_up or self.up.is_set(), memory=memory or now)
 
     def to_json(self) -> dict[str, Any]:

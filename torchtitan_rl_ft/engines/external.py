@@ -16,12 +16,12 @@ from torchtitan_rl_ft.engines.client import (
     EngineRefused,
     EngineUnreachable,
 )
-from torchtitan_rl_ft.engines.duties import Duty
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.groups import SlotPlan
-from torchtitan_rl_ft.engines.incarnation import Life
+from torchtitan_rl_ft.engines.incarnation import Incarnation
 from torchtitan_rl_ft.engines.process import EngineProcess
 from torchtitan_rl_ft.engines.records import EngineRecord
+from torchtitan_rl_ft.engines.roles import EngineRole
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
@@ -36,13 +36,13 @@ EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
 """The admin key of the servers in `rollout.external_urls`, if they have one."""
 
 CALL_LIMIT_S = 2.0
-FIRST_LOOK_S = 1.0
+FIRST_POLL_S = 1.0
 """From one look to the next until it has answered for the first time; later it doubles."""
 
 NO_ANSWER = (EngineUnreachable, EngineRefused, AnswerInvalid)
 
 
-class Elsewhere(EngineProcess):
+class ExternalProcess(EngineProcess):
     """The processes of an engine that is not ours: none that could be seen, signalled or ended."""
 
     def __init__(self, url: str) -> None:
@@ -60,7 +60,7 @@ class Elsewhere(EngineProcess):
         await asyncio.Event().wait()
         raise AssertionError("unreachable")
 
-    async def end(self, deadline_mono_s: float) -> list[ProcessId]:
+    async def end(self, timeout_s: float) -> list[ProcessId]:
         raise AssertionError(f"{self.url} is not ours to end")
 
     def record(self, slot: int, group: str, duty: str) -> EngineRecord:
@@ -96,27 +96,25 @@ class ExternalClient(EngineClient):
         return same_dtype and ranks == layout.ranks and on_cpu == (layout.hash is cpu_hash)
 
 
-class ExternalLife(Life):
+class ExternalIncarnation(Incarnation):
     """From an answer of the engine to its death, or to our end."""
 
-    async def _come_up(self) -> None:
+    async def _wait_until_up(self) -> None:
         """It has answered already. What cannot be found out is taken for different."""
         engine, client = self.engine, self.engine.client
         engine.up.set()
         with contextlib.suppress(*NO_ANSWER):
             assert isinstance(client, ExternalClient)
-            layout = self._shared.launcher.layout(engine.group)
+            layout = self._shared.commands.layout(engine.group)
             engine.same_layout = await client.same_layout(layout, CALL_LIMIT_S)
-        self._shared.events.emit(
-            Kind.READY, subject=engine.name, url=client.url, duty=str(Duty.EXTERNAL)
-        )
+        self._slot.ready(client.url, duty=str(EngineRole.EXTERNAL))
 
     async def _retire(self, reason: str) -> None:
         """Out of routing and fenced. An install that was broken off has paused it: that is undone,
         its owner may have other callers."""
         engine, shared = self.engine, self._shared
         may_be_paused = engine.state in (EngineState.INSTALLING, EngineState.STALE)
-        self.lost = shared.boundary(engine.plan)
+        self.lost = shared.refill_gate(engine.plan)
         engine.move(EngineState.RETIRED, reason)
         await shared.deregistration.forget(engine)
         if may_be_paused:
@@ -130,7 +128,7 @@ class ExternalLife(Life):
                 cause=f"{engine.client.url} is out of routing: {reason}; looked for again, at last "
                 f"every {again_s:g} s (health_check_interval)",
                 subject=engine.name,
-                duty=str(Duty.EXTERNAL),
+                duty=str(EngineRole.EXTERNAL),
             )
 
 
@@ -143,7 +141,7 @@ class ExternalSlot(Slot):
         assert plan.external_url is not None
         self._url = plan.external_url
         self._missing_mono_s = shared.clock()  # since then it has not served
-        self._looked_at = EngineClient(shared.http, self._url, self.name)
+        self._client = EngineClient(shared.http, self._url, self.name)
 
     def to_json(self) -> dict[str, Any]:
         return {**super().to_json(), "url": self._url}
@@ -152,33 +150,35 @@ class ExternalSlot(Slot):
         self._missing_mono_s = self._shared.clock()
         while True:
             await self._wait_for_answer()
-            engine = self._engine(Elsewhere(self._url))
-            await self._live(engine)
+            engine = self._engine()
+            self._incarnation = ExternalIncarnation(engine, self._shared, self)
+            self.starts += 1
+            self.last_failure = await self._run_incarnation(self._incarnation)
             if engine.version is not None:  # it has served, and may be back already
                 self._missing_mono_s = self._shared.clock()
                 continue
-            self._count_out(f"does not serve: {self._last_reason}")
+            self._park_if_overdue(f"does not serve: {self.last_failure}")
             await self.policy.pause(Retry(self._shared.rollout.health_check_interval))
 
     async def _wait_for_answer(self) -> None:
-        interval_s, again_s = self._shared.rollout.health_check_interval, FIRST_LOOK_S
+        interval_s, again_s = self._shared.rollout.health_check_interval, FIRST_POLL_S
         while not await self._answers():
-            self._count_out("did not answer")
+            self._park_if_overdue("did not answer")
             left_s = self._limit_left_s()
             delay_s = min(again_s, interval_s, left_s if left_s > 0 else interval_s)
             await self.policy.pause(Retry(delay_s))
-            if self.lives or left_s <= 0:  # else it is only about to start
+            if self.starts or left_s <= 0:  # else it is only about to start
                 again_s *= 2
 
     def _limit_left_s(self) -> float:
         limit_s = self._shared.rollout.engine_start_timeout_s
         return self._missing_mono_s + limit_s - self._shared.clock()
 
-    def _count_out(self, why: str) -> None:
+    def _park_if_overdue(self, why: str) -> None:
         """What has not served for long does not count for the floor."""
-        if self._limit_left_s() <= 0 and self.given_up is None:
+        if self._limit_left_s() <= 0 and self.parked_reason is None:
             limit_s = self._shared.rollout.engine_start_timeout_s
-            self._park(
+            self.park(
                 f"({self._url}, rollout.external_urls) {why}; {limit_s:g} s are over "
                 "(engine_start_timeout_s)",
                 self._shared.rollout.health_check_interval,
@@ -186,18 +186,16 @@ class ExternalSlot(Slot):
 
     async def _answers(self) -> bool:
         with contextlib.suppress(*NO_ANSWER):
-            await self._looked_at.model_info(CALL_LIMIT_S)
+            await self._client.model_info(CALL_LIMIT_S)
             return True
         return False
 
-    def _make_life(self, engine: Engine) -> Life:
-        return ExternalLife(engine, self._shared)
-
-    def _engine(self, process: EngineProcess) -> Engine:
+    def _engine(self) -> Engine:
         def holds() -> int | None:
             return engine.version
 
         client = ExternalClient(self._shared.http, self._url, self.name, holds)
+        process = ExternalProcess(self._url)
         engine = Engine(self.plan, process, client, self._shared.events, self._shared.changes)
-        engine.duty = self._duty
+        engine.role = self.role
         return engine

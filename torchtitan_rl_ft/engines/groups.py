@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from torchtitan_rl_ft.config.groups import POLICY, engine_groups, takes_versions
 from torchtitan_rl_ft.config.placement import engine_ranks
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
-from torchtitan_rl_ft.engines.duties import Duty
+from torchtitan_rl_ft.engines.roles import EngineRole
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class SlotPlan:
     unit: int
     ranks: int
     first_device: int
-    duty: Duty = Duty.ACTIVE
+    role: EngineRole = EngineRole.ACTIVE
     external_url: str | None = None
     """Where the engine is, when it is somebody else's."""
 
@@ -39,15 +39,15 @@ def slot_plans(rollout: RolloutSection) -> list[SlotPlan]:
     one, and the exit of a member ends all of them.
     """
     groups = engine_groups(rollout)
-    wanted = [(g, Duty.ACTIVE) for g in groups for _ in range(g.engines)]
+    wanted = [(g, EngineRole.ACTIVE) for g in groups for _ in range(g.engines)]
     regular = next((g for g in groups if g.role == "regular"), None)
     if regular is not None:
-        wanted += [(regular, Duty.STANDBY)] * rollout.standby_engines
+        wanted += [(regular, EngineRole.STANDBY)] * rollout.standby_engines
     found: list[SlotPlan] = []
     device = 0
-    for slot, (group, duty) in enumerate(wanted):
+    for slot, (group, role) in enumerate(wanted):
         ranks = engine_ranks([*rollout.engine_args, *group.engine_args])
-        found.append(SlotPlan(slot, group, _unit(slot, group, groups), ranks, device, duty))
+        found.append(SlotPlan(slot, group, _unit(slot, group, groups), ranks, device, role))
         device += ranks
     return found + _external_plans(rollout, regular, len(found))
 
@@ -66,7 +66,9 @@ def scaled_plans(rollout: RolloutSection, slots: Collection[int]) -> list[SlotPl
     """Plans of a pool that was scaled to `slots`. Its highest regular slots stand by."""
     plans = [slot_plan(rollout, slot) for slot in sorted(slots)]
     standby = [p for p in reversed(plans) if p.group.role == "regular"][: rollout.standby_engines]
-    return [replace(p, duty=Duty.STANDBY if p in standby else Duty.ACTIVE) for p in plans]
+    return [
+        replace(p, role=EngineRole.STANDBY if p in standby else EngineRole.ACTIVE) for p in plans
+    ]
 
 
 def _external_plans(
@@ -75,7 +77,7 @@ def _external_plans(
     if group is None:
         return []
     slots = enumerate(rollout.external_urls, start=first_slot)
-    return [SlotPlan(i, group, i, 0, 0, Duty.EXTERNAL, url.rstrip("/")) for i, url in slots]
+    return [SlotPlan(i, group, i, 0, 0, EngineRole.EXTERNAL, url.rstrip("/")) for i, url in slots]
 
 
 def _unit(slot: int, group: EngineGroup, groups: Sequence[EngineGroup]) -> int:
@@ -96,10 +98,10 @@ def _first_slot(role: str, groups: Sequence[EngineGroup]) -> int:
     raise KeyError(role)
 
 
-def shortage(plans: Sequence[SlotPlan], given_up: Collection[int], floor: int) -> str | None:
-    """What is missing when the engines of the slots `given_up` never come back, or None.
+def shortage(plans: Sequence[SlotPlan], parked: Collection[int], floor: int) -> str | None:
+    """What is missing when the engines of the slots `parked` never come back, or None.
     `floor` is `rollout.min_engines`."""
-    usable = [p for p in plans if p.slot not in given_up]
+    usable = [p for p in plans if p.slot not in parked]
     roles = {(p.unit, p.group.role) for p in usable}
     halves = {u for u, _ in roles if (u, "prefill") in roles and (u, "decode") in roles}
     policy = [

@@ -8,33 +8,32 @@ from collections.abc import Coroutine
 from typing import Any
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
-from torchtitan_rl_ft.engines.drain import vacate
-from torchtitan_rl_ft.engines.duties import STANDS_BY, Boundary, Duty
+from torchtitan_rl_ft.engines.drain import preempt
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.process import WorkerGone
+from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole, RefillGate
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, update
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 
 READY_POLL_S = 0.1
 OBSERVE_S = 1.0
 
 
-class Life:
+class Incarnation:
     """`run` lasts until the engine is retired, whatever the reason."""
 
-    def __init__(self, engine: Engine, shared: Shared) -> None:
-        self.engine, self._shared = engine, shared
+    def __init__(self, engine: Engine, shared: Shared, slot: SupervisedProcess) -> None:
+        self.engine, self._shared, self._slot = engine, shared, slot
         self.ending = False
         """The end is wanted: no fault."""
-        self.on_trial = False
-        """A retry of a parked slot."""
-        self.lost: Boundary | None = None
+        self._on_trial = slot.policy.parked
+        self.lost: RefillGate | None = None
         """What its replacement has to wait for, once it is retired."""
-        self._vacated: asyncio.Future[tuple[str, float]] = (
+        self._preempted: asyncio.Future[tuple[str, float]] = (
             asyncio.get_running_loop().create_future()
         )
         self._worker: WorkerGone | None = None
@@ -49,7 +48,9 @@ class Life:
             asyncio.create_task(_reason(self._watch_workers())),
             asyncio.create_task(_reason(self._shared.prober.watch(engine))),
             asyncio.create_task(self._leave()),
-            asyncio.create_task(self._join_when_up()) if self.on_trial else self._unit.join(engine),
+            asyncio.create_task(self._join_when_up())
+            if self._on_trial
+            else self._unit.join(engine),
         ]
         reason = "serving ends"
         try:
@@ -60,7 +61,7 @@ class Life:
         finally:
             for task in tasks:
                 task.cancel()
-            await _to_the_end(self._retire(reason))
+            await _uninterrupted(self._retire(reason))
             await asyncio.gather(*tasks, return_exceptions=True)
         return reason
 
@@ -69,15 +70,15 @@ class Life:
         await self.engine.up.wait()
         return await self._unit.join(self.engine)
 
-    def vacate(self, reason: str, limit_s: float) -> None:
+    def preempt(self, reason: str, limit_s: float) -> None:
         """Its place is wanted: the engine is to let go of its work within `limit_s`, and end."""
-        if not self._vacated.done():
+        if not self._preempted.done():
             self.ending = True
-            self._vacated.set_result((reason, limit_s))
+            self._preempted.set_result((reason, limit_s))
 
     async def _leave(self) -> str:
-        reason, limit_s = await self._vacated
-        await vacate(self.engine, limit_s, reason)
+        reason, limit_s = await self._preempted
+        await preempt(self.engine, limit_s, reason)
         return reason
 
     async def _watch_workers(self) -> str:
@@ -95,8 +96,8 @@ class Life:
         Raises Retire.
         """
         engine, changes = self.engine, self._shared.changes
-        await self._come_up()
-        if engine.duty in STANDS_BY:
+        await self._wait_until_up()
+        if engine.role in STANDS_BY:
             engine.move(EngineState.STANDBY, "up, kept for the next fault")
             await changes.wait_until(lambda: self._promoted, math.inf)
         engine.move(EngineState.STALE, "up, holds no published version")
@@ -112,7 +113,7 @@ class Life:
     @property
     def _promoted(self) -> bool:
         """A suspect is cleared first."""
-        return self.engine.duty is Duty.ACTIVE and self.engine.state is EngineState.STANDBY
+        return self.engine.role is EngineRole.ACTIVE and self.engine.state is EngineState.STANDBY
 
     @property
     def _target(self) -> Target | None:
@@ -129,42 +130,37 @@ class Life:
             and self._shared.may_join(engine)
         )
 
-    async def _come_up(self) -> None:
+    async def _wait_until_up(self) -> None:
         """Its limit is the prober's; an exit is noticed elsewhere."""
         engine, shared = self.engine, self._shared
         await self._record()
-        engine.process.release()
+        engine.process.resume()
         adopted = engine.process.adopted
         began = shared.clock() if adopted else engine.process.main.started_mono_s
         observed = 0.0
-        stranger = False
+        warned = False
         while True:
             now = shared.clock()
             if now - observed >= OBSERVE_S:
                 observed = now
-                await asyncio.to_thread(engine.process.observe)
+                await engine.process.observe()
             try:
                 await engine.client.model_info(timeout_s=2.0)
             except (EngineUnreachable, EngineRefused, AnswerInvalid):
                 await asyncio.sleep(READY_POLL_S)
                 continue
-            await asyncio.to_thread(engine.process.observe)
+            await engine.process.observe()
             if not await asyncio.to_thread(engine.process.listens):
-                if not stranger:
-                    stranger = True
+                if not warned:
+                    warned = True
                     cause = f"another process listens at its address, {engine.client.url}"
                     shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
                 await asyncio.sleep(OBSERVE_S)
                 continue
             engine.up.set()
             await self._record()
-            shared.events.emit(
-                Kind.READY,
-                subject=engine.name,
-                url=engine.client.url,
-                adopted=adopted,
-                start_s=round(shared.clock() - began, 3),
-            )
+            start_s = round(shared.clock() - began, 3)
+            self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
             return
 
     async def _record(self) -> None:
@@ -175,29 +171,20 @@ class Life:
     async def _retire(self, reason: str) -> None:
         """Out of routing first, then fenced, dead, forgotten."""
         engine, shared = self.engine, self._shared
-        self.lost = shared.boundary(engine.plan)
+        self.lost = shared.refill_gate(engine.plan)
         engine.move(EngineState.RETIRED, reason)
         self._unit.leave(engine, reason)
         engine.client.fence()
         await shared.deregistration.forget(engine)
         # How it ended by itself; what is still running is killed next, which is no news.
         code = self._worker.returncode if self._worker else engine.process.returncode
-        left = await engine.process.end(shared.clock() + shared.rollout.cleanup_timeout)
+        left = await engine.process.end(shared.rollout.cleanup_timeout)
         await asyncio.to_thread(shared.records.remove, engine.slot)
-        main = engine.process.main
-        fault = not self.ending
-        shared.events.emit(
-            Kind.EXIT,
-            phase="fault" if fault else "stop",
-            cause=reason,
-            subject=engine.name,
-            pid=main.pid,
+        self._slot.exited(
+            "stop" if self.ending else "fault",
+            reason,
+            code,
             process=self._worker.title if self._worker else "server",
-            returncode=code,
-            signal=-code if code is not None and code < 0 else None,
-            uptime_s=round(shared.clock() - main.started_mono_s, 3),
-            log=str(main.log),
-            last_lines=last_lines(main.log) if fault else [],
             survivors=[p.pid for p in left],
         )
 
@@ -209,7 +196,7 @@ async def _reason(work: Coroutine[Any, Any, str]) -> str:
         return str(e)
 
 
-async def _to_the_end(work: Coroutine[Any, Any, None]) -> None:
+async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
     """`work`, which has a limit of its own, however often the caller is cancelled meanwhile."""
     task, cancelled = asyncio.create_task(work), False
     while not task.done():

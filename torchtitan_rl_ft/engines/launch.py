@@ -28,7 +28,7 @@ _LONGEST_SCRATCH = 80
 
 
 @dataclass(frozen=True)
-class Launch:
+class EngineCommand:
     """One start of an engine: a command for each node, node 0 first; it answers at `url`.
     `scratch` is its TMPDIR, removed with it. `bootstrap_port` is that of a prefill engine."""
 
@@ -39,11 +39,11 @@ class Launch:
     bootstrap_port: int | None = None
 
 
-class Launcher(Protocol):
+class EngineCommands(Protocol):
     """Says how to start the engine of a slot, anew for each start. Two starts with the same
     `fingerprint` give engines that do the same."""
 
-    def prepare(self, slot: int) -> Launch: ...
+    def prepare(self, slot: int) -> EngineCommand: ...
 
     def fingerprint(self, slot: int) -> str: ...
 
@@ -62,7 +62,7 @@ class Launcher(Protocol):
         ...
 
 
-class SGLangLauncher:
+class SGLangCommands:
     """SGLang servers on this node. They listen on loopback."""
 
     def __init__(
@@ -89,7 +89,7 @@ class SGLangLauncher:
         first = option(self._fixed(plan.group), ("--base-gpu-id",)) or plan.first_device
         return [int(first) + i for i in range(plan.ranks)]
 
-    def prepare(self, slot: int) -> Launch:
+    def prepare(self, slot: int) -> EngineCommand:
         plan = slot_plan(self._rollout, slot)
         n_nodes = plan.group.nodes_per_engine
         torch_port, nodes_port, bootstrap, *ports = free_ports(3 + n_nodes)
@@ -105,7 +105,7 @@ class SGLangLauncher:
         )
         scratch = make_scratch(self._folder, slot)
         url = f"http://{HOST}:{ports[0]}"
-        return Launch(nodes, self._env(scratch), url, scratch, bootstrap_port)
+        return EngineCommand(nodes, self._env(scratch), url, scratch, bootstrap_port)
 
     def fingerprint(self, slot: int) -> str:
         program = self._program()

@@ -10,16 +10,16 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.config.groups import engine_groups
-from torchtitan_rl_ft.engines.adoption import inherited_duties
+from torchtitan_rl_ft.engines.adoption import inherited_roles
 from torchtitan_rl_ft.engines.deregistration import Hook
-from torchtitan_rl_ft.engines.duties import TAKES_VERSIONS, Duty, Promotion, promotions
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import ExternalSlot
 from torchtitan_rl_ft.engines.groups import SlotPlan, chosen, shortage, slot_plan
-from torchtitan_rl_ft.engines.loans import Loan
+from torchtitan_rl_ft.engines.lent_slots import LentSlot
 from torchtitan_rl_ft.engines.memory import ReleaseFailed, release
 from torchtitan_rl_ft.engines.pair import Server, pairs
 from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole, Promotion, promotions
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
@@ -59,22 +59,22 @@ class EnginePool:
         adopted: Mapping[int, EngineRecord] | None = None,
         *,
         memory_lent: bool = False,
-        loans: Mapping[int, Loan] | None = None,
+        lent_slots: Mapping[int, LentSlot] | None = None,
     ) -> None:
         """`adopted`: living engines of an earlier serving role, by slot; where it had none, or
         has lost one, a new one is started; with `memory_lent` not before the memory is back, nor
-        where the place is lent (`loans`)."""
-        adopted, loans = adopted or {}, loans or {}
+        where the place is lent (`lent_slots`)."""
+        adopted, lent_slots = adopted or {}, lent_slots or {}
         self._shared.memory_lent = memory_lent
-        self._assigning = asyncio.create_task(self._assign_duties())
+        self._assigning = asyncio.create_task(self._assign_roles())
         self._assigning.add_done_callback(lambda _: self._shared.changes.notify())
-        duties = inherited_duties([s.plan for s in self.slots], adopted)
+        roles = inherited_roles([s.plan for s in self.slots], adopted)
         for slot in self.slots:
-            slot.assign(duties[slot.index])
+            slot.assign(roles[slot.index])
             slot.open(
                 adopted.get(slot.index),
                 lost=bool(adopted) and slot.index not in adopted,
-                loan=loans.get(slot.index),
+                lent=lent_slots.get(slot.index),
             )
 
     async def close(self) -> None:
@@ -95,7 +95,7 @@ class EnginePool:
         """Open an active slot with this free number."""
         slot = Slot(slot_plan(self._shared.rollout, index), self._shared)
         bisect.insort(self.slots, slot, key=lambda s: s.index)
-        slot.assign(Duty.ACTIVE)
+        slot.assign(EngineRole.ACTIVE)
         slot.open()
         self._shared.changes.notify()
         return slot
@@ -118,15 +118,17 @@ class EnginePool:
         for slot in self.members:
             slot.policy.retry_now()
 
-    async def _assign_duties(self) -> None:
+    async def _assign_roles(self) -> None:
         """Have standby engines take the places of those that are lost, at once."""
         while True:
             await self._shared.changes.wait_until(lambda: bool(self._promotions()), math.inf)
             while found := self._promotions():
                 slots = {s.index: s for s in self.slots}
                 old, new = slots[found[0].replaced], slots[found[0].promoted]
-                old.assign(Duty.STANDBY if old.given_up is None else Duty.QUARANTINED)
-                new.assign(Duty.ACTIVE)
+                old.assign(
+                    EngineRole.STANDBY if old.parked_reason is None else EngineRole.QUARANTINED
+                )
+                new.assign(EngineRole.ACTIVE)
                 cause = f"takes the place of {old.name}"
                 self._shared.events.emit(
                     Kind.PROMOTE, cause=cause, subject=new.name, replaces=old.name
@@ -136,7 +138,7 @@ class EnginePool:
                     await asyncio.to_thread(self._shared.records.put, new.engine.record())
 
     def _promotions(self) -> list[Promotion]:
-        return promotions([slot.place for slot in self.members])
+        return promotions([slot.view for slot in self.members])
 
     def on_deregister(self, hook: Hook) -> None:
         """Have `hook` forget each engine that retires, before it is killed."""
@@ -216,7 +218,7 @@ class EnginePool:
             if not isinstance(fault, ReleaseFailed):
                 raise fault
         # What is retired holds its memory until it is dead.
-        leaving = [e for e in present if e.condemned or not e.client.released]
+        leaving = [e for e in present if e.dead_reason or not e.client.released]
         await self._shared.changes.wait_until(
             lambda: not any(e in leaving for e in self.engines),
             self._shared.rollout.cleanup_timeout,
@@ -259,7 +261,7 @@ class EnginePool:
                 {
                     "name": group.name,
                     "role": group.role,
-                    "engines": sum(s.duty is Duty.ACTIVE for s in slots),
+                    "engines": sum(s.role is EngineRole.ACTIVE for s in slots),
                     "serving": current,
                     "version": version or None,  # frozen groups have none
                     "digest": target.proof.model_digest if target is not None else None,
@@ -281,14 +283,14 @@ class EnginePool:
 
     async def _verdict(self, engine: Engine) -> None:
         await self._shared.prober.check(engine)
-        if engine.condemned:  # by this check or an earlier one
+        if engine.dead_reason:  # by this check or an earlier one
             await engine.gone.wait()
 
     def all_current(self, version: int) -> bool:
         """Every engine that is up and meant to serve `version` does, and there is one. Engines
         that start, stand by, or die, hold nobody up."""
         policy = [e for e in self.engines if e.plan.takes_versions]
-        meant = [e for e in policy if e.live and e.duty in TAKES_VERSIONS]
+        meant = [e for e in policy if e.live and e.role in TAKES_VERSIONS]
         meant = [e for e in meant if e.serves(version) or self._shared.may_join(e)]
         return bool(meant) and all(e.serves(version) for e in meant)
 
@@ -320,11 +322,11 @@ class EnginePool:
         if (missing := self._shortage({p for p in policies if not p.parked})) is None:
             minimum.reset()
             return math.inf
-        never_up = not any(s.came_up for s in self.slots)
+        never_up = not any(s.was_ready for s in self.slots)
         if not (never_up or minimum.expired(policies, now_s)):
             return FLOOR_CHECK_S
-        last = max((s for s in self.members if s.given_up), key=lambda s: s.given_up_mono_s)
-        cause = f"{missing}: {last.given_up}"
+        last = max((s for s in self.members if s.parked_reason), key=lambda s: s.parked_mono_s)
+        cause = f"{missing}: {last.parked_reason}"
         if minimum.timed_out(now_s):
             cause = f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), {cause}"
         raise PoolFailed(cause, never_up=never_up)

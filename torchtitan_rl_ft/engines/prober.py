@@ -38,7 +38,7 @@ server that is held up for a moment is not lost, and one that is stopped costs n
 
 
 class Prober:
-    """One check of an engine at a time, whoever asks; one way in which it dies (`condemn`)."""
+    """One check of an engine at a time, whoever asks; one way in which it dies (`mark_dead`)."""
 
     def __init__(
         self,
@@ -55,16 +55,16 @@ class Prober:
     async def watch(self, engine: Engine) -> str:
         """Until the engine is found dead, by this watch or by another check; returns why."""
         try:
-            while not engine.condemned:
+            while not engine.dead_reason:
                 engine.attention.clear()
                 verdict = judge(self._observe(engine), self._limits)
                 if verdict.health is Health.DEAD:
-                    self._condemn(engine, verdict.reason)
+                    self._mark_dead(engine, verdict.reason)
                 elif verdict.health is Health.CHECK:
                     await self.check(engine)
                 else:
                     await _wait_for(engine.attention.wait(), verdict.again_s)
-            return engine.condemned
+            return engine.dead_reason
         finally:
             if engine.checking is not None:
                 engine.checking.cancel()
@@ -85,18 +85,18 @@ class Prober:
         end of an install. While it is held nobody pauses the engine, so that the verdict holds
         although a newer version may have been required meanwhile (STALE)."""
         async with engine.quiet:
-            if engine.state not in PROBED or engine.condemned:
+            if engine.state not in PROBED or engine.dead_reason:
                 return Verdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
             verdict = await _Check(engine, self._limits, self._clock).run()
             engine.history.checked_mono_s = self._clock()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
             elif verdict.health is Health.DEAD:
-                self._condemn(engine, verdict.reason)
+                self._mark_dead(engine, verdict.reason)
             return verdict
 
-    def _condemn(self, engine: Engine, reason: str) -> None:
-        if engine.condemn(reason):
+    def _mark_dead(self, engine: Engine, reason: str) -> None:
+        if engine.mark_dead(reason):
             self._events.emit(Kind.FAULT, cause=reason, subject=engine.name)
 
     def _observe(self, engine: Engine) -> Observation:

@@ -6,9 +6,8 @@ import asyncio
 import contextlib
 import secrets
 import shutil
-import threading
-import time
-from collections.abc import Iterable
+import signal
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,12 +15,14 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from torchtitan_rl_ft.engines.launch import Launch
+from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.records import EngineRecord, ProcessRecord
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.footprint import mapped_shared_memory
+from torchtitan_rl_ft.host.footprint import listens
+from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessLauncher, ProcessSpec
 
 WORKER_PREFIX = "sglang::"
 """SGLang's schedulers and detokenizers give themselves such titles."""
@@ -50,7 +51,7 @@ class EngineProcess:
     """A unit: processes that live and end together, the main one first, started here or adopted;
     their scratch folder, their shared memory."""
 
-    processes: tuple[process.Child | process.Adopted, ...]
+    processes: tuple[Process, ...]
     url: str
     fingerprint: str
     scratch: Path
@@ -60,41 +61,47 @@ class EngineProcess:
     """Where decode engines meet this prefill engine."""
 
     admin_key: str = field(default="", repr=False)
-    _observing: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     @classmethod
-    def start(cls, launch: Launch, fingerprint: str, log: Path) -> EngineProcess:
-        """All nodes, each with a log of its own. They outlive this process, so they run only
-        once `release` says that they are recorded. Raises OSError, with none of them left."""
-        children: list[process.Child] = []
+    async def start(
+        cls,
+        launcher: ProcessLauncher,
+        places: Sequence[Place],
+        command: EngineCommand,
+        fingerprint: str,
+        log: Path,
+    ) -> EngineProcess:
+        """Start one process per node, each with its own log.
+
+        The processes outlive this one, so they are held until they are recorded: see `resume`.
+        Raises OSError, and then leaves none of them running.
+        """
+        nodes: list[Process] = []
         key = secrets.token_urlsafe(24)
-        env = {**launch.env, ADMIN_KEY_ENV: key}
+        env = {**command.env, ADMIN_KEY_ENV: key}
         try:
-            for node, argv in enumerate(launch.nodes):
+            for node, (place, argv) in enumerate(zip(places, command.nodes, strict=True)):
                 file = log.with_name(f"{log.stem}-node-{node}.log") if node else log
-                children.append(
-                    process.spawn(argv, log=file, env=env, outlives_parent=True, held=True)
-                )
+                spec = ProcessSpec(argv, env, file, outlives_parent=True, held=True)
+                nodes.append(await launcher.start(place, spec))
         except OSError:
-            for child in children:
-                process.kill(child.id)
+            for started in nodes:
+                started.signal(signal.SIGKILL)
             raise
-        port = launch.bootstrap_port
         return cls(
-            tuple(children),
-            launch.url,
+            tuple(nodes),
+            command.url,
             fingerprint,
-            launch.scratch,
-            bootstrap_port=port,
+            command.scratch,
+            bootstrap_port=command.bootstrap_port,
             admin_key=key,
         )
 
     @classmethod
-    def adopt(cls, record: EngineRecord) -> EngineProcess:
-        """One that another serving role has started."""
-        processes = tuple(process.Adopted(p.id, p.log) for p in record.processes)
+    async def adopt(cls, launcher: ProcessLauncher, record: EngineRecord) -> EngineProcess:
+        """Take over an engine that another serving role started."""
         return cls(
-            processes,
+            tuple([await launcher.find(p.id, p.log, record.members) for p in record.processes]),
             record.url,
             record.fingerprint,
             record.scratch,
@@ -104,13 +111,12 @@ class EngineProcess:
             record.admin_key,
         )
 
-    def release(self) -> None:
-        for started in self.processes:
-            if isinstance(started, process.Child):
-                started.release()
+    def resume(self) -> None:
+        for node in self.processes:
+            node.resume()
 
     @property
-    def main(self) -> process.Child | process.Adopted:
+    def main(self) -> Process:
         return self.processes[0]
 
     @property
@@ -119,7 +125,7 @@ class EngineProcess:
 
     @property
     def adopted(self) -> bool:
-        return isinstance(self.main, process.Adopted)
+        return self.main.adopted
 
     @property
     def shown(self) -> dict[str, Any]:
@@ -140,29 +146,23 @@ class EngineProcess:
     def ended(self) -> str | None:
         """How one of the processes ended, in words; None while all run."""
         for node, root in enumerate(self.processes):
-            if _ended(root):
+            if root.ended:
                 how = process.describe(root.returncode)
                 return f"node {node}: {how}" if len(self.processes) > 1 else how
         return None
 
     async def wait(self) -> str:
         """Until one of the processes ends; says how."""
-        waits = [asyncio.ensure_future(p.wait()) for p in self.processes]
-        try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            return self.ended or "ended"
-        finally:
-            for wait in waits:
-                wait.cancel()
+        await race(*(p.wait() for p in self.processes))
+        return self.ended or "ended"
 
-    def observe(self) -> None:
-        """Note processes and shared memory. Segments have random names and stay after SIGKILL,
-        and a process that loses its parent may be in no tree of ours: both have to be known
-        before the end. Reads all of /proc: call it in a thread."""
-        with self._observing:
-            below = (p for root in self.processes for p in process.descendants(root.id))
-            self.members |= {*(root.id for root in self.processes), *below}
-            self.shared_memory |= {m for p in self.members for m in mapped_shared_memory(p.pid)}
+    async def observe(self) -> None:
+        """Record the engine's processes and shared memory while they can still be found. Segments
+        have random names and survive SIGKILL."""
+        for node in self.processes:
+            found = await node.inspect()
+            self.members |= {node.id, *found.members}
+            self.shared_memory |= found.shared_memory
 
     def listens(self) -> bool:
         """Whether its address is its own. The port was free when it was chosen; an engine listens
@@ -170,24 +170,20 @@ class EngineProcess:
         Looks at the processes that were observed."""
         port = urlsplit(self.url).port
         assert port is not None
-        return any(process.listens(member, port) for member in self.members)
+        return any(listens(member, port) for member in self.members)
 
     async def worker_gone(self) -> WorkerGone:
         """Wait until one of SGLang's own processes ends while the main one is up. The server
         outlives its scheduler by seconds, answering nothing. Called when the engine is up."""
-        workers = await asyncio.to_thread(self._workers)
-        ends = {asyncio.create_task(process.wait_gone(p)): (p, title) for p, title in workers}
-        try:
-            if ends:  # else another kind of engine: nothing to see beyond its main process
-                done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-                if all(p.id.alive() for p in self.processes):
-                    (worker, title), returncode = ends[end := done.pop()], end.result()
-                    return WorkerGone(title, worker.pid, returncode)
-            await asyncio.Event().wait()  # the main process is gone too: its exit is the news
-            raise AssertionError("unreachable")
-        finally:
-            for task in ends:
-                task.cancel()
+
+        async def exit_of(worker: ProcessId, title: str) -> WorkerGone:
+            return WorkerGone(title, worker.pid, await process.wait_gone(worker))
+
+        if workers := await asyncio.to_thread(self._workers):
+            gone = await race(*(exit_of(*worker) for worker in workers))
+            if all(p.id.alive() for p in self.processes):
+                return gone
+        return await asyncio.Future()  # never: `wait` reports the exit of a server process
 
     def _workers(self) -> list[tuple[ProcessId, str]]:
         """SGLang's own processes that are up, with what they call themselves."""
@@ -219,16 +215,12 @@ class EngineProcess:
                     found.append(f"{name} (pid {member.pid})")
         return found
 
-    async def end(self, deadline_mono_s: float) -> list[ProcessId]:
-        """Kill the whole tree and remove its files; returns processes that survived."""
-        await asyncio.to_thread(self.observe)
-        roots = [p.id for p in self.processes]
-        left = await end_trees(roots, deadline_mono_s, self.members)
-        self.release()
-        if not left:
-            await asyncio.gather(*(p.wait() for p in self.processes))
+    async def end(self, timeout_s: float) -> list[ProcessId]:
+        """Kill all processes of the engine and remove its files. Returns the survivors."""
+        await self.observe()
+        survivors = await asyncio.gather(*(p.end(timeout_s) for p in self.processes))
         await asyncio.to_thread(remove_files, self.scratch, self.shared_memory)
-        return left
+        return sorted(set().union(*survivors), key=lambda p: p.pid)
 
     def record(self, slot: int, group: str, duty: str) -> EngineRecord:
         return EngineRecord(
@@ -246,13 +238,6 @@ class EngineProcess:
         )
 
 
-def _ended(root: process.Child | process.Adopted) -> bool:
-    """A child's exit code may come later than the end of its main thread."""
-    if isinstance(root, process.Adopted):
-        return not root.id.alive()
-    return root.returncode is not None
-
-
 def _title(member: ProcessId) -> str:
     """What a process calls itself; empty when it is gone."""
     try:
@@ -266,41 +251,9 @@ async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int
     were alive. Only processes with the recorded pid *and* start time are touched."""
     roots = [p.id for p in record.processes]
     ended = [m.pid for m in {*roots, *record.members} if m.alive()]
-    await end_trees(roots, deadline_mono_s, record.members)
+    await process.kill_sessions(roots, deadline_mono_s, record.members)
     await asyncio.to_thread(remove_files, record.scratch, record.shared_memory)
     return ended
-
-
-async def end_trees(
-    roots: Iterable[ProcessId], deadline_mono_s: float, members: Iterable[ProcessId] = ()
-) -> list[ProcessId]:
-    """Kill processes, their descendants, the sessions that they lead and the known `members`.
-    Returns those alive at the deadline."""
-    roots = list(roots)
-    # Requests go on meanwhile: looking through /proc is left to threads.
-    left = {*roots, *members, *await asyncio.to_thread(_trees, roots)}
-    while left and time.monotonic() < deadline_mono_s:
-        # A process whose parent died is no descendant any more, but stays in the session.
-        survivors = await process.kill_until_gone(left, deadline_mono_s)
-        left = {*survivors, *await asyncio.to_thread(_sessions, roots)}
-    return sorted(left, key=lambda p: p.pid)
-
-
-def _trees(roots: Iterable[ProcessId]) -> set[ProcessId]:
-    return {p for root in roots for p in process.descendants(root)} | _sessions(roots)
-
-
-def _sessions(roots: Iterable[ProcessId]) -> set[ProcessId]:
-    return {p for root in roots for p in _session(root)}
-
-
-def _session(root: ProcessId) -> list[ProcessId]:
-    """Living members of the session of `root`. The kernel gives no pid out again that names a
-    session; a stranger with this pid means that the session is empty."""
-    with contextlib.suppress(ProcessLookupError):
-        if abs(ProcessId.of(root.pid).start_time - root.start_time) >= 0.05:
-            return []
-    return process.session_members(root.pid)
 
 
 def remove_files(scratch: Path, shared_memory: Iterable[Path]) -> None:

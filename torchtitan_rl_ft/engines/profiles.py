@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
-from torchtitan_rl_ft.engines.duties import Duty
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.roles import EngineRole
 from torchtitan_rl_ft.events.log import EventSink, Kind
 
 TRACES = "*.trace.json.gz"
@@ -52,7 +52,7 @@ class EngineProfiles:
 
     def _places(self, folder: Path) -> Iterator[tuple[Engine, Path]]:
         for engine in self._engines():
-            if engine.live and engine.duty is not Duty.EXTERNAL:
+            if engine.live and engine.role is not EngineRole.EXTERNAL:
                 place = folder / f"{engine.name}-{engine.process.id.pid}"
                 if not any(place.glob(TRACES)):
                     yield engine, place

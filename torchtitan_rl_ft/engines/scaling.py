@@ -14,9 +14,9 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.groups import engine_groups, policy_engines, takes_versions
 from torchtitan_rl_ft.engines.capacity import device_problem, memory_problem
-from torchtitan_rl_ft.engines.duties import TAKES_VERSIONS, Duty
 from torchtitan_rl_ft.engines.groups import scaled_plans
 from torchtitan_rl_ft.engines.pool import EnginePool
+from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events.log import Kind
@@ -38,7 +38,7 @@ class Scaling:
 
     def __init__(self, pool: EnginePool, shared: Shared, file: Path) -> None:
         self._pool, self._shared, self._file = pool, shared, file
-        self._attempt = ""
+        self._job_id = ""
         self._scaled = False
 
     @property
@@ -46,12 +46,12 @@ class Scaling:
         """Slots that should serve the policy, parked and lent ones included."""
         return len(self._active())
 
-    def restore(self, attempt: str) -> None:
-        """Before the pool opens: use the slots that the job `attempt` last asked for."""
-        self._attempt = attempt
+    def restore(self, job_id: str) -> None:
+        """Before the pool opens: use the slots that the job `job_id` last asked for."""
+        self._job_id = job_id
         try:
             stored = json.loads(self._file.read_bytes())
-            if (stored["attempt"], stored["configured"]) == (attempt, self._configured):
+            if (stored["attempt"], stored["configured"]) == (job_id, self._configured):
                 self._pool.plan(scaled_plans(self._shared.rollout, stored["slots"]))
                 self._scaled = True
         except FileNotFoundError:
@@ -64,13 +64,13 @@ class Scaling:
         """Report the leavers among `ended`, the slots of an earlier role's rejected engines."""
         if self._scaled:
             for index in sorted(set(ended) - {s.index for s in self._pool.slots}):
-                self._tell("removed", f"engine-{index}")
+                self._report("removed", f"engine-{index}")
 
-    def reset(self, attempt: str) -> None:
-        """Return to the configured count if `attempt` is a new job. Raises OSError."""
-        if attempt == self._attempt:
+    def reset(self, job_id: str) -> None:
+        """Return to the configured count if `job_id` is a new job. Raises OSError."""
+        if job_id == self._job_id:
             return
-        self._attempt = attempt
+        self._job_id = job_id
         if self._scaled:
             change = self._configured - self.count
             self._apply(self._free_slots(change), self._leavers(-change))
@@ -83,17 +83,12 @@ class Scaling:
                 raise ScaleRefused(f"cannot scale from {previous} to {engines} engines: {problem}")
             self._apply(self._free_slots(engines - previous), self._leavers(previous - engines))
 
-    def save(self) -> None:
-        """Write the file again after somebody has removed it. Raises OSError."""
-        if self._scaled:
-            self._write([s.index for s in self._pool.members])
-
     @property
     def _configured(self) -> int:
         return policy_engines(engine_groups(self._shared.rollout))
 
     def _active(self) -> list[Slot]:
-        return [s for s in self._pool.members if s.plan.takes_versions and s.duty in TAKES_VERSIONS]
+        return [s for s in self._pool.members if s.plan.takes_versions and s.role in TAKES_VERSIONS]
 
     async def drained(self, timeout_s: float = math.inf) -> None:
         """Await this before a change: a leaver holds its number and devices until it exits.
@@ -105,7 +100,7 @@ class Scaling:
 
     def _layout_problem(self) -> str | None:
         rollout = self._shared.rollout
-        if any(s.duty is Duty.EXTERNAL for s in self._pool.slots):
+        if any(s.role is EngineRole.EXTERNAL for s in self._pool.slots):
             return "the job uses external engines (rollout.external_urls), which it does not manage"
         if sum(map(takes_versions, engine_groups(rollout))) > 1:
             return "several groups serve the policy; change rollout.groups and start a new job"
@@ -115,17 +110,17 @@ class Scaling:
 
     def _size_problem(self, engines: int) -> str | None:
         if (more := engines - self.count) > 0:
-            devices = self._shared.launcher.devices
+            devices = self._shared.commands.devices
             pids = [e.process.id.pid for e in self._pool.engines]
             return memory_problem(more, pids) or device_problem(
                 [d for slot in self._free_slots(more) for d in devices(slot)],
                 [d for slot in self._pool.slots for d in devices(slot.index)],
             )
         minimum = self._shared.rollout.min_engines
-        lent = sum(s.loan is not None for s in self._active())
+        lent = sum(s.lent is not None for s in self._active())
         if engines - lent < minimum:
-            loans = f", and slots lent to trainers ({lent}) do not count" if lent else ""
-            return f"rollout.min_engines is {minimum}{loans}"
+            note = f", and slots lent to trainers ({lent}) do not count" if lent else ""
+            return f"rollout.min_engines is {minimum}{note}"
         return None
 
     def _free_slots(self, n: int) -> list[int]:
@@ -134,21 +129,21 @@ class Scaling:
 
     def _leavers(self, n: int) -> list[Slot]:
         """Parked slots first, then those whose engine is not up, then the highest."""
-        slots = [s for s in self._active() if s.loan is None]
-        return sorted(slots, key=lambda s: (s.given_up is None, s.up, -s.index))[: max(0, n)]
+        slots = [s for s in self._active() if s.lent is None]
+        return sorted(slots, key=lambda s: (s.parked_reason is None, s.up, -s.index))[: max(0, n)]
 
     def _apply(self, added: Sequence[int], removed: Sequence[Slot]) -> None:
-        """Never yields, so no loan or promotion comes between the choice and its effect."""
+        """Never yields, so no lent or promotion comes between the choice and its effect."""
         self._write([*(s.index for s in self._pool.slots if s not in removed), *added])
         self._scaled = True
         for slot in removed:
-            self._pool.remove(slot, lambda name: self._tell("removed", name))
+            self._pool.remove(slot, lambda name: self._report("removed", name))
         for slot in [self._pool.add(index) for index in added]:
-            self._tell("added", slot.name)
+            self._report("added", slot.name)
 
-    def _tell(self, phase: str, name: str) -> None:
+    def _report(self, phase: str, name: str) -> None:
         self._shared.events.emit(Kind.SCALE, phase=phase, subject=name, count=self.count)
 
     def _write(self, slots: Sequence[int]) -> None:
-        stored = {"attempt": self._attempt, "configured": self._configured, "slots": sorted(slots)}
+        stored = {"attempt": self._job_id, "configured": self._configured, "slots": sorted(slots)}
         write_atomic(self._file, json.dumps(stored).encode())

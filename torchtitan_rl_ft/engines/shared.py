@@ -10,17 +10,19 @@ import aiohttp
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.deregistration import Deregistration
-from torchtitan_rl_ft.engines.duties import TAKES_VERSIONS, Boundary
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.groups import SlotPlan
-from torchtitan_rl_ft.engines.launch import Launcher
-from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.engines.launch import EngineCommands
 from torchtitan_rl_ft.engines.prober import Prober
 from torchtitan_rl_ft.engines.records import EngineRecords
+from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, RefillGate
 from torchtitan_rl_ft.engines.unit import Unit
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.launchers.base import ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.proof import Proof
 from torchtitan_rl_ft.weights.transports.base import Release
@@ -44,7 +46,7 @@ class Shared:
 
     folder: RunFolder
     events: EventSink
-    launcher: Launcher
+    commands: EngineCommands
     http: aiohttp.ClientSession
     installer: Callable[[int], Installer]
     """Slot -> what gives its engines versions, by the transport of its node."""
@@ -66,6 +68,7 @@ class Shared:
     """A version whose files cannot be installed any more, as the last engine to try has found."""
 
     parking: ParkingTimes = field(default_factory=ParkingTimes.of)
+    process_launcher: ProcessLauncher = field(default_factory=LocalLauncher)
     units: dict[int, Unit] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
 
@@ -85,23 +88,23 @@ class Shared:
         """The version that is required; 0 before the first publish."""
         return self.target.release.version if self.target is not None else 0
 
-    def boundary(self, plan: SlotPlan) -> Boundary:
+    def refill_gate(self, plan: SlotPlan) -> RefillGate:
         """For the replacement of an engine that is lost now. A frozen one waits for no version."""
         refill_start = self.rollout.refill_start if plan.takes_versions else "at_once"
-        return Boundary(refill_start, self.version)
+        return RefillGate(refill_start, self.version)
 
-    def may_start(self, boundary: Boundary) -> bool:
-        return not self.memory_lent and boundary.may_start(*self._standing(None))
+    def may_start(self, gate: RefillGate) -> bool:
+        return not self.memory_lent and gate.may_start(*self._refill_facts(None))
 
     def may_join(self, engine: Engine) -> bool:
         """Whether `engine` may take the required version and requests."""
         if self.memory_lent:
             return False
-        return engine.joins is None or engine.joins.may_join(*self._standing(engine))
+        return engine.joins is None or engine.joins.may_join(*self._refill_facts(engine))
 
-    def _standing(self, but: Engine | None) -> tuple[int, int, int]:
+    def _refill_facts(self, but: Engine | None) -> tuple[int, int, int]:
         others = sum(
-            e.live and e.duty in TAKES_VERSIONS and e.plan.takes_versions and e is not but
+            e.live and e.role in TAKES_VERSIONS and e.plan.takes_versions and e is not but
             for e in self.engines()
         )
         return self.version, others, self.rollout.min_engines

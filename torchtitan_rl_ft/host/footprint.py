@@ -87,3 +87,14 @@ def listening_ports() -> list[tuple[int | None, int]]:
         for c in psutil.net_connections("tcp")
         if c.status == psutil.CONN_LISTEN and c.laddr
     ]
+
+
+def listens(target: ProcessId, port: int) -> bool:
+    """Whether `target` listens on the TCP `port`. Also True without permission to check."""
+    try:
+        found = psutil.Process(target.pid).net_connections(kind="tcp")
+    except psutil.NoSuchProcess:
+        return False
+    except psutil.AccessDenied:
+        return True
+    return any(c.status == psutil.CONN_LISTEN and c.laddr[1] == port for c in found)

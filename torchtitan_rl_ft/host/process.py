@@ -1,5 +1,8 @@
-"""Processes of a run: started so that none outlives its parent, awaited without polling, ended
-as whole trees, and always named by pid and start time, so that a reused pid is never hit."""
+"""Start, await and kill processes on this host.
+
+A process is always identified by its pid and start time, so a reused pid is never signalled.
+This module uses only the standard library, because the session's reaper imports it.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-
-import psutil
+from typing import NamedTuple
 
 from torchtitan_rl_ft.host import held_start, parent_bound
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -23,17 +26,8 @@ _PR_SET_CHILD_SUBREAPER = 36
 _POLL_S = 0.05
 
 
-def adopt_orphans() -> None:
-    """Make this process the parent of descendants whose own parent has died, so that
-    `descendants` misses none. Raises OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")
-
-
 def describe(returncode: int | None) -> str:
-    """`returncode` as `subprocess` reports it (negative: a signal; None: not our child, nobody
-    told us), in words."""
+    """Put a return code into words. It is negative for a signal, and None if it is unknown."""
     if returncode is None:
         return "ended, exit code unknown (it was adopted)"
     if returncode >= 0:
@@ -44,13 +38,11 @@ def describe(returncode: int | None) -> str:
         return f"killed by signal {-returncode}"
 
 
-def bound_to_parent(command: Sequence[str]) -> list[str]:
-    """`command`, wrapped so that the kernel kills it when the thread that starts it ends."""
-    return [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()), *command]
+# Starting -----------------------------------------------------------------------------------
 
 
 class Child:
-    """A process that this one started, in a session of its own."""
+    """A child process that leads its own Unix session."""
 
     def __init__(self, popen: subprocess.Popen[bytes], log: Path) -> None:
         self._popen = popen
@@ -64,16 +56,15 @@ class Child:
 
     @property
     def returncode(self) -> int | None:
-        """As `subprocess` gives it; None while it runs."""
+        """The return code as `subprocess` reports it, or None while the process runs."""
         return self._popen.poll()
 
     async def wait(self) -> int:
-        """The return code, at once when the process ends: its pidfd becomes readable."""
         if self._popen.poll() is None:
             await wait_gone(self.id)
         return self._popen.wait()
 
-    def release(self) -> None:
+    def resume(self) -> None:
         """Let a process that was started `held` run its program."""
         if self._popen.stdin is not None:
             with self._popen.stdin as pipe, contextlib.suppress(BrokenPipeError):
@@ -81,79 +72,18 @@ class Child:
             self._popen.stdin = None
 
     def send(self, signum: signal.Signals) -> None:
-        """Signal the process itself; nothing when it has ended."""
+        """Signal the process, unless it has exited."""
         self._popen.send_signal(signum)
 
     def end(self) -> int:
-        """Kill the process itself and return its return code, in a caller without an event loop."""
+        """Kill the process and block until it has exited. Returns its return code."""
         self._popen.kill()
         return self._popen.wait()
 
 
-class Adopted:
-    """A living process that another one started, named by what was recorded of it. Its exit is
-    noticed like a child's, its return code is not to be had."""
-
-    returncode: None = None
-
-    def __init__(self, target: ProcessId, log: Path) -> None:
-        self.id, self.log = target, log
-        age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - target.start_time
-        self.started_mono_s = time.monotonic() - age_s
-
-    @property
-    def pid(self) -> int:
-        return self.id.pid
-
-    async def wait(self) -> None:
-        await wait_gone(self.id)
-
-
-async def wait_gone(target: ProcessId) -> int | None:
-    """Until a process, which need not be a child, has ended. No polling. Returns its return code
-    when that can be told: not of a process whose parent was faster, or of another user."""
-    try:
-        fd = os.pidfd_open(target.pid)
-    except ProcessLookupError:
-        return None
-    loop = asyncio.get_running_loop()
-    gone = loop.create_future()
-    loop.add_reader(fd, lambda: gone.done() or gone.set_result(None))
-    try:
-        if target.alive():  # else: the pid was someone else's already
-            await gone
-            return zombie_returncode(target.pid)
-        return None
-    finally:
-        loop.remove_reader(fd)
-        os.close(fd)
-
-
-def scheduled(target: ProcessId) -> tuple[float, int] | None:
-    """Seconds that the main thread of a process has been on a CPU or waited for one, and how often
-    it got one. None when it is gone or the kernel does not tell (/proc/<pid>/schedstat).
-
-    A process at work beside many others, or stopped now and then, grows both; one that is stopped,
-    hung or idle neither."""
-    try:
-        on_ns, waited_ns, runs = Path(f"/proc/{target.pid}/schedstat").read_text().split()
-    except (OSError, ValueError):
-        return None
-    if not target.alive():
-        return None
-    return (int(on_ns) + int(waited_ns)) / 1e9, int(runs)
-
-
-def zombie_returncode(pid: int) -> int | None:
-    """How a process ended that its parent has not collected yet: proc(5), `exit_code` in
-    /proc/<pid>/stat. The kernel shows 0 when we may not know, so 0 counts as unknown."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return None
-    fields = stat[stat.rindex(")") + 2 :].split()
-    status = int(fields[49])
-    return os.waitstatus_to_exitcode(status) if fields[0] == "Z" and status else None
+def bound_to_parent(command: Sequence[str]) -> list[str]:
+    """Wrap `command` so that the kernel kills it when the thread that starts it exits."""
+    return [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()), *command]
 
 
 def spawn(
@@ -164,11 +94,11 @@ def spawn(
     outlives_parent: bool = False,
     held: bool = False,
 ) -> Child:
-    """Start `argv` in a session of its own with stdout and stderr appended to `log`.
+    """Start `argv` in a new Unix session, and append its stdout and stderr to `log`.
 
-    Unless `outlives_parent`, the kernel kills it when this process dies, whatever the way; call
-    it from the main thread then (see parent_bound.py). `held`: the program runs only after
-    `Child.release` (see held_start.py). Raises OSError.
+    Unless `outlives_parent` is set, the kernel kills the child when this process dies, and the
+    caller must be the main thread (see parent_bound.py). With `held`, the program runs only after
+    `Child.resume` (see held_start.py). Raises OSError.
     """
     command = list(argv)
     if held:
@@ -189,52 +119,130 @@ def spawn(
     return Child(popen, log)
 
 
-def descendants(root: ProcessId | None = None) -> list[ProcessId]:
-    """All living processes below `root` (this process when None), without `root` itself."""
-    root = root or ProcessId.current()
-    if not root.alive():
-        return []
-    found = []
-    with contextlib.suppress(psutil.NoSuchProcess):
-        for process in psutil.Process(root.pid).children(recursive=True):
-            with contextlib.suppress(ProcessLookupError):
-                if (child := ProcessId.of(process.pid)).alive():
-                    found.append(child)
-    return found
+def adopt_orphans() -> None:
+    """Become the parent of orphaned descendants, so that `descendants` finds them. Raises
+    OSError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")
 
 
-def listens(target: ProcessId, port: int) -> bool:
-    """Whether it listens at TCP `port`; also True when nobody may look."""
+def reap_adopted(awaited: Collection[int]) -> None:
+    """Reap zombie children, except the pids in `awaited`, whose exit codes are still needed."""
+    for entry in _process_table():
+        if entry.parent == os.getpid() and entry.zombie and entry.pid not in awaited:
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(entry.pid, os.WNOHANG)
+
+
+# Observing ----------------------------------------------------------------------------------
+
+
+async def wait_gone(target: ProcessId) -> int | None:
+    """Wait on a pidfd until `target` exits. It need not be a child.
+
+    Returns its return code, or None if its parent reaped it first or another user owns it.
+    """
     try:
-        found = psutil.Process(target.pid).net_connections(kind="tcp")
-    except psutil.NoSuchProcess:
-        return False
-    except psutil.AccessDenied:
-        return True
-    return any(c.status == psutil.CONN_LISTEN and c.laddr[1] == port for c in found)
+        fd = os.pidfd_open(target.pid)
+    except ProcessLookupError:
+        return None
+    loop = asyncio.get_running_loop()
+    gone = loop.create_future()
+    loop.add_reader(fd, lambda: gone.done() or gone.set_result(None))
+    try:
+        if target.alive():  # otherwise the pid may already belong to another process
+            await gone
+            return _zombie_returncode(target.pid)
+        return None
+    finally:
+        loop.remove_reader(fd)
+        os.close(fd)
 
 
-def session_members(leader_pid: int) -> list[ProcessId]:
-    """Living processes of the session that process `leader_pid` led; it may have ended."""
-    found = []
-    for pid in psutil.pids():
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            if os.getsid(pid) == leader_pid and (member := ProcessId.of(pid)).alive():
-                found.append(member)
-    return found
+def scheduled(target: ProcessId) -> tuple[float, int] | None:
+    """The seconds that the main thread has run or waited for a CPU, and how often it has run.
+
+    Both grow while the process works, however busy the host is. Neither grows while it is
+    stopped, hung or idle. Returns None if the process is gone or the kernel has no schedstat.
+    """
+    try:
+        on_ns, waited_ns, runs = Path(f"/proc/{target.pid}/schedstat").read_text().split()
+    except (OSError, ValueError):
+        return None
+    if not target.alive():
+        return None
+    return (int(on_ns) + int(waited_ns)) / 1e9, int(runs)
 
 
-def reap_adopted(own: Iterable[int]) -> None:
-    """Collect zombies that were adopted, leaving alone the pids in `own`, which have a waiter."""
-    known = set(own)
-    for process in psutil.Process().children():
-        with contextlib.suppress(psutil.NoSuchProcess, ChildProcessError):
-            if process.pid not in known and process.status() == psutil.STATUS_ZOMBIE:
-                os.waitpid(process.pid, os.WNOHANG)
+def descendants(root: ProcessId | None = None) -> list[ProcessId]:
+    """The living descendants of `root`, which defaults to this process. Parents come first."""
+    return _descendants([root or ProcessId.current()])
+
+
+def _descendants(roots: Iterable[ProcessId]) -> list[ProcessId]:
+    children: dict[int, list[int]] = defaultdict(list)
+    for entry in _process_table():
+        children[entry.parent].append(entry.pid)
+    found: list[int] = []
+    generation = [root.pid for root in roots if root.alive()]
+    while generation := [child for pid in generation for child in children.pop(pid, ())]:
+        found += generation
+    return _living(found)
+
+
+def _session_members(leaders: Iterable[ProcessId]) -> list[ProcessId]:
+    """The living members of the Unix sessions of `leaders`, which may have exited."""
+    # The kernel reuses a pid only after the session with that id has become empty.
+    sessions = {p.pid for p in leaders if _identify(p.pid) in (None, p)}
+    return _living(entry.pid for entry in _process_table() if entry.session in sessions)
+
+
+class _Entry(NamedTuple):
+    pid: int
+    parent: int
+    session: int
+    zombie: bool
+
+
+def _process_table() -> Iterator[_Entry]:
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        if fields := _stat(pid):
+            yield _Entry(pid, int(fields[1]), int(fields[3]), fields[0] == b"Z")
+
+
+def _stat(pid: int) -> list[bytes]:
+    """The fields of /proc/<pid>/stat that follow the name (see proc(5)); empty if it is gone."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            return file.read().rpartition(b")")[2].split()
+    except OSError:
+        return []
+
+
+def _zombie_returncode(pid: int) -> int | None:
+    """The kernel shows status 0 to a reader without permission, so 0 counts as unknown."""
+    fields = _stat(pid)
+    status = int(fields[49]) if fields and fields[0] == b"Z" else 0
+    return os.waitstatus_to_exitcode(status) if status else None
+
+
+def _identify(pid: int) -> ProcessId | None:
+    try:
+        return ProcessId.of(pid)
+    except ProcessLookupError:
+        return None
+
+
+def _living(pids: Iterable[int]) -> list[ProcessId]:
+    return [p for p in map(_identify, pids) if p is not None and p.alive()]
+
+
+# Killing ------------------------------------------------------------------------------------
 
 
 def kill(target: ProcessId, signum: signal.Signals = signal.SIGKILL) -> bool:
-    """Signal exactly this process. False when it is gone already."""
+    """Signal this one process. Returns False if it is already gone."""
     if not target.alive():
         return False
     try:
@@ -244,25 +252,28 @@ def kill(target: ProcessId, signum: signal.Signals = signal.SIGKILL) -> bool:
     return True
 
 
-async def kill_alone_until_gone(target: ProcessId, timeout_s: float) -> bool:
-    """SIGKILL this process and nothing below it. False when it is there after `timeout_s`."""
-    kill(target)
+async def stop_alone(
+    target: ProcessId, timeout_s: float, signum: signal.Signals = signal.SIGKILL
+) -> None:
+    """Signal `target` but not its descendants, and wait up to `timeout_s` for its exit."""
+    kill(target, signum)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await wait_gone(target)
-    return not target.alive()
 
 
 def freeze(roots: Iterable[ProcessId]) -> set[ProcessId]:
-    """Stop `roots` and all below them; returns them all. A stopped process forks no more, so
-    nothing escapes between this list and the kill that follows."""
+    """Send SIGSTOP to `roots` and their descendants, and return them all.
+
+    A stopped process cannot fork, so the result is complete.
+    """
     frozen: set[ProcessId] = set()
     fresh = {p for p in roots if p.alive()}
     while fresh:
         for target in fresh:
             kill(target, signal.SIGSTOP)
         frozen |= fresh
-        fresh = {p for target in frozen for p in descendants(target)} - frozen
+        fresh = set(_descendants(frozen)) - frozen
     return frozen
 
 
@@ -274,9 +285,8 @@ def _freeze_and_kill(roots: Iterable[ProcessId]) -> set[ProcessId]:
 
 
 async def kill_until_gone(targets: Iterable[ProcessId], deadline_mono_s: float) -> list[ProcessId]:
-    """SIGKILL `targets` and all below them; returns those alive at the deadline."""
-    # In a thread: it looks through /proc many times. Both there: a caller that is cancelled leaves
-    # nothing stopped and alive.
+    """Kill `targets` and their descendants. Returns those still alive at the deadline."""
+    # Both steps share one thread call, so that a cancelled caller leaves no process stopped.
     known = await asyncio.to_thread(_freeze_and_kill, list(targets))
     while True:
         known = {p for p in known if p.alive()}
@@ -285,3 +295,16 @@ async def kill_until_gone(targets: Iterable[ProcessId], deadline_mono_s: float) 
         for target in known:
             kill(target)
         await asyncio.sleep(_POLL_S)
+
+
+async def kill_sessions(
+    leaders: Collection[ProcessId], deadline_mono_s: float, others: Iterable[ProcessId] = ()
+) -> list[ProcessId]:
+    """Like `kill_until_gone` for `leaders` and `others`, but also kill the Unix sessions of
+    `leaders`: an orphan is no longer a descendant, but it stays in its session."""
+    left = {*leaders, *others, *await asyncio.to_thread(_session_members, leaders)}
+    while left := {p for p in left if p.alive()}:
+        if survivors := await kill_until_gone(left, deadline_mono_s):
+            return survivors
+        left = set(await asyncio.to_thread(_session_members, leaders))
+    return []

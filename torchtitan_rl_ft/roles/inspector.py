@@ -29,7 +29,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
 from torchtitan_rl_ft.reports.otel import export_events
-from torchtitan_rl_ft.roles.watcher import Lessons, job_limits
+from torchtitan_rl_ft.roles.hang_detector import LearnedLimits, job_limits
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.trainer.watch import STACKS_SIGNAL
@@ -85,7 +85,7 @@ def routes(resolved: Resolved) -> list[web.RouteDef]:
     folder = resolved.run_folder
 
     async def phases(request: web.Request) -> web.StreamResponse:
-        return web.json_response({"ranks": await asyncio.to_thread(tell_phases, resolved)})
+        return web.json_response({"ranks": await asyncio.to_thread(phases_of, resolved)})
 
     async def stacks(request: web.Request) -> web.StreamResponse:
         record = _rank(folder, request.query.get("rank", ""))
@@ -113,11 +113,11 @@ def rank_name(record: PhaseRecord) -> str:
     return f"{record.name}.{record.rank}" if record.rank else record.name
 
 
-def tell_phases(resolved: Resolved) -> list[dict[str, Any]]:
+def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     """Of all watched processes of this host."""
     limits = job_limits(resolved)
     if resolved.sections.recovery.calc_ft_timeouts:
-        limits = dataclasses.replace(limits, learned_s=Lessons.of(resolved).limits_s())
+        limits = dataclasses.replace(limits, learned_s=LearnedLimits.of(resolved).limits_s())
     found = []
     for record in records(resolved.run_folder.phases):
         limit_s, origin = limits.of(record.key)

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.roles import transport
 from torchtitan_rl_ft.roles.session import SERVING, Session
 from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
-from torchtitan_rl_ft.supervisor.lifecycle import Duty
+from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
@@ -151,23 +151,23 @@ def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     """The roles that `torchtitan run` keeps up, each as its own command."""
     trainers = [trainer_spec(folder, g) for g in range(sections.fault_tolerance.replica_groups)]
     mode = debug_mode(sections.rollout)
-    specs = [_spec(folder, "rollout", "rollout", Duty.DRIVER)]
+    specs = [_spec(folder, "rollout", "rollout", RoleKind.DRIVER)]
     if mode is not DebugMode.TRAIN_ONLY:
-        specs.insert(0, _spec(folder, "serving", "serving", Duty.SERVICE))
+        specs.insert(0, _spec(folder, "serving", "serving", RoleKind.SERVICE))
     if mode is not DebugMode.ROLLOUT_ONLY:
         specs += [*trainers, *_standby_specs(sections.recovery, folder)]
         if sections.fault_tolerance.enable:
-            specs.insert(0, _spec(folder, "lighthouse", "lighthouse", Duty.SERVICE))
+            specs.insert(0, _spec(folder, "lighthouse", "lighthouse", RoleKind.SERVICE))
     if sections.recovery.run_workload_inspector_server:
-        specs.append(_spec(folder, "inspector", "inspector", Duty.HELPER))
+        specs.append(_spec(folder, "inspector", "inspector", RoleKind.HELPER))
     if sections.chaos.enable:
-        specs.append(_spec(folder, "chaos", "chaos", Duty.SERVICE))
+        specs.append(_spec(folder, "chaos", "chaos", RoleKind.SERVICE))
     return specs
 
 
 def trainer_spec(folder: RunFolder, replica_id: int) -> RoleSpec:
     keys: list[str | int] = ["--fault_tolerance.replica_id", replica_id]
-    return _spec(folder, f"trainer-{replica_id}", "trainer", Duty.WORKER, keys)
+    return _spec(folder, f"trainer-{replica_id}", "trainer", RoleKind.WORKER, keys)
 
 
 def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpec]:
@@ -178,7 +178,7 @@ def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpe
     form, count = ("built", recovery.standby_groups) if spare else ("imported", 1)
     return [
         replace(
-            _spec(folder, f"standby-{n}", "trainer", Duty.STANDBY),
+            _spec(folder, f"standby-{n}", "trainer", RoleKind.STANDBY),
             env={STANDBY_ENV: f"standby-{n}:{form}"},
         )
         for n in range(count)
@@ -186,11 +186,15 @@ def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpe
 
 
 def _spec(
-    folder: RunFolder, name: str, role: str, duty: Duty, overrides: list[str | int] | None = None
+    folder: RunFolder,
+    name: str,
+    role: str,
+    kind: RoleKind,
+    overrides: list[str | int] | None = None,
 ) -> RoleSpec:
     command = [sys.executable, "-m", "torchtitan_rl_ft", "run", "--role", role]
     command += ["--run-folder", str(folder.path), *map(str, overrides or [])]
-    return RoleSpec(name, duty, tuple(command))
+    return RoleSpec(name, kind, tuple(command))
 
 
 def role_env(

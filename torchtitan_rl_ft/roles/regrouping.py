@@ -16,6 +16,7 @@ from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import phase_file, process, regroup
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.escalation import Rung, fault_of_exit, retry_at
+from torchtitan_rl_ft.supervisor.launchers.base import Process
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 JOIN_TIMEOUT_S = 30.0
@@ -48,10 +49,10 @@ def decide(
         return False, frozenset()
     late = set(ranks) - waiting - dead
     # One that is still coming up holds nothing, and waits for one that is gone.
-    hopeless = {rank for rank in late if dead and ranks[rank].phase == "starting"}
+    to_kill = {rank for rank in late if dead and ranks[rank].phase == "starting"}
     if waited_s > JOIN_TIMEOUT_S:
-        hopeless = late
-    return not late, frozenset(hopeless)
+        to_kill = late
+    return not late, frozenset(to_kill)
 
 
 @dataclass
@@ -85,35 +86,32 @@ class Regrouping:
             )
             return False
         self._attempt += 1
+        self._report_restart(rank, process.describe(returncode))
+        return True
+
+    def _report_restart(self, rank: int, cause: str) -> None:
         self.events.emit(
             Kind.RESTART,
             phase=Rung.ROLE,
-            cause=process.describe(returncode),
+            cause=cause,
             subject=f"{self.name}.{rank}",
             attempt=self._attempt,
-            delay_s=0.0,  # the others wait for it
+            delay_s=0.0,  # no back-off, because the other ranks are waiting
         )
-        return True
 
-    def next_env(self, ranks: Mapping[int, process.Child]) -> dict[str, str] | None:
+    def next_env(self, ranks: Mapping[int, Process]) -> dict[str, str] | None:
         """What the environment of ranks that are to be started says, when the next generation
         begins now. Raises OSError."""
         now_s = time.monotonic()
         states = {rank: self._state(child) for rank, child in ranks.items()}
-        go, hopeless = decide(states, self.generation, now_s - (self._since_s or now_s))
-        for rank in hopeless - self._killed:
+        go, to_kill = decide(states, self.generation, now_s - (self._since_s or now_s))
+        for rank in to_kill - self._killed:
             self._killed.add(rank)
-            self.events.emit(
-                Kind.RESTART,
-                phase=Rung.ROLE,
-                cause=f"did not come to generation {self.generation + 1}: {states[rank].phase}",
-                subject=f"{self.name}.{rank}",
-                attempt=self._attempt,
-                delay_s=0.0,
-            )
-            process.kill(ranks[rank].id, signal.SIGKILL)
+            phase = states[rank].phase
+            self._report_restart(rank, f"did not come to generation {self.generation + 1}: {phase}")
+            ranks[rank].signal(signal.SIGKILL)
         if not go:
-            begun = hopeless or any(
+            begun = to_kill or any(
                 not s.alive or s.phase == regroup.RESTARTING for s in states.values()
             )
             self._since_s = (self._since_s or now_s) if begun else None
@@ -128,10 +126,10 @@ class Regrouping:
             regroup.GENERATION_ENV: str(found.generation),
         }
 
-    def _state(self, child: process.Child) -> RankState:
+    def _state(self, child: Process) -> RankState:
         if child.returncode is not None:
             return RankState(alive=False)
-        record = phase_file.read(phase_file.path_of(self.folder.phases, child.pid))
+        record = phase_file.read(phase_file.path_of(self.folder.phases, child.id.pid))
         if record is None or record.start_time != child.id.start_time:
             return RankState(alive=True, phase="starting", generation=self.generation)
         return RankState(True, record.phase, record.generation)

@@ -20,9 +20,9 @@ from torchtitan_rl_ft.roles.job import trainer_spec
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import write_atomic
-from torchtitan_rl_ft.supervisor.keeper import RoleKeeper
+from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
+from torchtitan_rl_ft.supervisor.role import Role
 from torchtitan_rl_ft.supervisor.role_spec import replica_id
-from torchtitan_rl_ft.supervisor.supervised import Role
 
 logger = logging.getLogger(__name__)
 
@@ -49,8 +49,8 @@ def why_refused(job: Resolved, groups: int) -> str | None:
 
 
 class Scaler:
-    def __init__(self, job: Resolved, keeper: RoleKeeper, token: str) -> None:
-        self._job, self._keeper, self._token = job, keeper, token
+    def __init__(self, job: Resolved, supervisor: JobSupervisor, token: str) -> None:
+        self._job, self._supervisor, self._token = job, supervisor, token
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
@@ -70,7 +70,7 @@ class Scaler:
         groups, engines = body.get("replica_groups"), body.get("engines")
         if any(n is not None and type(n) is not int for n in (groups, engines)):
             raise server.RequestError(400, "replica_groups and engines must be integers")
-        if self._keeper.ending:
+        if self._supervisor.job.ending:
             raise server.RequestError(409, "the job is ending")
         if groups is not None and (why := why_refused(self._job, groups)):
             raise server.RequestError(400, f"cannot scale to {groups} replica groups: {why}")
@@ -80,9 +80,9 @@ class Scaler:
         if groups is not None:
             changes["replica_groups"] = [len(self._groups()), groups]
             self._scale_groups(groups)
-        retried = self._keeper.retry_parked()
+        retried = self._supervisor.retry_parked()
         if engines is None:
-            self._keeper.start_task(self._try("serving", "/v1/scale", {"engines": None}))
+            self._supervisor.start_task(self._try("serving", "/v1/scale", {"engines": None}))
         return web.json_response({"changes": changes, "retried": retried})
 
     async def _scale_engines(self, count: int) -> int:
@@ -96,19 +96,21 @@ class Scaler:
             raise server.RequestError(503, f"{e}: try again when the serving role is up") from e
 
     def _groups(self) -> list[Role]:
-        return [w for w in self._keeper.workers if not (w.leaving or w.gone.is_set())]
+        return [w for w in self._supervisor.job.workers if not (w.leaving or w.gone.is_set())]
 
     def _scale_groups(self, count: int) -> None:
         """Parked groups leave first, then the highest ids. New groups take the lowest free ids."""
         groups = sorted(self._groups(), key=lambda w: (w.policy.parked, replica_id(w.name)))
         for role in groups[count:]:
             role.leaving = True
-            role.policy.retry_now()  # so that its keeper sees that it is not wanted
-            self._keeper.start_task(self._remove(role))
-        used = {replica_id(w.name) for w in self._keeper.workers if w in groups or w.leaving}
+            role.policy.retry_now()  # wake it, so that it sees that it must leave
+            self._supervisor.start_task(self._remove(role))
+        used = {
+            replica_id(w.name) for w in self._supervisor.job.workers if w in groups or w.leaving
+        }
         free = (n for n in itertools.count() if n not in used)
         for _ in range(len(groups), count):
-            role = self._keeper.add(trainer_spec(self._job.run_folder, next(free)))
+            role = self._supervisor.add(trainer_spec(self._job.run_folder, next(free)))
             role.emit(Kind.SCALE, phase="added", count=count)
 
     async def _remove(self, role: Role) -> None:
@@ -120,9 +122,8 @@ class Scaler:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_AGAIN_S):
                     await role.gone.wait()
-        self._keeper.forget(role)
-        if role.policy.parked:
-            role.emit(Kind.PARK, phase="removed")
+        del self._supervisor.job.roles[role.name]
+        role.unpark("removed")
         role.emit(Kind.SCALE, phase="removed", count=len(self._groups()))
 
     async def _try(self, role: str, path: str, body: dict[str, Any]) -> None:

@@ -10,7 +10,6 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -19,25 +18,23 @@ from torchtitan_rl_ft.config.groups import engine_groups
 from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.session_identity import identify
-from torchtitan_rl_ft.engines.kept_child import ChildFailed
 from torchtitan_rl_ft.engines.launch import (
-    SGLangLauncher,
+    SGLangCommands,
     check_model_folder,
     has_accelerator,
     interpreter_problem,
 )
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.profiles import EngineProfiles
 from torchtitan_rl_ft.engines.records import RecordsCorrupt
-from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.loop_beats import beating
+from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.session import claim_of
 from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, TOKEN_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
 from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
 from torchtitan_rl_ft.serving.policy.relays import RelaySetup, RelaysFailed
@@ -45,8 +42,8 @@ from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
 from torchtitan_rl_ft.serving.profile_routes import ProfileRoutes
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
-from torchtitan_rl_ft.serving.session import reaper as warden_file
 from torchtitan_rl_ft.serving.session.ownership import Claim, NotOwner, Ownership
+from torchtitan_rl_ft.serving.session.reaper_process import ReaperProcess
 from torchtitan_rl_ft.serving.session.routes import SessionRoutes
 from torchtitan_rl_ft.session_folder import (
     Owner,
@@ -56,7 +53,8 @@ from torchtitan_rl_ft.session_folder import (
     SessionUnreadable,
 )
 from torchtitan_rl_ft.supervisor import fatal
-from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
+from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 from torchtitan_rl_ft.weights.holder.settings import run_memory
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
@@ -65,9 +63,7 @@ if TYPE_CHECKING:
 
 NAME = "serving"
 
-WARDEN_ENDS_S = 15.0
-WARDEN_PAUSE_S = 1.0
-WARDEN_LIMITS = RestartLimits(max_restarts=3, window_s=60.0, backoff_s=2.0, parked_retry_s=7.5)
+REAPER_WAIT_S = 15.0
 GRACE_S = 0.2
 
 SESSION_ERRORS = (NotOwner, SessionBusy, SessionUnreadable)
@@ -79,8 +75,8 @@ def main(resolved: Resolved) -> int:
     code."""
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
-    launcher = SGLangLauncher(sections.rollout, model_path, folder, on_cpu=not has_accelerator())
-    problem = _problem(sections.rollout, launcher)
+    commands = SGLangCommands(sections.rollout, model_path, folder, on_cpu=not has_accelerator())
+    problem = _problem(sections.rollout, commands)
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
         return ExitCode.CONFIG
@@ -88,10 +84,10 @@ def main(resolved: Resolved) -> int:
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())
     try:
-        return asyncio.run(_serve(resolved, launcher, events))
+        return asyncio.run(_serve(resolved, commands, events))
     except (
         PoolFailed,
-        ChildFailed,
+        SidecarFailed,
         VersionsCorrupt,
         RecordsCorrupt,
         *SESSION_ERRORS,
@@ -100,26 +96,26 @@ def main(resolved: Resolved) -> int:
         events.emit(Kind.FAULT, cause=str(e), subject=NAME)
         print(f"torchtitan: error: serving: {e}", file=sys.stderr)
         # A new serving role would start the same engines the same way.
-        in_vain = (
+        permanent = (
             isinstance(e, SESSION_ERRORS)
             or (isinstance(e, PoolFailed) and e.never_up)
-            or (isinstance(e, ChildFailed) and e.in_vain)
+            or (isinstance(e, SidecarFailed) and e.permanent)
         )
-        return ExitCode.CONFIG if in_vain else ExitCode.FAILED
+        return ExitCode.CONFIG if permanent else ExitCode.FAILED
     finally:
         events.close()
 
 
-def _problem(rollout: RolloutSection, launcher: SGLangLauncher) -> str | None:
+def _problem(rollout: RolloutSection, commands: SGLangCommands) -> str | None:
     """Why serving cannot start with this configuration, or None."""
     for group in engine_groups(rollout):
-        if (problem := check_model_folder(launcher.model_path(group))) is not None:
+        if (problem := check_model_folder(commands.model_path(group))) is not None:
             return f"group {group.name}: {problem}" if rollout.groups else problem
     return interpreter_problem(rollout, os.environ)
 
 
-async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog) -> int:
-    """Raises PoolFailed, ChildFailed, VersionsCorrupt, RecordsCorrupt, NotOwner,
+async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog) -> int:
+    """Raises PoolFailed, SidecarFailed, VersionsCorrupt, RecordsCorrupt, NotOwner,
     SessionBusy, SessionUnreadable, OSError."""
     sections, folder = resolved.sections, resolved.run_folder
     stop = asyncio.Event()
@@ -142,7 +138,7 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
             sections.rollout,
             folder,
             events,
-            launcher,
+            commands,
             http,
             DiskTransport(),
             engines_file=session.engines,
@@ -157,19 +153,11 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
         service.continue_above(RunFolder(earlier))
         session.write_token(folder.token())
         hold_memory(setup, session)
-        await guard(ownership)
+        reaper = ReaperProcess(ownership, events)
+        await reaper.open()
         stack.push_async_callback(service.close)
         await service.open(ownership.attempt)
         ownership.on_handover = service.lending.reclaim
-
-        async def restore() -> None:
-            if session.record_file.exists():
-                return
-            stack.enter_context(session.serving_lock())  # the one that is held has no name now
-            session.write_token(folder.token())
-            hold_memory(setup, session)
-            await service.save_records()
-            await ownership.save()
 
         async def serve(claim: Claim) -> None:
             run = RunFolder(claim.owner.run_folder)
@@ -206,9 +194,7 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
         stack.callback(lambda: RunFolder(ownership.record.run_folder).unregister(NAME))
         events.emit(Kind.READY, url=url)
         service.open_relays(url)
-        if reason := await _until_stopped(
-            service, ownership, stop, keep_guarded(ownership, restore, events)
-        ):
+        if reason := await _until_stopped(service, ownership, reaper, stop):
             events.emit(Kind.SESSION, phase="expire", cause=reason, session=session.id)
             stop.set()
     return ExitCode.DONE
@@ -217,7 +203,7 @@ async def _serve(resolved: Resolved, launcher: SGLangLauncher, events: EventLog)
 async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> None:
     """Hold the session while `stack` is open. The warden may be ending what an earlier role has
     left: that is waited for. Raises SessionBusy, SessionUnreadable."""
-    end = time.monotonic() + WARDEN_ENDS_S
+    end = time.monotonic() + REAPER_WAIT_S
     while True:
         try:
             stack.enter_context(session.serving_lock())
@@ -271,68 +257,21 @@ def _this_process(folder: RunFolder) -> ServingAt:
     return ServingAt(me.pid, me.start_time, socket.gethostname(), "", str(log))
 
 
-async def guard(ownership: Ownership) -> None:
-    """Have a warden: it ends the engines after the retention when this role cannot."""
-    warden = ownership.record.warden
-    if warden is not None and warden.alive():
-        return
-    folder = ownership.folder
-    command = [sys.executable, "-I", "-S", warden_file.__file__, str(folder.path)]
-    env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
-    child = process.spawn(command, log=folder.path / "warden.log", env=env, outlives_parent=True)
-    await ownership.guarded_by(child.id)
-
-
-async def keep_guarded(
-    ownership: Ownership, restore: Callable[[], Awaitable[None]], events: EventSink
-) -> None:
-    """Start another warden when it has died: at most one a second, after those that die young
-    one a minute. It ends when somebody has removed the session's folder: `restore` has that
-    written again, so that the engines are not forgotten."""
-    policy, said = RestartPolicy(WARDEN_LIMITS), ""
-    while True:
-        began_s = time.monotonic()
-        if (warden := ownership.record.warden) is not None:
-            await process.wait_gone(warden)
-        if time.monotonic() - began_s > WARDEN_LIMITS.window_s:
-            policy.recovered()
-        await asyncio.sleep(policy.failed(time.monotonic()).delay_s or WARDEN_PAUSE_S)
-        cause = "the session's warden has died: another one is started"
-        try:
-            await restore()
-            await guard(ownership)
-        except OSError as e:  # a full disk: the engines serve on
-            cause = f"the session's warden has died, and no other can be started: {e}"
-        if cause != said:
-            events.emit(Kind.WARN, cause=cause)
-        said = cause
-
-
 async def _until_stopped(
-    service: ServingService,
-    ownership: Ownership,
-    stop: asyncio.Event,
-    guarding: Coroutine[None, None, None],
+    service: ServingService, ownership: Ownership, reaper: ReaperProcess, stop: asyncio.Event
 ) -> str | None:
-    """Returns why the retention is over, or None when the role was told to stop. Raises
-    PoolFailed, ChildFailed, and whatever broke the service's own code."""
-    stopped = asyncio.create_task(stop.wait())
-    failed = asyncio.create_task(service.run_until_failed())
-    over = asyncio.create_task(ownership.watch())
-    guarded = asyncio.create_task(guarding)
+    """Return why the session has expired, or None if the role was told to stop.
+
+    Raises PoolFailed, SidecarFailed, OSError, and any internal error of the service.
+    """
     try:
-        await asyncio.wait({stopped, failed, over, guarded}, return_when=asyncio.FIRST_COMPLETED)
-        if failed.done():
-            failed.result()
-        if guarded.done():
-            guarded.result()
-        return over.result() if over.done() else None
+        result = await race(
+            service.run_until_failed(), reaper.run(), ownership.watch(), stop.wait()
+        )
+        return result if isinstance(result, str) else None
     except (PoolFailed, RelaysFailed) as e:
         # A restarted role would have new budgets, and the job would never end.
         never_up = isinstance(e, PoolFailed) and e.never_up
         if (owner := ownership.record.owner) is not None and not never_up:
             fatal.declare(RunFolder(owner.run_folder), ExitCode.FAILED, f"serving: {e}")
         raise
-    finally:
-        for task in (stopped, failed, over, guarded):
-            task.cancel()

@@ -7,7 +7,6 @@ import contextlib
 import secrets
 import signal
 import time
-from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.session_identity import frozen, identify
 from torchtitan_rl_ft.engines.health_times import HealthTimes
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.engines.process import end_recorded
 from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -31,6 +29,7 @@ from torchtitan_rl_ft.session_folder import (
     SessionRecord,
     SessionUnreadable,
 )
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers
 
@@ -44,8 +43,6 @@ KILL_TIMEOUT_S = 5.0
 
 STOP_SHARE = 0.5
 """Share of the time for a disposal that serving gets to end its engines by itself."""
-
-_POLL_S = 0.05
 
 _NEVER_KEPT = (ExitCode.DONE, ExitCode.CONFIG, ExitCode.NUMERIC)
 
@@ -164,7 +161,7 @@ class Session:
         except RoleRefused as e:
             raise ConfigError(str(e)) from None
         except RoleUnreachable:
-            asyncio.run(process.kill_alone_until_gone(serving.id, KILL_TIMEOUT_S))
+            asyncio.run(process.stop_alone(serving.id, KILL_TIMEOUT_S))
             return False
         finally:
             client.close()
@@ -191,7 +188,7 @@ class Session:
             )
         return False
 
-    async def release(self, limit_s: float) -> None:
+    async def detach(self, limit_s: float) -> None:
         """Let the session go, to be kept. A serving role that does not answer is killed.
 
         Raises RoleRefused, RoleUnreachable.
@@ -205,7 +202,7 @@ class Session:
             await asyncio.to_thread(client.post, "/v1/detach", body, deadline_s=0.9 * limit_s)
         except RoleUnreachable:
             # A new one will adopt the engines; until then the warden looks after them.
-            await process.kill_alone_until_gone(record.serving.id, KILL_TIMEOUT_S)
+            await process.stop_alone(record.serving.id, KILL_TIMEOUT_S)
             raise
         finally:
             client.close()
@@ -285,8 +282,7 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
             raise
     if serving:
         assert record is not None
-        process.kill(record.serving.id, signal.SIGTERM)
-        await _gone([record.serving.id], time.monotonic() + STOP_SHARE * limit_s)
+        await process.stop_alone(record.serving.id, STOP_SHARE * limit_s, signal.SIGTERM)
     roots = _own_roots(record) if record is not None else set()
     left = await process.kill_until_gone(roots, end)
     for engine in records.read():
@@ -298,11 +294,6 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
         if memory is not None:
             remove_leftovers(memory.parent)
     return Ended(serving, engines, tuple(left))
-
-
-async def _gone(targets: Iterable[ProcessId], deadline_mono_s: float) -> None:
-    while any(t.alive() for t in targets) and time.monotonic() < deadline_mono_s:
-        await asyncio.sleep(_POLL_S)
 
 
 def client_of(folder: SessionFolder, serving: ServingAt) -> RoleClient:

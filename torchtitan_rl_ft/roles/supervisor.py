@@ -27,19 +27,22 @@ from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render
-from torchtitan_rl_ft.roles import job, transport, watcher
+from torchtitan_rl_ft.roles import job, transport
+from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import exits
-from torchtitan_rl_ft.supervisor.keeper import RoleKeeper
-from torchtitan_rl_ft.supervisor.loans import BorrowedPlaces
+from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
+from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 from torchtitan_rl_ft.supervisor.outcome import Outcome
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
+from torchtitan_rl_ft.supervisor.role import Job
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-from torchtitan_rl_ft.supervisor.standby import Places, Standbys
+from torchtitan_rl_ft.supervisor.standby import Standbys
 from torchtitan_rl_ft.trainer.publishing.source import remove_memory
 
 logger = logging.getLogger(__name__)
@@ -116,32 +119,31 @@ async def _supervise(
     sections, folder = resolved.sections, resolved.run_folder
     recovery, ft = sections.recovery, sections.fault_tolerance
     env = job.role_env(folder, dict(os.environ), session)
-    keeper = RoleKeeper(
-        folder,
-        specs,
-        events,
+    state = Job(
+        folder=folder,
+        events=events,
+        launcher=LocalLauncher(),
         env=env,
         limits=RestartLimits(
             recovery.role_max_restarts,
             recovery.role_restart_window_s,
             parked_retry_s=recovery.parked_retry_s,
         ),
-        minimums=Minimums(
-            ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s
-        ),
         cleanup_timeout_s=sections.rollout.cleanup_timeout,
-        worker_end_timeout_s=recovery.batch_wait_timeout_s,
-        session=session,
+        standbys=Standbys(folder, events, _borrowed_slots(resolved, session, events)),
         graceful=exits.graceful_exit(resolved, env[TOKEN_ENV]),
-        standbys=Standbys(folder, events, _places(resolved, session, events)),
     )
-    lessons = watcher.Lessons.of(resolved) if recovery.calc_ft_timeouts else None
-    watch = watcher.Watcher(folder, events, watcher.job_limits(resolved), lessons=lessons)
+    minimums = Minimums(ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s)
+    supervisor = JobSupervisor(
+        state, minimums, worker_end_timeout_s=recovery.batch_wait_timeout_s, session=session
+    )
+    learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
+    detector = HangDetector(folder, events, job_limits(resolved), learned=learned)
     shown = asyncio.create_task(show(resolved, events))
-    watching = asyncio.create_task(watch.run())
+    watching = asyncio.create_task(detector.run())
     try:
-        async with Scaler(resolved, keeper, env[TOKEN_ENV]).listening():
-            outcome = await keeper.run()
+        async with Scaler(resolved, supervisor, env[TOKEN_ENV]).listening():
+            outcome = await supervisor.run(specs)
         if outcome.exit_code == ExitCode.REQUEUE:
             reason = exits.reason_of(folder, session.owner)
             outcome = replace(outcome, cause=reason or outcome.cause)
@@ -153,14 +155,14 @@ async def _supervise(
                 await task
 
 
-def _places(resolved: Resolved, session: Session, events: EventLog) -> Places | None:
+def _borrowed_slots(resolved: Resolved, session: Session, events: EventLog) -> BorrowedSlots | None:
     """Where promoted standbys train; None: where they have waited."""
     if resolved.sections.recovery.standby != "from_rollout":
         return None
     folder = resolved.run_folder
     serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
     ranks = resolved.sections.fault_tolerance.ranks_per_group
-    return BorrowedPlaces(serving, session.owner.attempt, ranks, events)
+    return BorrowedSlots(serving, session.owner.attempt, ranks, events)
 
 
 def _report(resolved: Resolved, outcome: Outcome) -> None:

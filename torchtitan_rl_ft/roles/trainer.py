@@ -14,9 +14,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.recovery import RecoverySection
@@ -25,9 +24,10 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_port
+from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.roles.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
-from torchtitan_rl_ft.roles.watcher import Watcher, job_limits
 from torchtitan_rl_ft.run_folder import (
     ATTEMPT_ENV,
     LIGHTHOUSE_ENV,
@@ -38,6 +38,8 @@ from torchtitan_rl_ft.run_folder import (
     TOKEN_ENV,
     RunFolder,
 )
+from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
@@ -159,19 +161,19 @@ def main(resolved: Resolved) -> int:
             # A rank that is started again comes as one of a waiting group.
             regrouping=None if standby else _regrouping(folder, name, recovery, events),
         )
-        watcher = None
+        detector = None
         if ATTEMPT_ENV not in os.environ:  # by hand: no supervisor watches its ranks
-            watcher = Watcher(folder, events, job_limits(resolved), only=name)
-        return asyncio.run(_launch(group, section.ranks_per_group, watcher))
+            detector = HangDetector(folder, events, job_limits(resolved), only=name)
+        return asyncio.run(_launch(group, section.ranks_per_group, detector))
 
 
-async def _launch(group: RankGroup, n_ranks: int, watcher: Watcher | None) -> int:
-    watching = asyncio.create_task(watcher.run()) if watcher is not None else None
+async def _launch(group: RankGroup, n_ranks: int, detector: HangDetector | None) -> int:
+    detecting = asyncio.create_task(detector.run()) if detector is not None else None
     try:
         return await group.run(n_ranks)
     finally:
-        if watching is not None:
-            watching.cancel()
+        if detecting is not None:
+            detecting.cancel()
 
 
 def _events(folder: RunFolder, name: str) -> EventLog:
@@ -230,119 +232,83 @@ class RankGroup:
         `regrouping`: a dead rank is started again alone, the others begin again in place."""
         self._folder, self._name, self._command, self._env = folder, name, command, env
         self._graceful, self._regrouping = graceful, regrouping
+        self._launcher = LocalLauncher()
+        self._ranks: dict[int, Process] = {}
 
     async def run(self, n_ranks: int) -> int:
         """Start the ranks and wait. 0 when all ended with 0, REQUEUE when all have left at a step
         boundary, else the code of the first that did not (128 + number for a signal); SIGTERM ends
         all, or asks them to leave."""
-        async with beating(self._folder.phases, self._name, "launcher"):
-            return await self._run(n_ranks)
-
-    async def _run(self, n_ranks: int) -> int:
-        stopped = asyncio.Event()
-        loop = asyncio.get_running_loop()
-        ranks: list[process.Child] = []
+        loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for signum in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(signum, stopped.set)
+            loop.add_signal_handler(signum, stop.set)
         if self._graceful:
-            loop.add_signal_handler(signal.SIGTERM, self._ask_to_leave, ranks)
-        for rank in range(n_ranks):
-            env = rank_env(self._env, rank)
-            ranks.append(process.spawn(self._command, log=self._log(rank), env=env))
-        waits = {asyncio.create_task(c.wait()): rank for rank, c in enumerate(ranks)}
-        stop = asyncio.create_task(stopped.wait())
-        failed = await self._first_failure(ranks, waits, stop)
-        stop.cancel()
-        if failed is None:
-            left = any(wait.result() == ExitCode.REQUEUE for wait in waits)
-            return ExitCode.REQUEUE if left else ExitCode.DONE
-        await self._end(ranks, waits)
-        return failed
+            loop.add_signal_handler(signal.SIGTERM, self._signal_ranks, signal.SIGTERM)
+        async with beating(self._folder.phases, self._name, "launcher"):
+            (place,) = await self._launcher.reserve()
+            try:
+                for rank in range(n_ranks):
+                    await self._start(place, rank, {})
+                if (failed := await self._first_failure(place, stop)) is not None:
+                    await self._stop_ranks()
+                    return failed
+            finally:
+                await self._launcher.release([place])
+        left = any(p.returncode == ExitCode.REQUEUE for p in self._ranks.values())
+        return ExitCode.REQUEUE if left else ExitCode.DONE
 
-    @staticmethod
-    def _ask_to_leave(ranks: list[process.Child]) -> None:
-        for rank in ranks:
-            with contextlib.suppress(ProcessLookupError):
-                rank.send(signal.SIGTERM)
+    async def _start(self, place: Place, rank: int, extra_env: Mapping[str, str]) -> None:
+        log = self._folder.log_file(f"{self._name}.{rank}", int(self._env.get(ATTEMPT_ENV, "1")))
+        spec = ProcessSpec(self._command, {**rank_env(self._env, rank), **extra_env}, log)
+        self._ranks[rank] = await self._launcher.start(place, spec)
 
-    def _log(self, rank: int) -> Path:
-        attempt = int(self._env.get(ATTEMPT_ENV, "1"))
-        return self._folder.log_file(f"{self._name}.{rank}", attempt)
-
-    async def _first_failure(
-        self,
-        ranks: list[process.Child],
-        waits: dict[asyncio.Task[int], int],
-        stop: asyncio.Task[Any],
-    ) -> int | None:
-        """`ranks` and `waits` are kept up to date with ranks that are started again."""
-        pending = set(waits)
-        lost: dict[int, int] = {}  # rank -> how it ended
-        look_s = None if self._regrouping is None else POLL_S
-        while pending or lost:
-            done, _ = await asyncio.wait(
-                {*pending, stop}, timeout=look_s, return_when=asyncio.FIRST_COMPLETED
-            )
-            for wait in done & pending:
-                pending.discard(wait)
-                rank, code = waits[wait], wait.result()
-                if code in COMPLETE:
-                    continue
+    async def _first_failure(self, place: Place, stop: asyncio.Event) -> int | None:
+        """Return the group's exit code once it has failed, or None once all ranks have finished."""
+        finished: set[int] = set()
+        lost: dict[int, int] = {}  # return codes of the ranks that wait for their restart
+        while len(finished) < len(self._ranks):
+            running = {r: p for r, p in self._ranks.items() if r not in finished and r not in lost}
+            poll = [asyncio.sleep(POLL_S)] if self._regrouping is not None else []
+            await race(stop.wait(), *poll, *(p.wait() for p in running.values()))
+            codes = {r: p.returncode for r, p in running.items() if p.returncode is not None}
+            finished |= {rank for rank, code in codes.items() if code in COMPLETE}
+            for rank in sorted(codes.keys() - finished):
+                lost[rank] = codes[rank]
                 print(
-                    f"torchtitan: error: {self._name}: rank {rank}: {process.describe(code)}; "
-                    f"log: {self._log(rank)}",
+                    f"torchtitan: error: {self._name}: rank {rank}: "
+                    f"{process.describe(lost[rank])}; log: {self._ranks[rank].log}",
                     flush=True,
                 )
-                if not self._may_restart(rank, code, waits):
-                    return _exit_code(code)
-                lost[rank] = code
-                del waits[wait]
-            if stop in done:
+                regrouping = None if finished else self._regrouping
+                if regrouping is None or not regrouping.may_restart(rank, lost[rank]):
+                    return _exit_code(lost[rank])
+            if stop.is_set():
                 return 128 + signal.SIGTERM
-            if _finished(waits):  # the others finish too, nobody comes to a rendezvous
-                if lost:
-                    return _exit_code(next(iter(lost.values())))
-            elif self._regrouping is not None:
-                env = self._regrouping.next_env(dict(enumerate(ranks)))
-                if env is not None:
-                    for rank in sorted(lost):
-                        wait = self._start_again(ranks, rank, env)
-                        waits[wait] = rank
-                        pending.add(wait)
-                    lost.clear()
+            if finished and lost:  # a finished rank will not come to another rendezvous
+                return _exit_code(next(iter(lost.values())))
+            if (
+                not finished
+                and self._regrouping
+                and (env := self._regrouping.next_env(self._ranks))
+            ):
+                for rank in sorted(lost):
+                    await self._start(place, rank, env)
+                lost.clear()
         return None
 
-    def _start_again(
-        self, ranks: list[process.Child], rank: int, env: Mapping[str, str]
-    ) -> asyncio.Task[int]:
-        env = {**rank_env(self._env, rank), **env}
-        ranks[rank] = process.spawn(self._command, log=self._log(rank), env=env)
-        return asyncio.create_task(ranks[rank].wait())
+    def _signal_ranks(self, signum: signal.Signals) -> None:
+        for rank in self._ranks.values():
+            rank.signal(signum)
 
-    def _may_restart(self, rank: int, code: int, waits: dict[asyncio.Task[int], int]) -> bool:
-        """Not when another rank has finished."""
-        return (
-            self._regrouping is not None
-            and not _finished(waits)
-            and self._regrouping.may_restart(rank, code)
-        )
-
-    async def _end(self, ranks: list[process.Child], waits: dict[asyncio.Task[int], int]) -> None:
-        trees = [p for rank in ranks for p in (rank.id, *process.descendants(rank.id))]
-        for rank in ranks:
-            if rank.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    rank.send(signal.SIGINT if self._graceful else signal.SIGTERM)
-        if waits:
-            await asyncio.wait(waits, timeout=RANK_EXIT_TIMEOUT_S)
-        await process.kill_until_gone(trees, time.monotonic() + RANK_EXIT_TIMEOUT_S)
-
-
-def _finished(waits: Iterable[asyncio.Task[int]]) -> bool:
-    """Whether a rank has come to the end of the run."""
-    return any(wait.done() and wait.result() in COMPLETE for wait in waits)
+    async def _stop_ranks(self) -> None:
+        """Give the ranks time to exit. Releasing their place kills whatever is left."""
+        await asyncio.gather(*(rank.inspect() for rank in self._ranks.values()))
+        self._signal_ranks(signal.SIGINT if self._graceful else signal.SIGTERM)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RANK_EXIT_TIMEOUT_S):
+                await asyncio.gather(*(rank.wait() for rank in self._ranks.values()))
 
 
 def _exit_code(returncode: int) -> int:
-    """Of a launcher whose rank ended so: as a shell tells signals."""
+    """The launcher's exit code for a rank's return code: 128 + N for signal N, as in a shell."""
     return returncode if returncode > 0 else 128 - returncode

@@ -1,12 +1,11 @@
-"""What is tried after a fault, in which order, how often: the one table of recovery.
+"""The escalation ladder: which recovery is tried first after each kind of fault.
 
-A fault begins at the first rung that can mend it. A rung that is used up, or that there is none
-of here, is climbed over. docs/faults.md shows both tables.
+Recovery starts at the lowest rung that can fix the fault. It moves to the next rung when that
+rung is disabled or its restart budget is used up.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
 
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -14,13 +13,13 @@ from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
 
 
 class Rung(StrEnum):
-    """In the order in which they are climbed."""
+    """The levels of recovery, cheapest first. The value is the `phase` of the event."""
 
-    IN_PROCESS = "in_process"
-    ROLE = "role"
-    GROUP = "group"
-    PARKED = "parked"
-    JOB = "job"
+    IN_PROCESS = "in_process"  # rebuild process groups and state inside the living ranks
+    ROLE = "role"  # restart one process
+    GROUP = "group"  # restart all processes of a replica group
+    PARKED = "parked"  # continue without the process, and retry it with growing pauses
+    JOB = "job"  # save and exit; the next start resumes from checkpoint and journal
 
 
 class Fault(StrEnum):
@@ -40,75 +39,18 @@ class Fault(StrEnum):
         return self in NO_RESTART_HELPS
 
 
-@dataclass(frozen=True)
-class Remedy:
-    """A rung: what is done, what bounds it, and the event that tells of it."""
-
-    rung: Rung
-    what: str
-    bound: str
-    event: str
-
-
-REMEDIES = (
-    Remedy(
-        Rung.IN_PROCESS,
-        "`recovery.inprocess_restart`: the ranks of the group build process groups, manager and "
-        "state anew inside their living processes, and heal or restore like a new member",
-        "`recovery.inprocess_max_restarts` in `recovery.role_restart_window_s`, per rank",
-        "`restart`, phase `in_process`",
-    ),
-    Remedy(
-        Rung.ROLE,
-        "the process alone is started again. A rank of a group of several: with "
-        "`recovery.inprocess_restart`, while the others start again in process",
-        "`recovery.role_max_restarts` in `recovery.role_restart_window_s`, pauses that double",
-        "`restart`, phase `role`",
-    ),
-    Remedy(
-        Rung.GROUP,
-        "a replica group: all its processes end and are started again",
-        "`recovery.role_max_restarts` in `recovery.role_restart_window_s`, pauses that double",
-        "`restart`, phase `group`",
-    ),
-    Remedy(
-        Rung.PARKED,
-        "the job goes on without the process and retries it with growing pauses",
-        "`recovery.below_minimum_timeout_s`, only while the job is below a minimum",
-        "`park`, phase `parked`, then `recovered` or `removed`",
-    ),
-    Remedy(
-        Rung.JOB,
-        "the job saves and ends; started again, it goes on from checkpoint and journal",
-        "whoever starts it: the exit code says whether that helps",
-        "`escalate`, phase `job`, and `run`, phase `end`",
-    ),
-)
-
-
-@dataclass(frozen=True)
-class Rule:
-    """Where a fault begins, and why not lower."""
-
-    fault: Fault
-    first: Rung
-    why: str
-
-
-RULES = (
-    Rule(Fault.STEP, Rung.IN_PROCESS, "a heal, a quorum, a collective, refusals without end"),
-    Rule(Fault.PEER_RANK, Rung.IN_PROCESS, "of the living ranks; the dead one begins at `role`"),
-    Rule(Fault.PROCESS, Rung.ROLE, "a signal, or exit code 1: there is no process to restart in"),
-    Rule(Fault.WEDGED, Rung.ROLE, "the watcher kills it: what hangs starts nothing"),
-    Rule(Fault.MEMORY, Rung.ROLE, "the process would keep its fragmented or leaked memory"),
-    Rule(Fault.DEVICE, Rung.ROLE, "every later call on that context fails"),
-    Rule(Fault.STARVED, Rung.ROLE, "the state is good; a wait in process has just been too long"),
-    Rule(Fault.CONFIG, Rung.PARKED, "exit code 2: retried only on request"),
-    Rule(Fault.WRONG_RESULT, Rung.PARKED, "exit code 4: retried only on request"),
-    Rule(Fault.NUMERIC, Rung.JOB, "exit code 3: every group meets it again"),
-)
-
-FIRST_RUNG = {rule.fault: rule.first for rule in RULES}
+FIRST_RUNG = {
+    Fault.STEP: Rung.IN_PROCESS,
+    Fault.PEER_RANK: Rung.IN_PROCESS,  # for the surviving ranks
+    Fault.PROCESS: Rung.ROLE,
+    Fault.WEDGED: Rung.ROLE,  # a hung process cannot restart itself
+    Fault.MEMORY: Rung.ROLE,  # the process would keep its fragmented or leaked memory
+    Fault.DEVICE: Rung.ROLE,  # every later call on the context would fail
+    Fault.STARVED: Rung.ROLE,
+    Fault.CONFIG: Rung.PARKED,  # retried only on request
+    Fault.WRONG_RESULT: Rung.PARKED,  # retried only on request
+    Fault.NUMERIC: Rung.JOB,  # every group would hit it again
+}
 
 NO_RESTART_HELPS = {
     Fault.CONFIG: "the configuration is at fault, a restart would not help",
@@ -133,12 +75,3 @@ def retry_at(rung: Rung, fault: Fault, policy: RestartPolicy, now_s: float) -> R
     if rungs.index(FIRST_RUNG[fault]) > rungs.index(rung):
         return policy.give_up(NO_RESTART_HELPS.get(fault, fault))
     return policy.failed(now_s)
-
-
-def tables() -> str:
-    """Both tables in Markdown, as docs/faults.md shows them."""
-    rungs = ["| rung | what is done | bound | event |", "|---|---|---|---|"]
-    rungs += [f"| `{r.rung}` | {r.what} | {r.bound} | {r.event} |" for r in REMEDIES]
-    faults = ["| fault | first rung | why |", "|---|---|---|"]
-    faults += [f"| {r.fault} | `{r.first}` | {r.why} |" for r in RULES]
-    return "\n".join([*rungs, "", *faults])

@@ -14,7 +14,7 @@ COMPLETE = (ExitCode.DONE, ExitCode.REQUEUE)
 """Ends of a role that has done its part, at least for now."""
 
 
-class Duty(StrEnum):
+class RoleKind(StrEnum):
     """What a role's exit code 0 means to the run."""
 
     DRIVER = "driver"  # the run is done
@@ -25,11 +25,11 @@ class Duty(StrEnum):
 
     @property
     def optional(self) -> bool:
-        return self in (Duty.HELPER, Duty.STANDBY)
+        return self in (RoleKind.HELPER, RoleKind.STANDBY)
 
     @property
     def rung(self) -> Rung:
-        return Rung.GROUP if self is Duty.WORKER else Rung.ROLE
+        return Rung.GROUP if self is RoleKind.WORKER else Rung.ROLE
 
 
 class Action(StrEnum):
@@ -53,29 +53,29 @@ class Verdict:
 
 
 def after_exit(
-    duty: Duty, returncode: int | None, policy: RestartPolicy, *, ending: bool, now_s: float
+    kind: RoleKind, returncode: int | None, policy: RestartPolicy, *, ending: bool, now_s: float
 ) -> Verdict:
     """Decide on a role that has ended, and record a failure in its `policy`.
 
     `returncode` is negative for a signal, and None for an adopted role. `ending`: the run's
     outcome is settled, or the role is no longer wanted.
     """
-    if ending and (returncode not in COMPLETE or duty is not Duty.WORKER):
+    if ending and (returncode not in COMPLETE or kind is not RoleKind.WORKER):
         return Verdict(Action.STOPPED, "the run is ending")
-    if returncode == ExitCode.DONE and duty is Duty.DRIVER:
+    if returncode == ExitCode.DONE and kind is RoleKind.DRIVER:
         return Verdict(Action.DONE, "complete")
-    if returncode == ExitCode.DONE and duty is Duty.WORKER:
+    if returncode == ExitCode.DONE and kind is RoleKind.WORKER:
         return Verdict(Action.FINISHED, "its part is complete")
-    if returncode == ExitCode.REQUEUE and duty is Duty.DRIVER:
+    if returncode == ExitCode.REQUEUE and kind is RoleKind.DRIVER:
         return Verdict(Action.DONE, "to be started again", exit_code=ExitCode.REQUEUE)
-    if returncode == ExitCode.REQUEUE and duty is Duty.WORKER:
+    if returncode == ExitCode.REQUEUE and kind is RoleKind.WORKER:
         return Verdict(Action.FINISHED, "it has left at a step boundary")
     fault = fault_of_exit(returncode)
-    retry = retry_at(duty.rung, fault, policy, now_s)
+    retry = retry_at(kind.rung, fault, policy, now_s)
     if not retry.parked:
         reason = "it ended although the run goes on" if returncode == 0 else describe(returncode)
         return Verdict(Action.RESTART, reason, retry.delay_s)
     code = ExitCode.FAILED if fault is Fault.PROCESS else ExitCode(returncode or 0)
     restarts_off = policy.limits.max_restarts == 0 and fault is not Fault.WRONG_RESULT
-    fails = not duty.optional and (restarts_off or fault is Fault.NUMERIC)
+    fails = not kind.optional and (restarts_off or fault is Fault.NUMERIC)
     return Verdict(Action.FAIL if fails else Action.PARK, retry.reason, retry.delay_s, code)

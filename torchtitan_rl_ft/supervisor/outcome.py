@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
 
 
@@ -20,34 +18,6 @@ class Outcome:
     detail: list[str] = field(default_factory=list)
     kept: bool = False
     """Its session stays for another job."""
-
-
-class Kept(Protocol):
-    """What may stay when the run has ended (session.py: Session)."""
-
-    def processes(self) -> set[ProcessId]: ...
-
-    def may_be_kept(self, exit_code: int) -> bool: ...
-
-    async def release(self, limit_s: float) -> None: ...
-
-    async def dispose(self, limit_s: float) -> None: ...
-
-
-class Nothing:
-    """A run without a session."""
-
-    def processes(self) -> set[ProcessId]:
-        return set()
-
-    def may_be_kept(self, exit_code: int) -> bool:
-        return False
-
-    async def release(self, limit_s: float) -> None:
-        pass
-
-    async def dispose(self, limit_s: float) -> None:
-        pass
 
 
 def with_leftovers(outcome: Outcome, cleanup: Cleanup, left: Sequence[str], kept: bool) -> Outcome:

@@ -13,6 +13,8 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.config.recovery import RecoverySection
+
 MAX_PARKED_DOUBLINGS = 3
 """The pause of a parked process grows to eight times its first value."""
 
@@ -38,6 +40,48 @@ class RestartLimits:
         if recent == 0:
             return 0.0
         return min(self.backoff_s * 2.0 ** min(recent - 1, 64), self.backoff_max_s)
+
+    def exhausted(self) -> str:
+        """Say that the budget is used up."""
+        return f"{self.max_restarts} restarts within {self.window_s:g} s are used up"
+
+
+@dataclass(frozen=True)
+class StartLimits(RestartLimits):
+    """Limits for a process whose first start is charged to the budget too, as
+    `rollout.engine_max_restarts` defines it. The first restart is still immediate."""
+
+    config_key: str = ""
+
+    def delay_s(self, recent: int) -> float:
+        return super().delay_s(max(0, recent - 1))
+
+    def exhausted(self) -> str:
+        key = f" ({self.config_key})" if self.config_key else ""
+        return f"was started {self.max_restarts} times within {self.window_s:g} s{key}"
+
+
+@dataclass(frozen=True)
+class ParkingTimes:
+    """The keys of `[recovery]` that serving uses. Each job that attaches brings its own."""
+
+    parked_retry_s: float
+    below_minimum_timeout_s: float
+
+    @classmethod
+    def of(cls, recovery: RecoverySection | None = None) -> ParkingTimes:
+        recovery = recovery or RecoverySection()
+        return cls(recovery.parked_retry_s, recovery.below_minimum_timeout_s)
+
+    def limits(self, max_starts: int, window_s: float, config_key: str = "") -> StartLimits:
+        """The limits of an engine or sidecar."""
+        return StartLimits(
+            max(1, max_starts),
+            window_s,
+            backoff_s=0.5,
+            parked_retry_s=self.parked_retry_s,
+            config_key=config_key,
+        )
 
 
 @dataclass(frozen=True)
@@ -74,7 +118,7 @@ class RestartPolicy:
             self._times_parked = 0
         if not self.parked and recent < limits.max_restarts:
             return Retry(limits.delay_s(recent))
-        reason = f"{limits.max_restarts} restarts within {limits.window_s:g} s are used up"
+        reason = limits.exhausted()
         if limits.max_restarts == 0:
             return self.give_up(reason)
         self.parked, self.on_request = True, False

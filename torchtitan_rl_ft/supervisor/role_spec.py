@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.supervisor.lifecycle import Duty
+from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 
 
 @dataclass(frozen=True)
@@ -15,7 +15,7 @@ class RoleSpec:
     """One role to keep running."""
 
     name: str
-    duty: Duty
+    kind: RoleKind
     argv: tuple[str, ...]
     outlives_parent: bool = False
     """It, and what it starts, is not ended by our death."""

@@ -6,21 +6,38 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable, Collection
+from typing import Protocol
 
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import Footprint
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
-from torchtitan_rl_ft.supervisor.outcome import Kept, Outcome, with_leftovers
-from torchtitan_rl_ft.supervisor.supervised import Role
+from torchtitan_rl_ft.supervisor.outcome import Outcome, with_leftovers
+from torchtitan_rl_ft.supervisor.role import Role
 
 TERM_GRACE_SHARE = 0.5
 """Share of the clean-up budget that roles get between SIGTERM and SIGKILL."""
 
 
+class ServingSession(Protocol):
+    """The serving session, which may outlive the job (see roles/session.py)."""
+
+    def processes(self) -> set[ProcessId]: ...
+
+    def may_be_kept(self, exit_code: int) -> bool: ...
+
+    async def detach(self, limit_s: float) -> None: ...
+
+    async def dispose(self, limit_s: float) -> None: ...
+
+
 class Shutdown:
     def __init__(
-        self, folder: RunFolder, session: Kept, timeout_s: float, stop_signal: signal.Signals
+        self,
+        folder: RunFolder,
+        session: ServingSession | None,
+        timeout_s: float,
+        stop_signal: signal.Signals,
     ) -> None:
         self._folder, self._session, self._stop_signal = folder, session, stop_signal
         self._footprint = Footprint()
@@ -30,7 +47,7 @@ class Shutdown:
 
     def observe(self) -> set[ProcessId]:
         """Record the run's processes and what they hold. Call it periodically."""
-        present = {*process.descendants(), *self._session.processes()}
+        present = {*process.descendants(), *self._session_processes()}
         self._footprint.observe(present)
         return present
 
@@ -44,22 +61,23 @@ class Shutdown:
     ) -> Outcome:
         """Signal the roles, then kill what is left of their trees; a session that is to be kept
         is released instead. Returns the outcome with what is still there."""
-        kept = self._session.may_be_kept(outcome.exit_code)
+        session = self._session
+        kept = session is not None and session.may_be_kept(outcome.exit_code)
         ending = [r for r in roles if not (kept and r.spec.outlives_parent)]
-        children = [r.child.id for r in ending if r.child is not None]
+        children = [r.process for r in ending if r.process]
         everything = self.observe()
 
         async def stop_roles(limit_s: float) -> None:
             for child in children:
-                process.kill(child, self._stop_signal)
+                child.signal(self._stop_signal)
             grace_s = min(limit_s, TERM_GRACE_SHARE * self.timeout_s)
-            await self.grace(lambda: not any(c.alive() for c in children), 0.95 * grace_s)
+            await self.grace(lambda: all(c.ended for c in children), 0.95 * grace_s)
 
         async def kill_the_rest(limit_s: float) -> None:
             deadline = time.monotonic() + 0.95 * limit_s
             known = everything
             # Orphans are adopted by this process, so that nothing below it escapes.
-            while left := self._but_for_kept({*known, *process.descendants()}, kept):
+            while left := self._to_kill({*known, *process.descendants()}, kept):
                 self._footprint.observe(left)
                 known = set(await process.kill_until_gone(left, deadline))
                 if known:
@@ -75,19 +93,22 @@ class Shutdown:
         cleanup = Cleanup(self.timeout_s, steps=4)
         await cleanup.step("stop the roles", stop_roles)
         await cleanup.step("kill what is left", kill_the_rest)
-        if kept:
-            await cleanup.step("release the session", self._session.release)
-        else:
-            await cleanup.step("end the session", self._session.dispose)
+        if session is not None and kept:
+            await cleanup.step("release the session", session.detach)
+        elif session is not None:
+            await cleanup.step("end the session", session.dispose)
         await cleanup.step("record the ends", record_exits)
         if kept:
-            self._footprint.forget(self._session.processes())
+            self._footprint.forget(self._session_processes())
         self._footprint.remove_shared_memory()
-        process.reap_adopted(r.child.pid for r in roles if r.child is not None)
+        process.reap_adopted(awaited=[c.id.pid for c in children])
         for role in ending:
             self._folder.unregister(role.name)
         return with_leftovers(outcome, cleanup, self._footprint.leftovers(), kept)
 
-    def _but_for_kept(self, found: set[ProcessId], kept: bool) -> set[ProcessId]:
+    def _session_processes(self) -> set[ProcessId]:
+        return self._session.processes() if self._session is not None else set()
+
+    def _to_kill(self, found: set[ProcessId], kept: bool) -> set[ProcessId]:
         found = {p for p in found if p.alive()}
-        return found - self._session.processes() if kept else found
+        return found - self._session_processes() if kept else found

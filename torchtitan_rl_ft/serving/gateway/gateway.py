@@ -15,16 +15,16 @@ import aiohttp
 
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.engines.kept_child import KeptChild
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.events.log import EventSink, Kind
-from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.host.ports import free_ports
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.serving.gateway.client import GatewayClient, GatewayError
-from torchtitan_rl_ft.serving.gateway.process import HOST, KEY_ENV
+from torchtitan_rl_ft.serving.gateway.process import KEY_ENV
 from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
+from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
+from torchtitan_rl_ft.supervisor.sidecar import Sidecar
 
 NAME = "gateway"
 START_LIMIT_S = 30.0
@@ -52,7 +52,7 @@ def smg_program(port: int, metrics_port: int) -> list[str]:
     return [sys.executable, "-m", module, str(port), str(metrics_port)]
 
 
-class Gateway:
+class Gateway(Sidecar):
     """`wanted` gives the engines that may get requests now; `folder` where logs are."""
 
     def __init__(
@@ -63,19 +63,17 @@ class Gateway:
         changes: Changes,
         wanted: Callable[[], Iterable[Engine]],
         program: GatewayProgram = smg_program,
-        clock: Callable[[], float] = time.monotonic,
         parking: Callable[[], ParkingTimes] = ParkingTimes.of,
     ) -> None:
-        self._folder, self._events, self._http = folder, events, http
-        self._changes, self._wanted = changes, wanted
-        self._program, self._clock = program, clock
-        what = "the gateway (rollout.router)"
-        self._kept = KeptChild(NAME, what, folder, events, self, clock, parking, changes.notify)
-        self.policy = self._kept.policy
+        super().__init__(
+            NAME, "the gateway (rollout.router)", LocalLauncher(), folder, events, parking
+        )
+        self._http, self._changes, self._wanted = http, changes, wanted
+        self._program = program
         self._ids: dict[str, str] = {}  # of all on the gateway's list, by URL
         self._ready: set[str] = set()
         self._added: dict[str, float] = {}  # monotonic time of what is about to be listed
-        self._complained: set[str] = set()
+        self._warned: set[str] = set()
         self._silent = self._unsettled = 0
         self._next_client: GatewayClient | None = None
         self.client: GatewayClient | None = None
@@ -99,52 +97,43 @@ class Gateway:
         return self._ready if self.client is not None else set()
 
     def to_json(self) -> dict[str, Any]:
-        child = self._kept.child
         return {
             "url": self.client.url if self.client is not None else None,
-            "pid": child.id.pid if child is not None else None,
-            "start_time": child.id.start_time if child is not None else None,
-            "log": str(child.log) if child is not None else None,
-            "restarts": max(0, self._kept.starts - 1),
-            "parked": self.policy.parked,
+            **self.status(),
             "listed": sorted(self.listed),
             "known": sorted(self._ids),
         }
 
     # Process --------------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Until cancelled. Raises ChildFailed if it never comes up."""
-        await self._kept.run()
-
-    def start(self, log: Path) -> process.Child:
-        """Raises OSError."""
-        port, metrics_port = free_ports(2)
+    async def launch(self, log: Path) -> Process:
+        (place,) = self.places
+        port, metrics_port = await place.free_ports(2)
         key = secrets.token_urlsafe(24)
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
         env |= {KEY_ENV: key, "NO_COLOR": "1"}
-        self._next_client = GatewayClient(self._http, f"http://{HOST}:{port}", key)
-        return process.spawn(self._program(port, metrics_port), log=log, env=env)
+        self._next_client = GatewayClient(self._http, f"http://{place.address}:{port}", key)
+        return await self.launcher.start(
+            place, ProcessSpec(self._program(port, metrics_port), env, log)
+        )
 
-    async def attend(self, child: process.Child) -> str:
-        assert self._next_client is not None
-        return await self._keep(self._next_client)
-
-    def let_go(self) -> None:
+    def on_down(self) -> None:
         self.client, self._ids, self._ready, self._added = None, {}, set(), {}
         self._changes.notify()
 
     # List -----------------------------------------------------------------------------------
 
-    async def _keep(self, client: GatewayClient) -> str:
+    async def monitor(self, process: Process) -> str:
         """Keep the gateway's list equal to `wanted`; returns why it has to be replaced."""
-        if not await self._come_up(client):
+        client = self._next_client
+        assert client is not None
+        if not await self._wait_until_up(client):
             return f"did not answer within {START_LIMIT_S:g} s"
         self.client, self._silent = client, 0
-        self._complained.clear()
-        self._kept.ready(client.url)
+        self._warned.clear()
+        self.ready(client.url)
         while self._silent < SILENT_CALLS:
-            pause_s = await self._round(client)
+            pause_s = await self._reconcile(client)
             if pause_s < AUDIT_S:
                 await asyncio.sleep(pause_s)
             else:
@@ -157,9 +146,9 @@ class Gateway:
     def _wanted_urls(self) -> set[str]:
         return {e.client.url for e in self._wanted()}
 
-    async def _come_up(self, client: GatewayClient) -> bool:
-        end = self._clock() + START_LIMIT_S
-        while self._clock() < end:
+    async def _wait_until_up(self, client: GatewayClient) -> bool:
+        end = time.monotonic() + START_LIMIT_S
+        while time.monotonic() < end:
             try:
                 await client.workers(CALL_LIMIT_S)
                 return True
@@ -167,23 +156,23 @@ class Gateway:
                 await asyncio.sleep(SETTLE_S)
         return False
 
-    async def _round(self, client: GatewayClient) -> float:
+    async def _reconcile(self, client: GatewayClient) -> float:
         """One comparison, and what follows from it; returns the seconds until the next one."""
         try:
             workers = await client.workers(CALL_LIMIT_S)
         except GatewayError as e:
             self._silent += 1
-            self._complain("list", str(e))
+            self._warn_once("list", str(e))
             return RETRY_S
         self._silent = 0
-        self._complained.discard("list")
+        self._warned.discard("list")
         wanted = self._wanted_urls()
         self._ids = {w.url: w.id for w in workers}
         ready = {w.url for w in workers if w.ready}
         if ready != self._ready:
             self._ready = ready
             self._changes.notify()
-        now = self._clock()
+        now = time.monotonic()
         added = self._added.items()
         self._added = {u: at for u, at in added if u not in self._ids and now - at < RETRY_S}
         surplus = self._ids.keys() - wanted
@@ -220,19 +209,19 @@ class Gateway:
 
     async def _ask_for(self, client: GatewayClient, url: str) -> None:
         if await client.add(url, CALL_LIMIT_S):
-            self._added[url] = self._clock()
+            self._added[url] = time.monotonic()
 
     async def _try(self, what: str, url: str, call: Any) -> bool:
         try:
             await call
         except GatewayError as e:
-            self._complain(url, f"{url} not {what}, tried again: {e}")
+            self._warn_once(url, f"{url} not {what}, tried again: {e}")
             return False
-        self._complained.discard(url)
+        self._warned.discard(url)
         return True
 
-    def _complain(self, subject: str, cause: str) -> None:
+    def _warn_once(self, subject: str, cause: str) -> None:
         """Once, until it works again."""
-        if subject not in self._complained:
-            self._complained.add(subject)
+        if subject not in self._warned:
+            self._warned.add(subject)
             self._events.emit(Kind.WARN, cause=f"gateway: {cause}", subject=NAME)

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 from torchtitan_rl_ft.config.session_identity import differences
 from torchtitan_rl_ft.engines.health_times import HealthTimes
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session.admission import Admission
 from torchtitan_rl_ft.session_folder import (
@@ -29,6 +29,7 @@ from torchtitan_rl_ft.session_folder import (
     Trainer,
     boot_s,
 )
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 FIRST_PUBLISH = "the trainer of the job has not published its policy yet"
 NO_OWNER = "the session belongs to no job"
@@ -54,19 +55,6 @@ class Claim:
     retain_ttl_s: float
     health: HealthTimes
     parking: ParkingTimes | None = None
-
-    @classmethod
-    def from_json(cls, body: dict[str, Any]) -> Claim:
-        """Raises KeyError, TypeError, ValueError."""
-        return cls(
-            Owner(**body["owner"]),
-            str(body["session"]),
-            str(body["rule"]),
-            dict(body["frozen"]),
-            float(body["retain_ttl_s"]),
-            HealthTimes(**body["health"]),
-            ParkingTimes(**body["parking"]) if body.get("parking") else None,
-        )
 
 
 def is_alive(of: HostProcess) -> bool | None:
@@ -159,21 +147,16 @@ class Ownership:
                 raise NotOwner(reason)
             record = before or SessionRecord(claim.session, claim.rule, serving)
             record = replace(record, serving=serving, by_hand=by_hand)
-            await self._give(record, None if by_hand else claim.owner, claim)
+            await self._hand_over(record, None if by_hand else claim.owner, claim)
             return before.run_folder if before is not None else claim.owner.run_folder
 
     async def ready(self, url: str) -> None:
         async with self._lock:
             await self._put(replace(self.record, serving=replace(self.record.serving, url=url)))
 
-    async def guarded_by(self, warden: ProcessId) -> None:
+    async def set_reaper(self, reaper: ProcessId) -> None:
         async with self._lock:
-            await self._put(replace(self.record, warden=warden))
-
-    async def save(self) -> None:
-        """Write the record again: somebody has removed it."""
-        async with self._lock:
-            await self._put(self.record)
+            await self._put(replace(self.record, warden=reaper))
 
     # Jobs -------------------------------------------------------------------------------
 
@@ -184,9 +167,9 @@ class Ownership:
                 raise NotOwner(reason)
             if self.record.owner == claim.owner:
                 return
-            await self._give(self.record, claim.owner, claim)
+            await self._hand_over(self.record, claim.owner, claim)
 
-    async def _give(self, record: SessionRecord, owner: Owner | None, claim: Claim) -> None:
+    async def _hand_over(self, record: SessionRecord, owner: Owner | None, claim: Claim) -> None:
         again = record.owner is not None and owner is not None and record.owner == owner
         orphans = [t for t in record.trainers if owner is None or t.attempt != owner.attempt]
         await self._put(
@@ -204,7 +187,7 @@ class Ownership:
         )
         await self._end(orphans)
         if not again:
-            await self._handed_over()
+            await self._notify_handover()
             self._events.emit(
                 Kind.SESSION, phase="attach", cause=f"owned by {claim.owner}", session=record.id
             )
@@ -214,7 +197,7 @@ class Ownership:
         async with self._lock:
             self.check_own(attempt)
             if self.record.owner is not None:
-                await self._let_go("its job has let it go")
+                await self._disown("its job has let it go")
 
     def check_own(self, attempt: str) -> None:
         """Raises NotOwner unless `attempt` is the owner, or was the last one."""
@@ -222,14 +205,14 @@ class Ownership:
             owner = self.record.owner
             raise NotOwner(f"session {self.record.id} belongs to {owner or 'another, later job'}")
 
-    async def _let_go(self, cause: str) -> None:
+    async def _disown(self, cause: str) -> None:
         trainers = self.record.trainers
         now = self._clock_boot_s()
         await self._put(
             replace(self.record, owner=None, published=False, unowned_since_boot_s=now, trainers=())
         )
         await self._end(trainers)
-        await self._handed_over()
+        await self._notify_handover()
         self._events.emit(
             Kind.SESSION,
             phase="detach",
@@ -238,7 +221,7 @@ class Ownership:
             retain_ttl_s=self.record.retain_ttl_s,
         )
 
-    async def _handed_over(self) -> None:
+    async def _notify_handover(self) -> None:
         if self.on_handover is not None:
             await self.on_handover(self.attempt)
 
@@ -266,7 +249,7 @@ class Ownership:
             if trainer not in living:
                 await self._put(replace(self.record, trainers=(*living, trainer)))
 
-    async def _end(self, orphans: tuple[Trainer, ...] | list[Trainer]) -> None:
+    async def _end(self, orphans: Iterable[Trainer]) -> None:
         """End trainers that their job has left behind on this host."""
         found = [t for t in orphans if self._alive(t)]
         await process.kill_until_gone([t.id for t in found], time.monotonic() + ORPHANS_END_S)
@@ -321,18 +304,13 @@ class Ownership:
         if self._alive(owner) is None:  # not of this host: it has to detach
             await self._changes.wait_until(lambda: self.record is not record, 3600.0)
             return
-        gone = asyncio.create_task(process.wait_gone(owner.id))
-        other = asyncio.create_task(
-            self._changes.wait_until(lambda: self.record.owner != owner, 3600.0)
+        await race(
+            process.wait_gone(owner.id),
+            self._changes.wait_until(lambda: self.record.owner != owner, 3600.0),
         )
-        try:
-            await asyncio.wait({gone, other}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            gone.cancel()
-            other.cancel()
         async with self._lock:
             if self.record.owner == owner and not self._alive(owner):
-                await self._let_go(f"{owner} has died")
+                await self._disown(f"{owner} has died")
 
     def dispose(self) -> None:
         """Forget the session once its engines have ended; else that is left to the warden."""

@@ -13,19 +13,19 @@ nothing that it needs can be changed under it by an environment.
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import fcntl
 import os
 import shutil
-import signal
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
+from torchtitan_rl_ft.host import process  # noqa: E402
 from torchtitan_rl_ft.run_folder import ProcessId  # noqa: E402
 from torchtitan_rl_ft.session_folder import (  # noqa: E402
     HostProcess,
@@ -61,8 +61,8 @@ def due_in_s(
 
 def owned(record: SessionRecord) -> bool:
     """Whether somebody looks after the session, or may do so."""
-    keeper: HostProcess | None = record.serving if record.by_hand else record.owner
-    return keeper is not None and keeper.alive() is not False
+    owner: HostProcess | None = record.serving if record.by_hand else record.owner
+    return owner is not None and owner.alive() is not False
 
 
 def watch(folder: SessionFolder) -> None:
@@ -121,37 +121,8 @@ def end(folder: SessionFolder, record: SessionRecord) -> bool:
         return True
 
 
-def kill(known: Iterable[ProcessId], timeout_s: float) -> None:
-    """SIGKILL `known`, what is below them and in the sessions that they led."""
-    targets = set(known)
-    leaders = {t.pid for t in targets if t.alive() or not _exists(t.pid)}
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        targets |= _family({t.pid for t in targets if t.alive()}, leaders)
-        living = [t for t in targets if t.alive()]
-        if not living:
-            return
-        for target in living:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(target.pid, signal.SIGKILL)
-        time.sleep(0.05)
-
-
-def _family(parents: set[int], leaders: set[int]) -> set[ProcessId]:
-    """Living children of `parents` and members of the sessions of `leaders`."""
-    found = set()
-    for entry in Path("/proc").iterdir():
-        with contextlib.suppress(OSError, ValueError, IndexError):
-            pid = int(entry.name)
-            stat = (entry / "stat").read_text()
-            parent, session = stat[stat.rindex(")") + 2 :].split()[1:4:2]
-            if int(parent) in parents or int(session) in leaders:
-                found.add(ProcessId.of(pid))
-    return {p for p in found if p.pid != os.getpid()}
-
-
-def _exists(pid: int) -> bool:
-    return Path(f"/proc/{pid}").exists()
+def kill(targets: Collection[ProcessId], timeout_s: float) -> None:
+    asyncio.run(process.kill_sessions(targets, time.monotonic() + timeout_s))
 
 
 def main(argv: list[str]) -> None:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Generator
+from typing import Literal
 
+import msgspec
 from aiohttp import web
 
-from torchtitan_rl_ft.rpc.server import RequestError
+from torchtitan_rl_ft.rpc.server import RequestError, json_body
 from torchtitan_rl_ft.serving.session.ownership import Claim, NotOwner, Ownership
 from torchtitan_rl_ft.session_folder import Trainer
+
+
+class Detach(msgspec.Struct):
+    attempt: str
+    outcome: Literal["retain", "dispose"]
 
 
 class SessionRoutes:
@@ -33,42 +41,36 @@ class SessionRoutes:
         ]
 
     async def attach(self, request: web.Request) -> web.Response:
-        try:
-            claim = Claim.from_json(await request.json())
-        except (ValueError, KeyError, TypeError) as e:
-            raise RequestError(400, f"no claim: {type(e).__name__}: {e}") from e
-        try:
+        """Give the session to the job in a `Claim`. Repeating the request is harmless."""
+        with _refusals():
+            claim = msgspec.convert(await json_body(request), Claim)
             await self._ownership.attach(claim)
-        except NotOwner as e:
-            raise RequestError(409, str(e)) from e
         await self._serve(claim)
         return web.json_response({"version": self._version(), "engines": self._engines()})
 
     async def detach(self, request: web.Request) -> web.Response:
-        try:
-            body = await request.json()
-            attempt, outcome = str(body["attempt"]), str(body["outcome"])
-        except (ValueError, KeyError, TypeError) as e:
-            raise RequestError(400, f"attempt and outcome are needed: {e}") from e
-        if outcome not in ("retain", "dispose"):
-            raise RequestError(400, f"outcome is {outcome!r}: retain or dispose")
-        try:
-            if outcome == "retain":
-                await self._ownership.detach(attempt)
+        """The owner leaves. The session is retained for the next job, or disposed of."""
+        with _refusals():
+            asked = msgspec.convert(await json_body(request), Detach)
+            if asked.outcome == "retain":
+                await self._ownership.detach(asked.attempt)
             else:
-                self._ownership.check_own(attempt)
+                self._ownership.check_own(asked.attempt)
                 await self._dispose()
-        except NotOwner as e:
-            raise RequestError(409, str(e)) from e
         return web.json_response({})
 
     async def trainers(self, request: web.Request) -> web.Response:
-        try:
-            trainer = Trainer(**await request.json())
-        except (ValueError, TypeError) as e:
-            raise RequestError(400, f"no trainer: {e}") from e
-        try:
-            await self._ownership.register(trainer)
-        except NotOwner as e:
-            raise RequestError(409, str(e)) from e
+        """Register a `Trainer`, which the session kills if its job dies."""
+        with _refusals():
+            await self._ownership.register(msgspec.convert(await json_body(request), Trainer))
         return web.json_response({})
+
+
+@contextlib.contextmanager
+def _refusals() -> Generator[None]:
+    try:
+        yield
+    except msgspec.ValidationError as e:
+        raise RequestError(400, f"invalid request: {e}") from e
+    except NotOwner as e:
+        raise RequestError(409, str(e)) from e

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchtitan_rl_ft.engines.adoption import LENT, inherit
-from torchtitan_rl_ft.engines.duties import TAKES_VERSIONS, Duty
 from torchtitan_rl_ft.engines.lending import Candidate, NotLent, choose
-from torchtitan_rl_ft.engines.loans import Loan, Loans, LoansCorrupt
+from torchtitan_rl_ft.engines.lent_slots import LentSlot, LentSlots, LentSlotsCorrupt
 from torchtitan_rl_ft.engines.records import EngineRecord, ProcessRecord
+from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.run_folder import ProcessId
 
-A, S, X, Q = Duty.ACTIVE, Duty.STANDBY, Duty.EXTERNAL, Duty.QUARANTINED
+A, S, X, Q = EngineRole.ACTIVE, EngineRole.STANDBY, EngineRole.EXTERNAL, EngineRole.QUARANTINED
 
 
 @pytest.mark.parametrize(
@@ -59,47 +59,45 @@ def test_not_lent(candidates: list[Candidate], floor: int, reason: str) -> None:
     ),
     st.integers(0, 4),
 )
-def test_the_floor_is_kept(given_: list[tuple[Duty, bool, bool, int]], floor: int) -> None:
+def test_the_floor_is_kept(given_: list[tuple[EngineRole, bool, bool, int]], floor: int) -> None:
     candidates = [
-        Candidate(i, duty, lendable and duty in (A, S), live, busy)
-        for i, (duty, lendable, live, busy) in enumerate(given_)
+        Candidate(i, role, lendable and role in (A, S), live, busy)
+        for i, (role, lendable, live, busy) in enumerate(given_)
     ]
     try:
         lent = choose(candidates, floor)
     except NotLent:
         return
     assert candidates[lent].lendable
-    left = [c for c in candidates if c.live and c.duty in TAKES_VERSIONS and c.index != lent]
-    assert len(left) >= floor or candidates[lent].duty is S
+    left = [c for c in candidates if c.live and c.role in TAKES_VERSIONS and c.index != lent]
+    assert len(left) >= floor or candidates[lent].role is S
 
 
 def test_loans_come_back_as_they_were_made(tmp_path: Path) -> None:
     path = tmp_path / "loans.json"
-    loans = Loans(path)
-    assert loans.read() == {}
-    loans.put(Loan(1, "job", "trainer-1"))
-    loans.put(Loan(0, "job", ""))
-    again = Loans(path)
-    assert again.read() == {0: Loan(0, "job", ""), 1: Loan(1, "job", "trainer-1")}
+    lent_slots = LentSlots(path)
+    assert lent_slots.read() == {}
+    lent_slots.put(LentSlot(1, "job", "trainer-1"))
+    lent_slots.put(LentSlot(0, "job", ""))
+    again = LentSlots(path)
+    assert again.read() == {0: LentSlot(0, "job", ""), 1: LentSlot(1, "job", "trainer-1")}
     held = again.read()
     again.remove(held[0])
-    assert list(Loans(path).read()) == [1]
-    anew = Loan(0, "job", "")
+    assert list(LentSlots(path).read()) == [1]
+    anew = LentSlot(0, "job", "")
     again.put(anew)
     again.remove(held[0])  # late: the place has been lent again
-    assert list(Loans(path).read()) == [0, 1]
+    assert list(LentSlots(path).read()) == [0, 1]
     again.remove(anew)
-    path.unlink()
-    again.save()
-    assert list(Loans(path).read()) == [1]
+    assert list(LentSlots(path).read()) == [1]
 
 
 @pytest.mark.parametrize("text", ["{", '[{"slot": 0}]', "[3]"])
 def test_loans_that_cannot_be_read_say_what_to_do(tmp_path: Path, text: str) -> None:
     path = tmp_path / "loans.json"
     path.write_text(text)
-    with pytest.raises(LoansCorrupt, match=r"loans\.json cannot be read .* remove the file"):
-        Loans(path).read()
+    with pytest.raises(LentSlotsCorrupt, match=r"loans\.json cannot be read .* remove the file"):
+        LentSlots(path).read()
 
 
 def test_no_engine_is_taken_over_where_a_trainer_may_be() -> None:

@@ -1,4 +1,4 @@
-"""The keeper with small stand-in roles: real processes, real signals, nothing heavy."""
+"""The job supervisor with small stand-in roles: real processes, real signals, nothing heavy."""
 
 import json
 import os
@@ -20,9 +20,11 @@ HARNESS = textwrap.dedent(
     import asyncio, json, os, sys
     from torchtitan_rl_ft.events.log import EventLog
     from torchtitan_rl_ft.host import process
-    from torchtitan_rl_ft.supervisor.keeper import RoleKeeper
+    from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
+    from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+    from torchtitan_rl_ft.supervisor.role import Job
     from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-    from torchtitan_rl_ft.supervisor.lifecycle import Duty
+    from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
     from torchtitan_rl_ft.supervisor.minimums import Minimums
     from torchtitan_rl_ft.supervisor.restarts import RestartLimits
     from torchtitan_rl_ft.supervisor.exits import GracefulExit
@@ -33,7 +35,7 @@ HARNESS = textwrap.dedent(
     folder = RunFolder(job["folder"])
     events = EventLog(folder.events, run="t", role="supervisor", name="supervisor")
     process.adopt_orphans()
-    specs = [RoleSpec(n, Duty(d), tuple(argv)) for n, d, argv in job["roles"]]
+    specs = [RoleSpec(n, RoleKind(d), tuple(argv)) for n, d, argv in job["roles"]]
 
     def ask(reason, timeout_s):
         (folder.path / "asked").write_text(reason)
@@ -41,22 +43,25 @@ HARNESS = textwrap.dedent(
     async def main():
         limits_s = job.get("graceful")  # [limit_s, hurry_limit_s]
         graceful = limits_s and GracefulExit(ask, limit_s=limits_s[0], hurry_limit_s=limits_s[1])
-        keeper = RoleKeeper(
-            folder, specs, events, env=dict(os.environ),
+        state = Job(
+            folder=folder, events=events, launcher=LocalLauncher(), env=dict(os.environ),
             limits=RestartLimits(
                 job.get("max_restarts", 2), 60.0, job.get("backoff_s", 0.05),
                 parked_retry_s=job.get("parked_retry_s", 30.0),
             ),
-            minimums=Minimums(1, 300.0),
             cleanup_timeout_s=job.get("cleanup_timeout_s", 6.0),
-            worker_end_timeout_s=job.get("worker_end_timeout_s", 60.0),
-            look_over_interval_s=0.2,
             graceful=graceful,
             standbys=Standbys(
                 folder, events, settle_timeout_s=job.get("settle_timeout_s", 60.0)
             ),
         )
-        return await keeper.run()
+        supervisor = JobSupervisor(
+            state,
+            Minimums(1, 300.0),
+            worker_end_timeout_s=job.get("worker_end_timeout_s", 60.0),
+            inspect_interval_s=0.2,
+        )
+        return await supervisor.run(specs)
 
     outcome = asyncio.run(main())
     print(json.dumps([outcome.exit_code, outcome.cause, outcome.detail]))
@@ -72,7 +77,7 @@ FOREVER = sh("exec sleep 600")
 
 
 class Job:
-    """A keeper in a process of its own."""
+    """A job supervisor in its own process."""
 
     def __init__(self, path: Path, roles, **options):
         self.folder = RunFolder(path)
@@ -385,7 +390,7 @@ def test_full_disk_stops_the_run_cleanly(start, tmp_path):
     assert "No space left on device" in cause
 
 
-def test_attempts_are_counted_over_all_lives_of_the_run_folder(start, tmp_path):
+def test_attempts_are_counted_over_all_segments_of_the_run(start, tmp_path):
     old = tmp_path / "logs" / "rollout" / "attempt_4.log"
     old.parent.mkdir(parents=True)
     old.write_text("earlier\n")

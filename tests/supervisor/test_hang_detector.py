@@ -19,11 +19,11 @@ from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
 from torchtitan_rl_ft.host.phase_limits import Limits
 from torchtitan_rl_ft.roles import inspector
+from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits
 from torchtitan_rl_ft.roles.job import role_specs
-from torchtitan_rl_ft.roles.watcher import Lessons, Watcher
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
-from torchtitan_rl_ft.supervisor.lifecycle import Action, Duty, after_exit
+from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 FAKE = Path(__file__).parents[1] / "fakes" / "watched_rank.py"
@@ -68,7 +68,7 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
     sleeps, holds, works, waits, stopped = ranks
     stopped.process.send_signal(signal.SIGSTOP)
     events = EventList()
-    watcher = asyncio.create_task(Watcher(folder, events, LIMITS, interval_s=0.2).run())
+    watcher = asyncio.create_task(HangDetector(folder, events, LIMITS, interval_s=0.2).run())
     try:
         codes = [await r.returncode(60) for r in (sleeps, holds, stopped)]
     finally:
@@ -87,7 +87,7 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
 async def test_a_watcher_that_was_held_up_itself_accuses_nobody(run):
     folder, (works,) = run("works")
     events = EventList()
-    watcher = Watcher(folder, events, LIMITS, interval_s=0.2)
+    watcher = HangDetector(folder, events, LIMITS, interval_s=0.2)
     task = asyncio.create_task(watcher.run())
     await asyncio.sleep(0.5)
     works.process.send_signal(signal.SIGSTOP)
@@ -101,7 +101,7 @@ async def test_a_watcher_that_was_held_up_itself_accuses_nobody(run):
 async def test_only_the_group_that_it_is_told_to_is_looked_at(run):
     folder, (sleeps,) = run("sleeps")
     events = EventList()
-    watcher = Watcher(folder, events, LIMITS, only="trainer-0")
+    watcher = HangDetector(folder, events, LIMITS, only="trainer-0")
     for _ in range(5):
         await watcher.look(10.0)
     assert sleeps.process.poll() is None and not events.events
@@ -123,20 +123,20 @@ def seen(longest_s, counts):
 
 def test_what_was_learned_is_used_by_the_next_start_of_the_same_layout(tmp_path):
     path = tmp_path / "phases" / "limits.json"
-    lessons = Lessons(path, {"ranks": 2}, {"quorum": 300.0})
-    lessons.observe(seen({"reduce": 3.0, "first_reduce": 9.0}, {"reduce": 5, "first_reduce": 1}))
-    lessons.observe(
+    learned = LearnedLimits(path, {"ranks": 2}, {"quorum": 300.0})
+    learned.observe(seen({"reduce": 3.0, "first_reduce": 9.0}, {"reduce": 5, "first_reduce": 1}))
+    learned.observe(
         seen({"reduce": 4.0, "quorum": 1.0}, {"reduce": 2, "quorum": 9})
     )  # another rank
-    lessons.save(100.0)
+    learned.save(100.0)
     expected = {"reduce": 20.0, "first_reduce": 45.0}
-    assert lessons.limits_s() == json.loads(path.read_text())["limits_s"] == expected
-    again = Lessons(path, {"ranks": 2}, {"quorum": 300.0})
+    assert learned.limits_s() == json.loads(path.read_text())["limits_s"] == expected
+    again = LearnedLimits(path, {"ranks": 2}, {"quorum": 300.0})
     assert again.limits_s() == expected
     again.was_too_short("reduce")
     again.save(101.0)
-    assert Lessons(path, {"ranks": 2}, {}).limits_s()["reduce"] == 40.0
-    assert Lessons(path, {"ranks": 4}, {}).limits_s() == {}
+    assert LearnedLimits(path, {"ranks": 2}, {}).limits_s()["reduce"] == 40.0
+    assert LearnedLimits(path, {"ranks": 4}, {}).limits_s() == {}
     whole = json.loads(path.read_text())
     for damaged in (
         "{",
@@ -147,7 +147,7 @@ def test_what_was_learned_is_used_by_the_next_start_of_the_same_layout(tmp_path)
         json.dumps({**whole, "counts": {"reduce": float("inf")}}),
     ):
         path.write_text(damaged)
-        assert Lessons(path, {"ranks": 2}, {}).limits_s() == {}
+        assert LearnedLimits(path, {"ranks": 2}, {}).limits_s() == {}
 
 
 @pytest_asyncio.fixture
@@ -202,5 +202,5 @@ def test_the_run_has_an_inspector_when_asked_and_goes_on_without_it(tmp_path):
     assert "inspector" in [s.name for s in role_specs(sections, folder)]
     limits = RestartLimits(max_restarts=1, window_s=100.0)
     times = {"ending": False, "now_s": 10.0, "policy": RestartPolicy(limits)}
-    assert after_exit(Duty.HELPER, 1, **times).action is Action.RESTART
-    assert after_exit(Duty.HELPER, 1, **times).action is Action.PARK
+    assert after_exit(RoleKind.HELPER, 1, **times).action is Action.RESTART
+    assert after_exit(RoleKind.HELPER, 1, **times).action is Action.PARK

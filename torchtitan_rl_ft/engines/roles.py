@@ -1,4 +1,4 @@
-"""What each place of a pool is for, and when a replacement may join. Pure."""
+"""What each slot of a pool is for, and when a replacement may join. Pure."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Duty(StrEnum):
+class EngineRole(StrEnum):
     ACTIVE = "active"  # its engine takes versions and requests
     STANDBY = "standby"  # its engine is kept up and idle
     QUARANTINED = "quarantined"  # parked and replaced; a standby once it recovers
     EXTERNAL = "external"  # somebody else's engine: never started or ended
 
 
-TAKES_VERSIONS = frozenset({Duty.ACTIVE, Duty.EXTERNAL})
-STANDS_BY = frozenset({Duty.STANDBY, Duty.QUARANTINED})
+TAKES_VERSIONS = frozenset({EngineRole.ACTIVE, EngineRole.EXTERNAL})
+STANDS_BY = frozenset({EngineRole.STANDBY, EngineRole.QUARANTINED})
 
 
 @dataclass(frozen=True)
-class Place:
-    """A slot, as the assignment of duties sees it."""
+class SlotView:
+    """A slot, as the assignment of roles sees it."""
 
     index: int
-    duty: Duty
+    role: EngineRole
     lost: bool = False  # had an engine, or should have had one from the start, and has none up
     ready: bool = False  # its engine is up and idle
     usable: bool = True  # not parked
@@ -38,24 +38,24 @@ class Promotion:
     promoted: int
 
 
-def promotions(places: Sequence[Place]) -> list[Promotion]:
+def promotions(slots: Sequence[SlotView]) -> list[Promotion]:
     """Which standby slots take over now: one that is ready for each active slot that lost its
     engine, the lowest first; for a slot that is parked one that still starts will do."""
-    standby = [p for p in places if p.duty is Duty.STANDBY and p.usable]
+    standby = [p for p in slots if p.role is EngineRole.STANDBY and p.usable]
     found = []
-    for place in places:
-        if place.duty is not Duty.ACTIVE or not (place.lost or not place.usable):
+    for slot in slots:
+        if slot.role is not EngineRole.ACTIVE or not (slot.lost or not slot.usable):
             continue
-        fit = [s for s in standby if s.group == place.group and (s.ready or not place.usable)]
+        fit = [s for s in standby if s.group == slot.group and (s.ready or not slot.usable)]
         if fit:
             chosen = min(fit, key=lambda s: (not s.ready, s.index))
             standby.remove(chosen)
-            found.append(Promotion(place.index, chosen.index))
+            found.append(Promotion(slot.index, chosen.index))
     return found
 
 
 @dataclass(frozen=True)
-class Boundary:
+class RefillGate:
     """When the replacement of an engine that was lost at version `lost_at` may start and take
     requests (`rollout.refill_start`). `others` counts the active engines that are up, `floor` is
     `rollout.min_engines`: below it nobody waits, or the next version would never come."""

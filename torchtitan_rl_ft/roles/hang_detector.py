@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import json
 import logging
 import signal
 import time
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventSink, Kind
@@ -53,7 +54,15 @@ def job_limits(resolved: Resolved) -> Limits:
     return limits
 
 
-class Lessons:
+class _Stored(msgspec.Struct):
+    layout: dict[str, Any]
+    longest_s: dict[str, float]
+    counts: dict[str, int]
+    stretch: dict[str, float]
+    limits_s: dict[str, float] = {}  # derived; written for people to read
+
+
+class LearnedLimits:
     """What the phases of a run took, over all its ranks and starts (phases/limits.json)."""
 
     def __init__(self, path: Path, layout: dict[str, Any], waiting_s: dict[str, float]) -> None:
@@ -66,7 +75,7 @@ class Lessons:
         self._read()
 
     @classmethod
-    def of(cls, resolved: Resolved) -> Lessons:
+    def of(cls, resolved: Resolved) -> LearnedLimits:
         keys = [
             "model.hf_assets_path",
             "fault_tolerance.replica_groups",
@@ -103,30 +112,23 @@ class Lessons:
         if now_s - self._saved_s < SAVE_INTERVAL_S:
             return
         self._saved_s = now_s
-        found = {
-            "layout": self._layout,
-            "longest_s": self._longest_s,
-            "counts": self._counts,
-            "stretch": self._stretch,
-            "limits_s": self.limits_s(),
-        }
-        write_atomic(self._path, json.dumps(found, indent=1).encode())
+        found = _Stored(self._layout, self._longest_s, self._counts, self._stretch, self.limits_s())
+        write_atomic(self._path, msgspec.json.format(msgspec.json.encode(found), indent=1))
 
     def _read(self) -> None:
         try:
-            found = json.loads(self._path.read_bytes())
-            if found["layout"] == self._layout:
-                names = ("longest_s", "counts", "stretch")
-                numbers = [{str(k): float(v) for k, v in found[name].items()} for name in names]
-                self._longest_s, counts, self._stretch = numbers
-                self._counts = {key: int(count) for key, count in counts.items()}
+            found = msgspec.json.decode(self._path.read_bytes(), type=_Stored)
         except FileNotFoundError:
-            pass
-        except (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError) as e:
-            logger.warning("learned limits are not to be read, they are learned anew: %s", e)
+            return
+        except (OSError, msgspec.DecodeError) as e:
+            logger.warning("cannot read %s, so phase limits are learned again: %s", self._path, e)
+            return
+        if found.layout == self._layout:
+            self._longest_s, self._counts = found.longest_s, found.counts
+            self._stretch = found.stretch
 
 
-class Watcher:
+class HangDetector:
     """Looks at the phase files of a run's processes on this host."""
 
     def __init__(
@@ -135,13 +137,13 @@ class Watcher:
         events: EventSink,
         limits: Limits,
         *,
-        lessons: Lessons | None = None,
+        learned: LearnedLimits | None = None,
         only: str | None = None,
         interval_s: float = INTERVAL_S,
     ) -> None:
         """`only`: the name of the one group to watch."""
         self._folder, self._events, self._limits = folder, events, limits
-        self._lessons, self._only, self._interval_s = lessons, only, interval_s
+        self._learned, self._only, self._interval_s = learned, only, interval_s
         self._seen: dict[ProcessId, Observed] = {}
 
     async def run(self) -> None:
@@ -173,16 +175,16 @@ class Watcher:
         await asyncio.gather(*(self._end(o.record, late) for o, late in overdue))
 
     def limits(self) -> Limits:
-        if self._lessons is None:
+        if self._learned is None:
             return self._limits
-        return dataclasses.replace(self._limits, learned_s=self._lessons.limits_s())
+        return dataclasses.replace(self._limits, learned_s=self._learned.limits_s())
 
     def _learn(self, found: list[PhaseRecord]) -> None:
-        if self._lessons is not None:
+        if self._learned is not None:
             for record in found:
                 if record.rank.isdigit():
-                    self._lessons.observe(record)
-            self._lessons.save(time.monotonic())
+                    self._learned.observe(record)
+            self._learned.save(time.monotonic())
 
     async def _end(self, record: PhaseRecord, late: Overdue) -> None:
         self._events.emit(
@@ -198,8 +200,8 @@ class Watcher:
             limit_of=late.origin,
         )
         logger.warning("%s (process %d) is ended: %s", record.who, record.pid, late.reason)
-        if late.origin == "learned" and self._lessons is not None:
-            self._lessons.was_too_short(late.key)
+        if late.origin == "learned" and self._learned is not None:
+            self._learned.was_too_short(late.key)
         if record.rank.isdigit():  # it has registered for the signal
             process.kill(record.id, STACKS_SIGNAL)
             await asyncio.sleep(DUMP_S)

@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.adoption import inherit, inherited_duties
-from torchtitan_rl_ft.engines.duties import Boundary, Duty, Place, Promotion, promotions
+from torchtitan_rl_ft.engines.adoption import inherit, inherited_roles
 from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.records import (
     EngineRecord,
@@ -20,54 +19,58 @@ from torchtitan_rl_ft.engines.records import (
     ProcessRecord,
     RecordsCorrupt,
 )
+from torchtitan_rl_ft.engines.roles import EngineRole, Promotion, RefillGate, SlotView, promotions
 from torchtitan_rl_ft.run_folder import ProcessId
 
-A, S, Q = Duty.ACTIVE, Duty.STANDBY, Duty.QUARANTINED
+A, S, Q = EngineRole.ACTIVE, EngineRole.STANDBY, EngineRole.QUARANTINED
 
 
 @pytest.mark.parametrize(
-    ("places", "promoted"),
+    ("slots", "promoted"),
     [
         # Nobody is lost: nobody moves.
-        ([Place(0, A), Place(1, S, ready=True)], []),
+        ([SlotView(0, A), SlotView(1, S, ready=True)], []),
         # A lost engine is replaced by the lowest standby that is up.
-        ([Place(0, A, lost=True), Place(1, A), Place(2, S, ready=True)], [(0, 2)]),
-        ([Place(0, A, lost=True), Place(1, S), Place(2, S, ready=True)], [(0, 2)]),
-        ([Place(0, A, lost=True), Place(1, S)], []),
+        ([SlotView(0, A, lost=True), SlotView(1, A), SlotView(2, S, ready=True)], [(0, 2)]),
+        ([SlotView(0, A, lost=True), SlotView(1, S), SlotView(2, S, ready=True)], [(0, 2)]),
+        ([SlotView(0, A, lost=True), SlotView(1, S)], []),
         # Two losses, one standby.
-        ([Place(0, A, lost=True), Place(1, A, lost=True), Place(2, S, ready=True)], [(0, 2)]),
+        (
+            [SlotView(0, A, lost=True), SlotView(1, A, lost=True), SlotView(2, S, ready=True)],
+            [(0, 2)],
+        ),
         # A slot that is given up takes one that still starts, if there is no better.
-        ([Place(0, A, usable=False), Place(1, S)], [(0, 1)]),
-        ([Place(0, A, usable=False), Place(1, S), Place(2, S, ready=True)], [(0, 2)]),
-        ([Place(0, A, usable=False), Place(1, S, usable=False)], []),
-        ([Place(0, Q, usable=False), Place(1, A), Place(2, S, ready=True)], []),
+        ([SlotView(0, A, usable=False), SlotView(1, S)], [(0, 1)]),
+        ([SlotView(0, A, usable=False), SlotView(1, S), SlotView(2, S, ready=True)], [(0, 2)]),
+        ([SlotView(0, A, usable=False), SlotView(1, S, usable=False)], []),
+        ([SlotView(0, Q, usable=False), SlotView(1, A), SlotView(2, S, ready=True)], []),
         # Groups keep to themselves.
-        ([Place(0, A, lost=True, group="a"), Place(1, S, ready=True, group="b")], []),
+        ([SlotView(0, A, lost=True, group="a"), SlotView(1, S, ready=True, group="b")], []),
     ],
 )
-def test_promotions(places: list[Place], promoted: list[tuple[int, int]]) -> None:
-    assert promotions(places) == [Promotion(*p) for p in promoted]
+def test_promotions(slots: list[SlotView], promoted: list[tuple[int, int]]) -> None:
+    assert promotions(slots) == [Promotion(*p) for p in promoted]
 
 
 @st.composite
-def pools(draw: st.DrawFn) -> list[Place]:
+def pools(draw: st.DrawFn) -> list[SlotView]:
     size = draw(st.integers(1, 8))
     duties = draw(st.lists(st.sampled_from([A, S, Q]), min_size=size, max_size=size))
     flags = st.booleans()
     return [
-        Place(i, d, lost=draw(flags), ready=draw(flags), usable=draw(flags))
+        SlotView(i, d, lost=draw(flags), ready=draw(flags), usable=draw(flags))
         for i, d in enumerate(duties)
     ]
 
 
 @given(pools())
-def test_a_promotion_never_takes_a_working_engine_out(places: list[Place]) -> None:
-    found = promotions(places)
-    by_index = {p.index: p for p in places}
+def test_a_promotion_never_takes_a_working_engine_out(slots: list[SlotView]) -> None:
+    found = promotions(slots)
+    by_index = {p.index: p for p in slots}
     for promotion in found:
         replaced, promoted = by_index[promotion.replaced], by_index[promotion.promoted]
-        assert replaced.duty is A and (replaced.lost or not replaced.usable)
-        assert promoted.duty is S and promoted.usable
+        assert replaced.role is A and (replaced.lost or not replaced.usable)
+        assert promoted.role is S and promoted.usable
         assert promoted.ready or not replaced.usable
     assert len({p.promoted for p in found}) == len({p.replaced for p in found}) == len(found)
 
@@ -86,9 +89,9 @@ def test_a_promotion_never_takes_a_working_engine_out(places: list[Place]) -> No
     ],
 )
 def test_boundaries(refill: str, version: int, others: int, start: bool, join: bool) -> None:
-    boundary = Boundary(refill, lost_at=7)
-    assert boundary.may_start(version, others, floor=1) is start
-    assert boundary.may_join(version, others, floor=1) is join
+    gate = RefillGate(refill, lost_at=7)
+    assert gate.may_start(version, others, floor=1) is start
+    assert gate.may_join(version, others, floor=1) is join
 
 
 # Records ----------------------------------------------------------------------------------------
@@ -150,11 +153,13 @@ def test_memory_that_engines_have_given_up_stays_the_trainers() -> None:
         ({0: S, 1: S, 2: S}, [A, A, S]),
     ],
 )
-def test_adopted_engines_keep_their_duties(adopted: dict[int, Duty], expected: list[Duty]) -> None:
+def test_adopted_engines_keep_their_duties(
+    adopted: dict[int, EngineRole], expected: list[EngineRole]
+) -> None:
     plans = slot_plans(RolloutSection(engines=2, standby_engines=1))
     me = ProcessId.current()
     records = {slot: record(slot, me, duty=str(duty)) for slot, duty in adopted.items()}
-    assert list(inherited_duties(plans, records).values()) == expected
+    assert list(inherited_roles(plans, records).values()) == expected
 
 
 def test_records_come_back_as_they_were_written(tmp_path: Path) -> None:

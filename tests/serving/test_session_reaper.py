@@ -1,4 +1,4 @@
-"""The warden: ends what a session holds when nobody is left to do it, and nothing else."""
+"""The reaper: ends what a session holds when nobody is left to do it, and nothing else."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.serving.session import reaper as warden
+from torchtitan_rl_ft.serving.session import reaper
 from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
@@ -66,7 +66,7 @@ def record_engine(session: SessionFolder, root: ProcessId, *members: ProcessId, 
 
 
 def watched(run, session: SessionFolder) -> subprocess.Popen:
-    return run(sys.executable, "-I", "-S", warden.__file__, str(session.path))
+    return run(sys.executable, "-I", "-S", reaper.__file__, str(session.path))
 
 
 def child_of(process: subprocess.Popen) -> ProcessId:
@@ -154,9 +154,9 @@ def test_a_new_serving_role_is_not_robbed(run, tmp_path):
     record_engine(session, ProcessId.of(engine.pid), scratch=tmp_path / "scratch")
     record = session.read()
     with session.serving_lock(), pytest.raises(SessionBusy):
-        warden.end(session, record)
+        reaper.end(session, record)
     session.write(dataclasses.replace(record, last_attempt="new"))
-    assert not warden.end(session, record)
+    assert not reaper.end(session, record)
     assert engine.poll() is None and session.path.exists()
 
 
@@ -167,7 +167,7 @@ def test_a_new_serving_role_is_not_robbed(run, tmp_path):
         ({}, 1000.0, 60.0),
         ({"unowned_since_boot_s": 990.0}, 1000.0, 50.0),
         # It does the disposal itself, unless it hangs.
-        ({"serving": True}, 1000.0, 60.0 + warden.HANGING_S),
+        ({"serving": True}, 1000.0, 60.0 + reaper.HANGING_S),
     ],
 )
 def test_when_a_session_is_due(changed, orphaned_boot_s, due_s):
@@ -175,7 +175,7 @@ def test_when_a_session_is_due(changed, orphaned_boot_s, due_s):
     if changed.get("serving"):
         changed = {"serving": ServingAt(os.getpid(), me.start_time, HERE, "", "")}
     record = dataclasses.replace(SessionRecord("s", "r", DEAD, retain_ttl_s=60.0), **changed)
-    assert warden.due_in_s(record, orphaned_boot_s, 1000.0) == due_s
+    assert reaper.due_in_s(record, orphaned_boot_s, 1000.0) == due_s
 
 
 @pytest.mark.parametrize(
@@ -190,14 +190,14 @@ def test_when_a_session_is_due(changed, orphaned_boot_s, due_s):
 )
 def test_who_looks_after_a_session(changed, expected):
     record = dataclasses.replace(SessionRecord("s", "r", DEAD), **changed)
-    assert warden.owned(record) is expected
+    assert reaper.owned(record) is expected
 
 
 def test_what_cannot_be_read_is_said_once(tmp_path):
     """It may be mended; until then nothing of it is touched."""
     session = kept(tmp_path, retain_ttl_s=0.0)
     session.engines.write_bytes(b"")
-    command = [sys.executable, "-I", "-S", warden.__file__, str(session.path)]
+    command = [sys.executable, "-I", "-S", reaper.__file__, str(session.path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as guard:
         time.sleep(2.5)
         assert guard.poll() is None and session.path.exists()

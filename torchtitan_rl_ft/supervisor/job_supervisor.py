@@ -1,0 +1,159 @@
+"""Runs the roles of a job until the driver is done, the job cannot continue, or a signal comes."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import phase_file, process
+from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, RoleKind
+from torchtitan_rl_ft.supervisor.minimums import Minimums
+from torchtitan_rl_ft.supervisor.outcome import Outcome
+from torchtitan_rl_ft.supervisor.role import Job, Role, StandbyRole
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
+from torchtitan_rl_ft.supervisor.shutdown import ServingSession, Shutdown
+
+CHECK_INTERVAL_S = 0.25
+
+
+class JobSupervisor:
+    def __init__(
+        self,
+        job: Job,
+        minimums: Minimums,
+        *,
+        worker_end_timeout_s: float,
+        session: ServingSession | None = None,
+        inspect_interval_s: float = 5.0,
+    ) -> None:
+        """`worker_end_timeout_s` bounds how long the job may continue after all trainers have
+        finished, and how long they may take to save when the job fails."""
+        self.job, self._minimums = job, minimums
+        self._worker_end_timeout_s = worker_end_timeout_s
+        self._inspect_interval_s = inspect_interval_s
+        # If SIGTERM asks a role for a graceful exit, SIGINT must stop it.
+        stop_signal = signal.SIGTERM if job.graceful is None else signal.SIGINT
+        self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def run(self, specs: Sequence[RoleSpec]) -> Outcome:
+        """Start the roles, wait for the job's end, and stop them. A role's fault never raises."""
+        job, loop = self.job, asyncio.get_running_loop()
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            graceful = job.graceful is not None and signum != signal.SIGHUP
+            if graceful or signal.getsignal(signum) is not signal.SIG_IGN:  # nohup, background jobs
+                loop.add_signal_handler(signum, self._on_signal, signum)
+        fatal.clear(job.folder)
+        for spec in specs:
+            self.add(spec)
+        self.start_task(self._inspect_roles())
+        self.start_task(self._end_when_stuck())
+        outcome = Outcome(ExitCode.FAILED, "the supervisor was cancelled")
+        try:
+            outcome = await job.outcome
+            if outcome.exit_code in COMPLETE:
+                outcome = await self._let_workers_finish(outcome)
+            elif outcome.exit_code != ExitCode.INTERRUPTED:
+                await self._let_workers_save(outcome)
+        finally:
+            if job.graceful is not None:
+                await job.graceful.close()
+            outcome = await self._shutdown.run([*job.roles.values()], [*self._tasks], outcome)
+            fatal.clear(job.folder)
+        return outcome
+
+    def add(self, spec: RoleSpec) -> Role:
+        """Start another role, with a full restart budget."""
+        make = StandbyRole if spec.kind is RoleKind.STANDBY else Role
+        role = self.job.roles[spec.name] = make(spec, self.job)
+        self.start_task(role.run()).add_done_callback(lambda _: role.gone.set())
+        return role
+
+    def retry_parked(self) -> list[str]:
+        """Start every parked role now. Returns their names."""
+        waiting = [r for r in self.job.roles.values() if r.policy.waiting]
+        for role in waiting:
+            role.policy.retry_now()
+        return [r.name for r in waiting]
+
+    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` until the job ends. An error in it ends the job."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_end)
+        return task
+
+    def _on_task_end(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.job.end(Outcome(ExitCode.FAILED, f"supervisor: {type(error).__name__}: {error}"))
+
+    async def _inspect_roles(self) -> None:
+        """Record what the roles have started and what it holds, so that all of it is cleaned up."""
+        roles = self.job.roles
+        while True:
+            for running in [r.process for r in roles.values() if r.process]:
+                await running.inspect()
+            self._shutdown.observe()
+            process.reap_adopted([r.process.id.pid for r in roles.values() if r.process])
+            await asyncio.sleep(self._inspect_interval_s)
+
+    async def _end_when_stuck(self) -> None:
+        job, limit_s = self.job, self._worker_end_timeout_s
+        first_step = job.next_step()
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            if job.outcome.done():
+                return
+            job.end_if_fatal()
+            now_s, workers = time.monotonic(), job.workers
+            if role := self._minimums.culprit(job.roles.values(), now_s, trained=first_step.seen()):
+                role.fail_job()
+            if workers and all(now_s - (w.finished_s or now_s) > limit_s for w in workers):
+                raise TimeoutError(
+                    f"all trainers have finished but the run did not end within {limit_s:g} s"
+                )
+
+    def _on_signal(self, signum: signal.Signals) -> None:
+        job = self.job
+        if signum == signal.SIGTERM and job.graceful is not None and not job.outcome.done():
+            job.graceful.on_sigterm(self._abandon_graceful_exit)
+            return
+        self._shutdown.hurry = job.outcome.done()  # a second signal ends the grace period
+        job.end(Outcome(ExitCode.INTERRUPTED, f"stopped by {signum.name}"))
+
+    def _abandon_graceful_exit(self, why: str) -> None:
+        """The job can still resume from its journal and newest checkpoint, so it is requeued."""
+        self._shutdown.hurry = True
+        cause = f"{why}: the next start resumes from the newest checkpoint"
+        self.job.end(Outcome(ExitCode.REQUEUE, cause))
+
+    async def _let_workers_save(self, outcome: Outcome) -> None:
+        """Groups that have committed a step save it and exit when they see the job's failure."""
+        if fatal.declare(self.job.folder, outcome.exit_code, outcome.cause):
+            ranks = [r.id for r in phase_file.records(self.job.folder.phases) if r.settled]
+            await self._shutdown.grace(
+                lambda: not any(rank.alive() for rank in ranks), self._worker_end_timeout_s
+            )
+
+    async def _let_workers_finish(self, outcome: Outcome) -> Outcome:
+        """Wait for the trainers after the driver's exit. One finished group is enough, because a
+        group that was restarting at that moment cannot finish."""
+        workers, shutdown = self.job.workers, self._shutdown
+        await shutdown.grace(lambda: all(w.gone.is_set() for w in workers), shutdown.timeout_s)
+        late = [w for w in workers if w.finished_s is None]
+        # A requeued job has already reported which step was saved.
+        if len(late) < len(workers) or not workers or outcome.exit_code == ExitCode.REQUEUE:
+            if names := [w.name for w in late if not w.policy.parked]:
+                self.job.events.emit(Kind.WARN, cause=f"had not finished at the run's end: {names}")
+            return outcome
+        logs = [w.log for w in late if w.log is not None]
+        cause = "the run is done, but no trainer ended with exit code 0; logs: "
+        return Outcome(ExitCode.FAILED, cause + ", ".join(map(str, logs)), last_lines(logs[0]))

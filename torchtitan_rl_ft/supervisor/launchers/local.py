@@ -1,0 +1,122 @@
+"""The launcher that runs every process on this host, as a child of the caller."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from signal import Signals
+
+from torchtitan_rl_ft.host import ports, process
+from torchtitan_rl_ft.host.footprint import mapped_shared_memory
+from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.session_folder import boot_s
+from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Place, Process, ProcessSpec
+
+RELEASE_TIMEOUT_S = 5.0
+
+
+class LocalProcess:
+    """`child` is None for an adopted process."""
+
+    def __init__(
+        self,
+        target: ProcessId,
+        log: Path,
+        child: process.Child | None = None,
+        members: Iterable[ProcessId] = (),
+    ) -> None:
+        self.id, self.log, self._child = target, log, child
+        self.adopted = child is None
+        age_s = boot_s() - target.start_time
+        self.started_mono_s = child.started_mono_s if child else time.monotonic() - age_s
+        self.cleaned_up = False
+        """True once `end` has left no survivors."""
+        self._members = {target, *members}
+
+    @property
+    def ended(self) -> bool:
+        # A child's return code can arrive later than the exit of its main thread.
+        return self.returncode is not None if self._child else not self.id.alive()
+
+    @property
+    def returncode(self) -> int | None:
+        return self._child.returncode if self._child else None
+
+    async def wait(self) -> int | None:
+        if self._child:
+            return await self._child.wait()
+        await process.wait_gone(self.id)
+        return None
+
+    def resume(self) -> None:
+        if self._child:
+            self._child.resume()
+
+    def signal(self, signum: Signals) -> None:
+        process.kill(self.id, signum)
+
+    async def inspect(self) -> Inspection:
+        found = await asyncio.to_thread(_inspect, self.id, frozenset(self._members))
+        self._members = {p for p in self._members | found.members if p.alive()}
+        return found
+
+    async def end(self, timeout_s: float) -> list[ProcessId]:
+        deadline_s = time.monotonic() + timeout_s
+        survivors = await process.kill_sessions([self.id], deadline_s, self._members)
+        self.resume()  # closes the pipe of a held process
+        if not survivors:
+            await self.wait()
+            self.cleaned_up = True
+        return survivors
+
+
+def _inspect(root: ProcessId, known: frozenset[ProcessId]) -> Inspection:
+    members = frozenset(p for p in known if p.alive()).union(process.descendants(root))
+    return Inspection(members, frozenset(m for p in members for m in mapped_shared_memory(p.pid)))
+
+
+class LocalPlace:
+    def __init__(self) -> None:
+        self.address = ports.HOST
+        self.processes: list[LocalProcess] = []
+        """The processes that end with this place."""
+
+    async def free_ports(self, count: int) -> list[int]:
+        return ports.free_ports(count)
+
+
+class LocalLauncher:
+    """Use it from the main thread: the kernel ties a child to the thread that started it."""
+
+    async def reserve(self, count: int = 1) -> list[Place]:
+        return [LocalPlace() for _ in range(count)]
+
+    async def release(self, places: Iterable[Place]) -> None:
+        left = [p for place in places for p in _local(place).processes if not p.cleaned_up]
+        await asyncio.gather(*(p.end(RELEASE_TIMEOUT_S) for p in left))
+
+    async def start(self, place: Place, spec: ProcessSpec) -> Process:
+        own = _local(place)
+        child = process.spawn(
+            spec.argv,
+            log=spec.log,
+            env=spec.env,
+            outlives_parent=spec.outlives_parent,
+            held=spec.held,
+        )
+        started = LocalProcess(child.id, spec.log, child)
+        if not spec.outlives_parent:
+            own.processes = [*(p for p in own.processes if not p.cleaned_up), started]
+        return started
+
+    async def find(
+        self, target: ProcessId, log: Path, members: Iterable[ProcessId] = ()
+    ) -> Process:
+        return LocalProcess(target, log, members=members)
+
+
+def _local(place: Place) -> LocalPlace:
+    assert isinstance(place, LocalPlace), "the place belongs to another launcher"
+    return place

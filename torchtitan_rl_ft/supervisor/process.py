@@ -1,0 +1,176 @@
+"""The one restart loop behind roles, standbys, engines, sidecars and the session's reaper.
+
+    wait_for_start -> launch -> SPAWN -> watch -> (READY) -> EXIT
+          ^                                                   |
+          +--- back_off: RESTART, or PARK if the restart <----+
+               budget is used up
+
+Each start creates a new incarnation of the process. A subclass says how to launch an incarnation
+and how to watch it. This class emits the events, from which ETTR is computed.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessLauncher
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, Retry
+
+
+class SupervisedProcess(ABC):
+    """A named process that is restarted when it fails, and parked when it keeps failing.
+
+    `folder` and `limits` are functions because they change when another job takes over a serving
+    session. `n_places` is the number of places that one incarnation needs.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        launcher: ProcessLauncher,
+        folder: Callable[[], RunFolder],
+        events: EventSink,
+        limits: Callable[[], RestartLimits],
+        n_places: int = 1,
+    ) -> None:
+        self.name, self.launcher = name, launcher
+        self._folder, self._events, self._limits = folder, events, limits
+        self._n_places = n_places
+        self.policy = RestartPolicy(limits())
+        self.places: list[Place] = []
+        self.process: Process | None = None
+        """The current incarnation, if there is one."""
+        self.log: Path | None = None
+        """The log of the current or last incarnation."""
+        self.attempt = 0
+        """The number of that incarnation among all starts in the run folder."""
+        self.starts = 0
+        """The number of incarnations that this object has supervised."""
+        self.was_ready = False
+        self.last_failure = ""
+
+    @abstractmethod
+    async def launch(self, log: Path) -> Process:
+        """Start an incarnation in `self.places`. Raises OSError."""
+
+    @abstractmethod
+    async def watch(self, process: Process) -> str:
+        """Watch an incarnation until it has ended, call `exited`, and return the reason."""
+
+    async def wait_for_start(self) -> bool:
+        """Wait until the next start is due. Return False to end supervision instead.
+
+        An override may `attach` an existing process, which then replaces the start.
+        """
+        await self.back_off(self.next_retry())
+        return True
+
+    def launch_failed(self, error: OSError) -> None:
+        self.last_failure = f"cannot be started: {error}"
+
+    async def run(self) -> None:
+        """Keep the process running until `wait_for_start` declines or the task is cancelled."""
+        try:
+            while self.process is not None or await self.wait_for_start():
+                if (process := self.process or await self.start()) is not None:
+                    self.last_failure = await self.watch(process)
+                    self.process = None
+        finally:
+            places, self.places, self.process = self.places, [], None
+            await self.launcher.release(places)
+
+    # Incarnations -----------------------------------------------------------------------
+
+    async def start(self) -> Process | None:
+        """Start an incarnation now. Returns None if the launch fails."""
+        self.places = self.places or await self.launcher.reserve(self._n_places)
+        self.attempt = self._folder().next_attempt(self.name)
+        self.log = self._folder().log_file(self.name, self.attempt)
+        try:
+            process = await self.launch(self.log)
+        except OSError as e:
+            self.launch_failed(e)
+            return None
+        self.attach(process)
+        self.spawned()
+        return process
+
+    def attach(self, process: Process) -> None:
+        """Make `process` the current incarnation."""
+        self.process, self.log = process, process.log
+        self.starts += 1
+
+    def spawned(self, phase: str | None = None) -> None:
+        assert self.process is not None
+        self.emit(
+            Kind.SPAWN,
+            phase=phase,
+            attempt=self.attempt,
+            pid=self.process.id.pid,
+            start_time=self.process.id.start_time,
+            log=str(self.log),
+        )
+
+    def ready(self, url: str, **fields: Any) -> None:
+        """Report that the current incarnation answers at `url`."""
+        self.was_ready = True
+        self.emit(Kind.READY, url=url, **fields)
+
+    def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
+        """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
+        assert self.process is not None
+        self.emit(
+            Kind.EXIT,
+            phase=phase,
+            cause=cause,
+            pid=self.process.id.pid,
+            returncode=returncode,
+            signal=-returncode if returncode is not None and returncode < 0 else None,
+            uptime_s=round(time.monotonic() - self.process.started_mono_s, 3),
+            log=str(self.log),
+            last_lines=last_lines(self.process.log) if phase == "fault" else [],
+            **fields,
+        )
+
+    # Restarts ---------------------------------------------------------------------------
+
+    def next_retry(self) -> Retry:
+        """Charge one start to the restart budget, and decide when it is due."""
+        self.policy.limits = self._limits()
+        retry = self.policy.failed(time.monotonic())
+        return replace(retry, reason=f"{retry.reason}; last: {self.last_failure}")
+
+    async def back_off(self, retry: Retry, **fields: Any) -> None:
+        """Report the restart or the parking, then sleep until the start is due."""
+        if retry.parked:
+            self.park(retry.reason, retry.delay_s)
+        elif self.last_failure:
+            fields.setdefault("attempt", self.starts + 1)
+            self.emit(Kind.RESTART, cause=self.last_failure, delay_s=retry.delay_s, **fields)
+        if retry.delay_s != 0:
+            await self.policy.pause(retry)
+
+    def park(self, cause: str, delay_s: float | None) -> None:
+        self.policy.parked = True
+        self.emit(Kind.PARK, phase="parked", cause=cause, delay_s=delay_s)
+
+    def unpark(self, phase: str = "recovered") -> None:
+        if self.policy.recovered():
+            self.emit(Kind.PARK, phase=phase)
+
+    def with_log(self, problem: str, n_lines: int = 8) -> str:
+        """Append the path and the last lines of the latest log to an error message."""
+        if self.log is None:
+            return problem
+        return "\n    ".join([f"{problem}; log: {self.log}", *last_lines(self.log, n_lines)])
+
+    def emit(self, kind: Kind, **fields: Any) -> None:
+        self._events.emit(kind, subject=self.name, **fields)

@@ -1,0 +1,211 @@
+"""The roles of a job as supervised processes. `lifecycle.py` decides what each exit means."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.host.process import describe
+from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.plugins.call_log import died_in_call
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.escalation import Rung
+from torchtitan_rl_ft.supervisor.exits import GracefulExit
+from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessLauncher, ProcessSpec
+from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, Verdict, after_exit
+from torchtitan_rl_ft.supervisor.outcome import Outcome
+from torchtitan_rl_ft.supervisor.process import SupervisedProcess
+from torchtitan_rl_ft.supervisor.progress import FirstCommit
+from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
+from torchtitan_rl_ft.supervisor.standby import Standbys
+
+EXIT_PHASES = {Action.FINISHED: "finished", Action.DONE: "finished", Action.STOPPED: "stopped"}
+"""The `phase` of the EXIT event. It is "fault" for all other actions."""
+
+
+@dataclass(kw_only=True)
+class Job:
+    """The settings and state that the roles of one job share. Create it in the event loop."""
+
+    folder: RunFolder
+    events: EventSink
+    launcher: ProcessLauncher
+    env: Mapping[str, str]
+    limits: RestartLimits
+    cleanup_timeout_s: float
+    standbys: Standbys
+    graceful: GracefulExit | None = None
+    """Handles SIGTERM. Without it, SIGTERM ends the job at once."""
+
+    roles: dict[str, Role] = field(default_factory=dict)
+    outcome: asyncio.Future[Outcome] = field(default_factory=asyncio.Future)
+
+    @property
+    def workers(self) -> list[Role]:
+        return [r for r in self.roles.values() if r.kind is RoleKind.WORKER]
+
+    @property
+    def ending(self) -> bool:
+        return self.outcome.done() or (self.graceful is not None and self.graceful.asked)
+
+    def next_step(self, group: str = "") -> FirstCommit:
+        return FirstCommit(self.folder.events, group, trainers=bool(self.workers))
+
+    def end(self, outcome: Outcome) -> None:
+        """End the job. The first outcome wins."""
+        if not self.outcome.done():
+            self.outcome.set_result(outcome)
+        for role in self.roles.values():
+            role.policy.retry_now()  # wake it, so that it sees the end
+
+    def end_if_fatal(self) -> None:
+        if not self.outcome.done() and (found := fatal.declared(self.folder)) is not None:
+            cause, *detail = found.cause.splitlines()
+            self.end(Outcome(found.exit_code, cause, detail))
+            self.events.emit(Kind.ESCALATE, phase=Rung.JOB, cause=cause)
+
+
+class Role(SupervisedProcess):
+    def __init__(self, spec: RoleSpec, job: Job) -> None:
+        super().__init__(
+            spec.name, job.launcher, lambda: job.folder, job.events, lambda: job.limits
+        )
+        self.spec, self.kind, self._job = spec, spec.kind, job
+        self._verdict: Verdict | None = None  # of the last exit
+        self.finished_s: float | None = None
+        """When it completed its part or left at a step boundary."""
+        self.failure: tuple[float, Outcome] | None = None
+        """When it last failed, and the job's outcome if that failure ends the job."""
+        self.leaving = False
+        """Removed by `torchtitan scale`, so it is not restarted."""
+        self.gone = asyncio.Event()
+        """Set once it has ended and will not be restarted."""
+
+    @property
+    def wanted(self) -> bool:
+        """A trainer group is not restarted during a graceful exit, but other roles are."""
+        if self.kind is RoleKind.WORKER:
+            return not (self._job.ending or self.leaving)
+        return not self._job.outcome.done()
+
+    def fail_job(self) -> None:
+        """End the job with this role's last failure."""
+        assert self.failure is not None
+        _, outcome = self.failure
+        self._job.end(outcome)
+        self.emit(Kind.ESCALATE, phase=Rung.JOB, cause=outcome.cause)
+
+    async def wait_for_start(self) -> bool:
+        if (verdict := self._verdict) is None:
+            if self.wanted and self.spec.adopt is not None:
+                self.attach(await self.launcher.find(*self.spec.adopt))
+                self.attempt = self._job.folder.next_attempt(self.name) - 1
+                self.spawned("adopted")
+            return self.wanted
+        if verdict.action not in (Action.RESTART, Action.PARK):
+            return False
+        if verdict.action is Action.RESTART and await self._promote_standby():
+            return True
+        delay_s = verdict.delay_s
+        if verdict.action is Action.PARK and self.wanted:
+            await self.back_off(Retry(delay_s, parked=True, reason=verdict.reason))
+            delay_s = 0.0
+        if self.wanted:
+            await self.back_off(Retry(delay_s), phase=self.kind.rung, attempt=self.attempt + 1)
+        return self.wanted
+
+    async def _promote_standby(self) -> bool:
+        """Take over a standby's process and places instead of restarting a trainer group."""
+        if self.kind is not RoleKind.WORKER:
+            return False
+        if (promoted := await self._job.standbys.promote(self.name, self.last_failure)) is None:
+            return False
+        self.attempt, standby = promoted
+        former = self._job.roles[standby.name]
+        self.places, former.places, former.process = former.places, self.places, None
+        self.attach(standby.process)
+        self.spawned("promoted")
+        return True
+
+    async def launch(self, log: Path) -> Process:
+        env = {**self._job.env, **self.spec.env, ATTEMPT_ENV: str(self.attempt)}
+        spec = ProcessSpec(self.spec.argv, env, log, self.spec.outlives_parent)
+        return await self.launcher.start(self.places[0], spec)
+
+    def launch_failed(self, error: OSError) -> None:
+        """The supervisor itself is in trouble (a full disk, no free pids), so the job ends."""
+        raise error
+
+    async def watch(self, process: Process) -> str:
+        return await self._handle_exit(process, await self._wait_for_exit(process))
+
+    async def _wait_for_exit(self, process: Process) -> int | None:
+        if self.policy.parked:
+            await race(process.wait(), self._unpark_when_recovered())
+        return await process.wait()
+
+    async def _unpark_when_recovered(self) -> None:
+        """A required role has recovered when a step completes with it, and an optional role when
+        it stays up."""
+        if self.kind.optional:
+            await asyncio.sleep(self._job.limits.parked_retry_s)
+        else:
+            await self._job.next_step(self.name if self.kind is RoleKind.WORKER else "").wait()
+        self.unpark()
+
+    async def _handle_exit(self, process: Process, returncode: int | None) -> str:
+        self._job.end_if_fatal()
+        verdict = self._verdict = self._judge(process, returncode)
+        phase, how = EXIT_PHASES.get(verdict.action, "fault"), describe(returncode)
+        if phase == "finished":
+            self.finished_s = time.monotonic()
+        elif phase == "fault":
+            cause = f"{self.name}: {how} ({verdict.reason}); log: {process.log}"
+            outcome = Outcome(verdict.exit_code, cause, last_lines(process.log))
+            self.failure = time.monotonic(), outcome
+        self.exited(phase, how, returncode, attempt=self.attempt)
+        if not self.spec.outlives_parent:  # its orphans must not run beside its successor
+            await process.end(self._job.cleanup_timeout_s)
+        if verdict.action is Action.DONE:
+            self._job.end(Outcome(verdict.exit_code, verdict.reason))
+        elif verdict.action is Action.FAIL:
+            self.fail_job()
+        return verdict.reason
+
+    def _judge(self, process: Process, returncode: int | None) -> Verdict:
+        job, ending = self._job, not self.wanted
+        if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
+            # Not charged to the budget: the next start finds the prompt and drops it.
+            return Verdict(Action.RESTART, "it died in a reward or filter call")
+        return after_exit(self.kind, returncode, self.policy, ending=ending, now_s=time.monotonic())
+
+
+class StandbyRole(Role):
+    """Keeps one standby trainer running, and starts another after each promotion."""
+
+    _promoted_to = ""
+
+    async def wait_for_start(self) -> bool:
+        if self._verdict is None:
+            await self._job.standbys.wait_for_commit(self._promoted_to)
+        return await super().wait_for_start()
+
+    async def watch(self, process: Process) -> str:
+        standby = self._job.standbys.started(self.name, self.attempt, process)
+        exited = asyncio.create_task(self._wait_for_exit(process))
+        try:
+            await asyncio.wait({exited, standby.promoted}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            exited.cancel()
+        if standby.promoted.done():  # the group's role watches the process from here on
+            self._verdict, self._promoted_to = None, standby.promoted.result()
+            return ""
+        self._job.standbys.ended(standby)
+        return await self._handle_exit(process, exited.result())
