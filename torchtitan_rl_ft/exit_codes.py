@@ -1,4 +1,4 @@
-"""Exit codes of `torchtitan` and of every role: what a scheduler's restart policy looks at."""
+"""Exit codes of `torchtitan` and of every role. A scheduler's restart policy can rely on them."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ class ExitCode(IntEnum):
     """The run, or this role's part of it, is complete."""
 
     FAILED = 1
-    """A fault that a restart may mend."""
+    """A fault that a restart may fix."""
 
     CONFIG = 2
-    """The input is wrong; a restart meets the same error."""
+    """The input is wrong. A restart would hit the same error."""
 
     NUMERIC = 3
-    """Stopped to keep bad numbers out of the model; a restart meets them again."""
+    """Stopped to keep bad numbers out of the model. A restart would hit them again."""
 
     WRONG_RESULT = 4
-    """A group whose results another group finds wrong, again and again: not to be restarted on the
-    same hardware."""
+    """Another group repeatedly found this group's results wrong. Do not restart it on the same
+    hardware."""
 
     REQUEUE = 75
-    """Saved at a signal or time limit, more to do: start again (EX_TEMPFAIL of sysexits.h)."""
+    """Saved at a signal or time limit with work left. Start it again (EX_TEMPFAIL in
+    sysexits.h)."""
 
     INTERRUPTED = 130
-    """Ctrl-C or SIGTERM, nothing left running."""
+    """Stopped by Ctrl-C or SIGTERM. Nothing is left running."""

@@ -12,11 +12,11 @@ Layout (`job.dump_folder` is the run folder itself):
     weights/               published policies, newest last
     model/                 the tiny model directory, when the job makes its own
     profiles/              traces of profilers, step_N/ (observability.profile_steps)
-    phases/                where each rank stands (see host/phase_file.py), and learned limits
+    phases/                each rank's phase (see host/phase_file.py), and learned limits
     plugins/               reward and filter calls in progress, and quarantined prompts
     roles/<name>.json      address, pid and start time of each role that is up
     chaos.json             faults that were injected on purpose (chaos-command-*: by the command)
-    chaos/                 what the injector needs
+    chaos/                 working files of the fault injector
     logs/<name>/attempt_<n>.log
 """
 
@@ -36,8 +36,8 @@ TOKEN_ENV = "TORCHTITAN_RL_FT_TOKEN"
 RUN_ENV = "TORCHTITAN_RL_FT_RUN"
 ATTEMPT_ENV = "TORCHTITAN_RL_FT_ATTEMPT"
 REPLICA_ENV = "TORCHTITAN_RL_FT_REPLICA_ID"
-STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a trainer process that waits for a place
-STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # where its ranks meet
+STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a standby trainer
+STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # the rendezvous port of its ranks
 LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"  # torchft's own
 
 
@@ -53,7 +53,7 @@ def write_atomic(path: Path, data: bytes) -> None:
         os.replace(temp, path)
     except BaseException as e:
         Path(temp).unlink(missing_ok=True)
-        if isinstance(e, OSError) and e.filename is None:  # a full disk: say which
+        if isinstance(e, OSError) and e.filename is None:  # a full disk: name the file
             e.filename = str(path)
         raise
     fsync_dir(path.parent)
@@ -73,10 +73,10 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True)
 class ProcessId:
-    """A process named so that a reused pid is not mistaken for it."""
+    """Identifies a process even if its pid is reused."""
 
     pid: int
-    start_time: float  # seconds between boot and its start: does not move when clocks are set
+    start_time: float  # seconds since boot, so clock changes do not affect it
 
     @classmethod
     def of(cls, pid: int) -> ProcessId:
@@ -108,7 +108,7 @@ def _process_stat(pid: int) -> tuple[str, float]:
 
 @dataclass(frozen=True)
 class RoleAddress:
-    """What `roles/<name>.json` holds. `url` has no trailing slash; lighthouse: torchft's own."""
+    """The content of `roles/<name>.json`. `url` has no trailing slash."""
 
     name: str  # "lighthouse", "serving", "rollout", "trainer-0", ...
     url: str
@@ -168,7 +168,7 @@ class RunFolder:
 
     @property
     def scratch_journal(self) -> Path:
-        """Where a debug mode keeps what it needs to go on after a fault; it ends with the job."""
+        """The journal of a debug mode. It is removed when the job ends."""
         return self.path / "scratch" / "journal"
 
     def remove_scratch(self) -> None:
@@ -194,17 +194,16 @@ class RunFolder:
         return self.path / "logs" / name / f"attempt_{attempt}.log"
 
     def next_attempt(self, name: str) -> int:
-        """Number of the next start of `name`, counted over all lives of the run folder by the
-        logs of earlier ones."""
+        """The number of the next start of `name`, counted over all run segments by their logs."""
         logs = self.log_file(name, 1).parent.glob("attempt_*.log")
         numbers = [f.stem.removeprefix("attempt_") for f in logs]
         return max((int(n) for n in numbers if n.isdigit()), default=0) + 1
 
     def link_log(self, name: str, attempt: int, log: Path) -> None:
-        """Let start `attempt` of `name` be found where it writes: at `log`."""
+        """Make `log` available as the log of start `attempt` of `name`."""
         link = self.log_file(name, attempt)
         link.parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileExistsError):  # of a group that was started by hand
+        with contextlib.suppress(FileExistsError):  # a group that was started by hand
             link.symlink_to(os.path.relpath(log, link.parent))
 
     # Roles ------------------------------------------------------------------------------
@@ -227,8 +226,8 @@ class RunFolder:
         self._role_file(name).unlink(missing_ok=True)
 
     def role(self, name: str) -> RoleAddress | None:
-        """The registered address of `name`, dead or alive; None when it never came up, or what is
-        there is damaged or of another version: nobody can be found by it."""
+        """The registered address of `name`, dead or alive. None if it has not registered, or if its
+        file is damaged or comes from another version."""
         try:
             return RoleAddress(**json.loads(self._role_file(name).read_bytes()))
         except (FileNotFoundError, ValueError, TypeError):
@@ -263,7 +262,7 @@ class RunFolder:
             fd, temp = tempfile.mkstemp(dir=path.parent)  # mode 0600
             with os.fdopen(fd, "w") as f:
                 f.write(secrets.token_urlsafe(24))
-            with contextlib.suppress(FileExistsError):  # another role was first: its token holds
+            with contextlib.suppress(FileExistsError):  # another role was first; use its token
                 os.link(temp, path)
             os.unlink(temp)
         try:
@@ -278,7 +277,7 @@ class RunFolder:
         self._token_file().unlink(missing_ok=True)
 
     def set_token(self, token: str) -> None:
-        """Go on with the secret of an earlier run, for the roles that are started by hand too."""
+        """Reuse the secret of an earlier run, and store it for roles that are started by hand."""
         self._token_file().parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         write_atomic(self._token_file(), token.encode())  # mode 0600
 
@@ -288,6 +287,6 @@ class RunFolder:
 
 
 def state_home() -> Path:
-    """Where this package keeps what is private to the user and this machine."""
+    """The folder for state that is private to this user and host."""
     state = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
     return Path(state) / "torchtitan_rl_ft"

@@ -1,17 +1,18 @@
-"""The session folder: what outlives a job, and how the next one finds it.
+"""The session folder, through which the next job finds the engines of an earlier one.
 
-A session is a serving role with its engines. It belongs to one job at a time (its owner) and may
-be kept for the next one. All of it is on one host, so its folder is outside the run folder:
+A serving session is a serving role with its engines. One job owns it at a time, and it may be kept
+for the next job. It belongs to one host, so its folder is outside the run folder:
 
     $XDG_STATE_HOME/torchtitan_rl_ft/sessions/<id>/
-        session.json    who serves, who owns, what may not change (written by serving alone)
-        engines.json    what engines hold (written by engines/records.py)
-        scale.json      the slots of a pool that was scaled (written by engines/scaling.py)
-        token           secret of the HTTP routes, mode 0600
-        serving.lock    held by the serving process while it lives
-        warden.lock     held by the warden (serving/session/reaper.py)
+        session.json    serving process, owner and frozen configuration (written by serving)
+        engines.json    processes and files of the engines (engines/records.py)
+        loans.json      slots that are lent to trainers (engines/lent_slots.py)
+        scale.json      the slots of a scaled pool (engines/scaling.py)
+        token           the secret of the HTTP routes, mode 0600
+        serving.lock    held by the serving process
+        warden.lock     held by the reaper (serving/session/reaper.py)
 
-Standard library only: the warden reads it too.
+This module uses only the standard library, because the reaper imports it.
 """
 
 from __future__ import annotations
@@ -31,14 +32,13 @@ from typing import Any
 from torchtitan_rl_ft.run_folder import ProcessId, state_home, write_atomic
 
 JOB_ENV = "TORCHTITAN_RL_FT_JOB"
-"""The job that a role belongs to, as JSON of `Owner`; not set for a role started by hand."""
+"""The `Owner` that started this role, as JSON. Unset for a role that was started by hand."""
 
 FORMAT = 1
 
 
 class SessionUnreadable(Exception):
-    """A file of the session cannot be read: whose it is, or what its engines hold, cannot be
-    told."""
+    """A file of the session cannot be read, so its owner or its engines are unknown."""
 
 
 class SessionBusy(Exception):
@@ -46,13 +46,13 @@ class SessionBusy(Exception):
 
 
 def boot_s() -> float:
-    """Seconds since boot, sleep included: does not move when clocks are set."""
+    """Seconds since boot, including suspend. Clock changes do not affect it."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 @dataclass(frozen=True)
 class HostProcess:
-    """A process of some host."""
+    """A process on any host."""
 
     pid: int
     start_time: float  # seconds between boot and its start
@@ -63,16 +63,16 @@ class HostProcess:
         return ProcessId(self.pid, self.start_time)
 
     def alive(self) -> bool | None:
-        """None when it cannot be told from here."""
+        """Returns None for a process on another host."""
         return self.id.alive() if self.host == socket.gethostname() else None
 
 
 @dataclass(frozen=True)
 class Owner(HostProcess):
-    """A job: one `torchtitan run`. The process is the supervisor."""
+    """A job, that is, one `torchtitan run`, identified by its supervisor process."""
 
     attempt: str
-    """Random, other for each start."""
+    """The job id: a random string that differs for each `torchtitan run`."""
 
     run_folder: str
 
@@ -83,7 +83,7 @@ class Owner(HostProcess):
 
     @classmethod
     def from_environment(cls) -> Owner | None:
-        """The job that started this role; None when a person did."""
+        """The job that started this role, or None if it was started by hand."""
         text = os.environ.get(JOB_ENV)
         return cls(**json.loads(text)) if text else None
 
@@ -113,22 +113,22 @@ class Trainer(HostProcess):
 
 @dataclass(frozen=True)
 class SessionRecord:
-    """What session.json holds."""
+    """The content of session.json."""
 
     id: str
     rule: str
-    """What the id was made from."""
+    """The rule by which the id was derived."""
 
     serving: ServingAt
     owner: Owner | None = None
     by_hand: bool = False
-    """Serving was started without a job and owns itself: nothing is fenced, nothing expires."""
+    """Serving was started without a job, so the session has no owner and never expires."""
 
     last_attempt: str = ""
-    """The owner, or the one that let go last."""
+    """The job id of the current or last owner."""
 
     run_folder: str = ""
-    """Where that one works, and serving with it."""
+    """That job's run folder, which serving uses too."""
 
     published: bool = False
     """The owner's trainer has published a policy."""
@@ -138,6 +138,7 @@ class SessionRecord:
     unowned_since_boot_s: float | None = None
     trainers: tuple[Trainer, ...] = ()
     warden: ProcessId | None = None
+    """The reaper process."""
 
     def to_json(self) -> dict[str, Any]:
         return {"format": FORMAT, **asdict(self)}
@@ -161,7 +162,7 @@ class SessionRecord:
 
 @dataclass(frozen=True)
 class EngineHold:
-    """What one recorded engine holds on this host."""
+    """The processes and files of one recorded engine."""
 
     roots: tuple[ProcessId, ...]
     members: tuple[ProcessId, ...]
@@ -214,8 +215,8 @@ class SessionFolder:
             return None
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
             raise SessionUnreadable(
-                f"{self.record_file} cannot be read ({type(e).__name__}: {e}): end what it names, "
-                f"then remove {self.path}"
+                f"{self.record_file} cannot be read ({type(e).__name__}: {e}): stop the "
+                f"processes that it names, then remove {self.path}"
             ) from e
 
     def write(self, record: SessionRecord) -> None:
@@ -223,8 +224,8 @@ class SessionFolder:
         write_atomic(self.record_file, json.dumps(record.to_json(), indent=1).encode())
 
     def remove(self) -> None:
-        """Forget the session. The record goes first: without it there is none. The lock goes last:
-        what another job writes into a session of this name is none of what is removed."""
+        """Remove the record first, which ends the session. Remove the lock last, so that no file of
+        a new session with the same id is removed."""
         self.record_file.unlink(missing_ok=True)
         if (memory := self.memory()) is not None:
             shutil.rmtree(memory, ignore_errors=True)
@@ -239,7 +240,7 @@ class SessionFolder:
     # Engines ----------------------------------------------------------------------------
 
     def engine_holds(self) -> list[EngineHold]:
-        """What the recorded engines hold. Raises SessionUnreadable."""
+        """The processes and files of the recorded engines. Raises SessionUnreadable."""
         try:
             records = json.loads(self.engines.read_bytes())
             return [_hold(record) for record in records.values()]
@@ -252,8 +253,8 @@ class SessionFolder:
             ) from e
 
     def living(self) -> bool:
-        """Whether something of the session lives, or may live: its owner, its serving role, an
-        engine. Raises SessionUnreadable."""
+        """Whether the owner, the serving role or an engine may be alive. Raises
+        SessionUnreadable."""
         record = self.read()
         known = [] if record is None else [record.serving, record.owner]
         if any(p is not None and p.alive() is not False for p in known):
@@ -273,12 +274,13 @@ class SessionFolder:
         write_atomic(self.path / "token", token.encode())  # mode 0600
 
     def hold_memory(self, folder: Path) -> None:
-        """Policies are there, in memory: removed with the session, whoever ends it."""
+        """Record the shared-memory folder of the weights, so that it is removed with the
+        session."""
         self._make()
         write_atomic(self._memory_file, str(folder).encode())
 
     def memory(self) -> Path | None:
-        """Where policies are in memory; None when they are not."""
+        """The shared-memory folder of the weights, if there is one."""
         try:
             return Path(self._memory_file.read_text())
         except OSError:
@@ -294,10 +296,7 @@ class SessionFolder:
 
     @contextlib.contextmanager
     def serving_lock(self) -> Generator[None]:
-        """Hold the session for one serving process; the kernel lets go when it dies.
-
-        Raises SessionBusy.
-        """
+        """Lock the session for one serving process until it exits. Raises SessionBusy."""
         self._make()
         fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -306,14 +305,14 @@ class SessionFolder:
             except BlockingIOError:
                 raise SessionBusy(f"session {self.id} is served by another process") from None
             if not _is_at(fd, self._lock_file):
-                raise SessionBusy(f"session {self.id} is just being removed")
+                raise SessionBusy(f"session {self.id} is being removed")
             yield
         finally:
             os.close(fd)
 
 
 def _is_at(fd: int, path: Path) -> bool:
-    """Whether the open file is the one that others find there."""
+    """Whether the open file is still the one at `path`."""
     try:
         return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:

@@ -138,7 +138,7 @@ def test_memory_that_engines_have_given_up_stays_the_trainers() -> None:
     assert sorted(found.adopted) == [0, 1] and found.memory_lent
     found = inherit([record(0, me, memory=Memory.RELEASING)], {0: "f"})
     assert not found.adopted and found.memory_lent
-    assert "whether it has cannot be told" in found.rejected[0][1]
+    assert "the result is unknown" in found.rejected[0][1]
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,7 @@ async def test_externals_serve_die_and_come_back_and_nothing_of_theirs_is_touche
         shown = pool.service.status()["engines"][0]
         assert (shown["state"], shown["pid"], shown["url"]) == ("retired", None, owners[0].url)
         [lost] = pool.seen("fault", duty="external")
-        assert "looked for again, at last every 0.5 s (health_check_interval)" in lost["cause"]
+        assert "polling it at least every 0.5 s (health_check_interval)" in lost["cause"]
         path, digest = write_policy(pool.folder.weights, model, 1, scale=1.1)
         await pool.service.publish(1, token_of(1), path, digest, "first", 10.0)
         await pool.until(lambda: serving(pool, 2) == ["external-1"])

@@ -93,13 +93,18 @@ def record(**changed) -> SessionRecord:
         (record(owner=None), {}, claim("new"), None),
         (record(), {"old": False}, claim("new"), None),
         (record(), {"old": True}, claim("new"), "which is alive"),
-        (record(), {"old": None}, claim("new"), "cannot be told"),
+        (record(), {"old": None}, claim("new"), "cannot be checked"),
         (record(), {"old": True}, claim("old"), None),  # its own, asked again
         (record(owner=None), {}, claim("new", **{"rl.seed": 1}), "rl.seed was 0, is 1"),
         (record(owner=None, by_hand=True), {}, claim("new"), "started by hand"),
         (record(owner=None, by_hand=True), {"serving": False}, claim("new"), None),
         (record(id="t"), {}, claim("new"), "session t, not s"),
-        (record(owner=None), {"serving": None}, claim("new"), "end it there"),  # another host's
+        (
+            record(owner=None),
+            {"serving": None},
+            claim("new"),
+            "there, or set rollout.session_id",
+        ),  # another host's
         (record(owner=None), {"serving": False}, claim("new"), None),
     ],
 )
@@ -239,7 +244,7 @@ async def test_a_lock_that_is_just_being_removed_is_nobodys(folder, monkeypatch)
         flock(fd, operation)
 
     monkeypatch.setattr(fcntl, "flock", late)
-    with pytest.raises(SessionBusy, match="just being removed"), folder.serving_lock():
+    with pytest.raises(SessionBusy, match="is being removed"), folder.serving_lock():
         pass
     monkeypatch.undo()
     with folder.serving_lock():

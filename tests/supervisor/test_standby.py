@@ -135,7 +135,7 @@ def test_a_standby_that_is_not_up_yet_is_told_of(tmp_path, monkeypatch):
     asyncio.run(main())
     (told,) = events.events
     assert told["kind"] == Kind.WARN
-    assert told["cause"] == "standby-0 not ready: trainer-1 is started anew"
+    assert told["cause"] == "standby-0 not ready: restarting trainer-1"
 
 
 # With processes ---------------------------------------------------------------------------

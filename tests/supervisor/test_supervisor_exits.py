@@ -59,7 +59,7 @@ def test_without_a_boundary_the_run_ends_at_the_limit_and_goes_on_from_its_check
     job.process.send_signal(signal.SIGTERM)
     code, cause, _ = job.outcome()
     assert code == ExitCode.REQUEUE
-    assert cause == "no step boundary within 1 s: goes on from the newest checkpoint"
+    assert cause == "no step boundary within 1 s: the next start resumes from the newest checkpoint"
 
 
 def test_a_second_sigterm_leaves_a_save_a_bounded_time(start):

@@ -1,1 +1,13 @@
-"""One SGLang server from command line to health verdict, and the pool of them."""
+"""One SGLang server from command line to health verdict, and the pool of them.
+
+A pool has slots, and a slot runs one engine after another. Start reading at `pool`, then `slot`,
+then `incarnation`.
+
+The pool       pool, shared, groups (the plan of each slot), roles (active or standby), unit
+Its size       scaling, capacity, lending, lent_slots
+A slot         slot, external, incarnation, engine, states
+Processes      launch (command lines), process, records, adoption
+Health         verdict (decisions), prober, health_times
+Weights        updates, held_versions, memory (colocation)
+Requests       client, streaming, samples, sample_times, pair, drain, deregistration, profiles
+"""

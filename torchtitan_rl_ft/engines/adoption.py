@@ -1,4 +1,4 @@
-"""Which engines of an earlier serving role are taken over. Pure, but for a look at processes."""
+"""Decides which engines of an earlier serving role are adopted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LENT = "its slot is lent"
 
 @dataclass
 class Inheritance:
-    """`adopted` by slot; `rejected` with the reason: to be ended."""
+    """The `adopted` engines by slot, and the `rejected` ones with the reason to stop them."""
 
     adopted: dict[int, EngineRecord] = field(default_factory=dict)
     rejected: list[tuple[EngineRecord, str]] = field(default_factory=list)
@@ -27,8 +27,8 @@ def inherit(
     fingerprints: Mapping[int, str],
     lent: Container[int] = (),
 ) -> Inheritance:
-    """`fingerprints`: of the engine that each slot would start now. A living engine that fits
-    keeps its slot, unless that is `lent`."""
+    """Adopt each living engine whose slot is not `lent`, and whose fingerprint equals that of the
+    engine that the slot would start now."""
     found = Inheritance()
     for record in records:
         reason = LENT if record.slot in lent else _objection(record, fingerprints)
@@ -48,15 +48,15 @@ def _objection(record: EngineRecord, fingerprints: Mapping[int, str]) -> str | N
     if record.fingerprint != fingerprints[record.slot]:
         return "it would be started with another command line now"
     if record.memory is Memory.RELEASING:
-        return "it was giving its memory up, and whether it has cannot be told"
+        return "it was releasing its memory, and the result is unknown"
     return None
 
 
 def inherited_roles(
     plans: Sequence[SlotPlan], adopted: Mapping[int, EngineRecord]
 ) -> dict[int, EngineRole]:
-    """The role of each slot: as many active and standby ones in each group as planned. An adopted
-    engine keeps the role that it had, as far as that goes."""
+    """The role of each slot. Each group gets its planned numbers of active and standby slots, and
+    adopted engines keep their roles where that is possible."""
     found = {p.slot: p.role for p in plans}
     movable = [p for p in plans if p.role in (EngineRole.ACTIVE, EngineRole.STANDBY)]
 

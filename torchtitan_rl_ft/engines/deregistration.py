@@ -1,4 +1,4 @@
-"""Has those who route to an engine forget it, before it is killed and until they have."""
+"""Removes an engine from external routers before it is killed, and retries if that fails."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.events.log import EventSink, Kind
 
 DEADLINE_S = 2.0
-"""How long the end of an engine waits for one that shall forget it."""
+"""How long an engine's retirement waits for a hook."""
 
 RETRY_S = 0.5
 LONGEST_RETRY_S = 10.0
@@ -17,12 +17,11 @@ RETRIES = 60
 
 
 class DeregistrationFailed(Exception):
-    """The engine is still known there."""
+    """The router still lists the engine."""
 
 
 Hook = Callable[[Engine], Awaitable[None]]
-"""Forgets the engine, by its address, which it need not be alive for. Raises
-DeregistrationFailed."""
+"""Unlists an engine, which may be dead, by its address. Raises DeregistrationFailed."""
 
 
 class Deregistration:
@@ -36,11 +35,11 @@ class Deregistration:
 
     @property
     def pending_urls(self) -> set[str]:
-        """Addresses that somebody still takes for an engine: no new one may get them."""
+        """Addresses of retired engines that a router still lists. New engines must avoid them."""
         return set(self._pending.values())
 
     async def forget(self, engine: Engine) -> None:
-        """Within the deadline, whatever the hooks do; what failed is retried in the background."""
+        """Call all hooks, wait up to `DEADLINE_S`, and retry failures in the background."""
         await asyncio.gather(*(self._first(hook, engine) for hook in self.hooks))
 
     async def close(self) -> None:
@@ -52,7 +51,7 @@ class Deregistration:
         problem = await _call(hook, engine)
         if problem is None:
             return
-        self._warn(engine, f"{engine.name} is still registered, tried again: {problem}")
+        self._warn(engine, f"{engine.name} is still registered; retrying: {problem}")
         task = asyncio.create_task(self._again(hook, engine))
         self._pending[task] = engine.client.url
         task.add_done_callback(self._pending.pop)
@@ -71,7 +70,7 @@ class Deregistration:
 
 
 async def _call(hook: Hook, engine: Engine) -> str | None:
-    """What went wrong, or None."""
+    """Returns the error, or None on success."""
     try:
         async with asyncio.timeout(DEADLINE_S):
             await hook(engine)

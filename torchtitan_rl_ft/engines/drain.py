@@ -1,4 +1,4 @@
-"""Drain an engine whose slot is lent or removed."""
+"""Drains an engine before its memory is released, or its slot is lent or removed."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from torchtitan_rl_ft.engines.updates import ENGINE_ERRORS
 DRAIN_POLL_S = 0.05
 
 ANSWER_S = 1.0
-"""What one question may take beyond the limit, for the last answer to name the queues."""
+"""The least timeout of a call, so that the last one can still report the queues."""
 
 IN_FLIGHT = "in flight here"
 
 
 class NotIdle(TimeoutError):
-    """Requests are left at the limit; the message names the queues and how many are in each."""
+    """Requests remain at the time limit. The message gives their number in each queue."""
 
 
 class Drained(Protocol):
-    """What `drain` asks of an engine."""
+    """The part of an engine's client that `drain` uses."""
 
     async def queues(self, timeout_s: float) -> Mapping[str, int]: ...
 
@@ -38,8 +38,8 @@ async def drain(
     limit_s: float,
     clock: Callable[[], float] = time.monotonic,
 ) -> None:
-    """Abort until idle: no request in any of the engine's queues, those between prefill and decode
-    included, and none whose answer is still awaited here (`in_flight`). Raises NotIdle."""
+    """Abort requests until the engine's queues are empty, including those between prefill and
+    decode, and no answer is `in_flight`. Raises NotIdle."""
     end = clock() + limit_s
 
     def left_s() -> float:
@@ -59,9 +59,11 @@ async def drain(
 
 
 async def preempt(engine: Engine, limit_s: float, reason: str) -> None:
-    """Take what an engine is doing away from it, with all tokens that it has drawn, as far as it
-    lets go of it within `limit_s`. An install in work is waited for. Nothing new begins on it: it
-    is left draining, or the next that needs it to be quiet waits for ever."""
+    """Abort the engine's requests within `limit_s`, so that they continue elsewhere with the tokens
+    generated so far.
+
+    Waits for a running install, and then keeps the engine's lock, so that no new work starts.
+    """
     end = time.monotonic() + limit_s
     try:
         async with asyncio.timeout(limit_s):
@@ -72,4 +74,4 @@ async def preempt(engine: Engine, limit_s: float, reason: str) -> None:
             left_s = max(0.001, end - time.monotonic())
             await drain(engine.name, engine.client, lambda: engine.in_flight, left_s)
     except (TimeoutError, *ENGINE_ERRORS):
-        return  # requests go on elsewhere from the tokens that they were told
+        return  # requests continue elsewhere from the tokens that were streamed

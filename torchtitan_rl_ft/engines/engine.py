@@ -1,4 +1,4 @@
-"""One life of an engine: from the start of its process to its retirement."""
+"""The state of one engine incarnation, from the start of its process to its retirement."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from torchtitan_rl_ft.host.changes import Changes
 
 @dataclass
 class HealthHistory:
-    """When an engine showed what."""
+    """The times that the health verdict is based on."""
 
     progress_mono_s: float  # last token, or answered probe
     watched_mono_s: float  # start, or last resume: first_wait counts from here
@@ -47,31 +47,32 @@ class Engine:
         self._changes, self._clock = changes, clock
         self.role = EngineRole.ACTIVE
         self.joins: RefillGate | None = None
-        """When it may take a version; None: at once."""
+        """Decides when it may take a version. None means at once."""
         self.was_up = False
-        """An adopted one that had come up before: it has no start before it."""
+        """It was adopted and had already finished starting."""
         self.unproved = process.adopted
-        """It may hold the required version, or half of one: nobody has looked."""
+        """It was adopted, and its weights have not been verified yet."""
         self.same_layout = True
-        """It holds weights in the dtype and on the ranks that the exact proof is about."""
+        """Its dtype and sharding match those that the exact checksums assume."""
         self.version: int | None = None
         self.install_failures = 0  # in a row
-        self.damage_told: int | None = None  # version of which it was said that it is damaged
+        self.damage_told: int | None = None  # the last version that it reported as damaged
         self.loading: int | None = None  # version being installed: its files are needed
         self.digest: str | None = None  # model_digest of what it holds, when proved
         self.in_flight = 0
         self.up = asyncio.Event()
         self.gone = asyncio.Event()
         self.quiet = asyncio.Lock()
-        """Held by an install and by a check: neither runs beside the other."""
+        """Held by an install, a health check, a drain or a profiler call, which must not
+        overlap."""
         self.dead_reason = ""
-        """Why it has to go, once it was found dead; never taken back."""
+        """Why it must be retired, once it was found dead. Never cleared."""
         self.checking: asyncio.Task[Any] | None = None
-        """The check in work, or the last one (`Prober`)."""
+        """The current or last health check."""
         self.attention = asyncio.Event()
-        """Something happened that the watch should look at."""
+        """Wakes the prober."""
         self.progressed = asyncio.Event()
-        """A token came; cleared by a check."""
+        """Set by each token, and cleared at the start of a check."""
         now = clock()
         self.history = HealthHistory(now, now, now)
 
@@ -106,19 +107,19 @@ class Engine:
         self._changes.notify()
 
     def suspect(self, reason: str) -> None:
-        """No more requests, and a check at once, until it is cleared."""
+        """Stop routing requests to it, and check it at once."""
         if self.state in (EngineState.SERVING, EngineState.STANDBY):
             self.move(EngineState.SUSPECT, reason)
         self.attention.set()
 
     def clear_suspicion(self, reason: str) -> None:
-        """Return to the state that suspicion interrupted; it is no resume."""
+        """Return to the previous state. Unlike `move`, this does not restart `first_wait`."""
         self._machine.clear_suspicion(reason)
         self.history.moved_mono_s = self._clock()
         self._changes.notify()
 
     def mark_dead(self, reason: str) -> bool:
-        """Have it retired; False when that was decided before."""
+        """Have the engine retired. Returns False if it was already marked."""
         if self.dead_reason:
             return False
         self.dead_reason = reason
@@ -141,7 +142,7 @@ class Engine:
         self._changes.notify()
 
     def record(self, memory: Memory | None = None) -> EngineRecord:
-        """`memory`: other than what is known of it now."""
+        """The engine's stored form. `memory` overrides its current memory state."""
         now = Memory.RELEASED if self.client.released else Memory.HELD
         known = self.process.record(self.slot, self.group.name, str(self.role))
         return replace(known, up=self.was_up or self.up.is_set(), memory=memory or now)

@@ -1,4 +1,5 @@
-"""Engines that somebody else owns: probed, given versions and requests, never started or ended."""
+"""External engines (`rollout.external_urls`), which are probed and given versions and requests, but
+never started or stopped."""
 
 from __future__ import annotations
 
@@ -37,13 +38,13 @@ EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
 
 CALL_LIMIT_S = 2.0
 FIRST_POLL_S = 1.0
-"""From one look to the next until it has answered for the first time; later it doubles."""
+"""The polling interval while an engine is starting. After that it doubles with each poll."""
 
 NO_ANSWER = (EngineUnreachable, EngineRefused, AnswerInvalid)
 
 
 class ExternalProcess(EngineProcess):
-    """The processes of an engine that is not ours: none that could be seen, signalled or ended."""
+    """Stands in for the processes of an external engine, which cannot be seen or signalled."""
 
     def __init__(self, url: str) -> None:
         super().__init__((), url, fingerprint="", scratch=Path())
@@ -68,8 +69,8 @@ class ExternalProcess(EngineProcess):
 
 
 class ExternalClient(EngineClient):
-    """`holds` gives the version that the engine has proved. Another one in its place, on the same
-    address, or weights that its owner loads, are found by the probe: no exit tells of them."""
+    """Its probe also checks the version against `holds()`, the last verified one. That is the only
+    way to notice that the owner has replaced the server or its weights."""
 
     def __init__(
         self, http: aiohttp.ClientSession, url: str, name: str, holds: Callable[[], int | None]
@@ -85,7 +86,7 @@ class ExternalClient(EngineClient):
             raise AnswerInvalid(f"{self.name}: reports version {found}, not {expected}")
 
     async def same_layout(self, layout: EngineLayout, timeout_s: float) -> bool:
-        """Whether it holds weights as engines of ours do. Raises what no answer raises."""
+        """Whether its dtype, ranks and device match `layout`. Raises one of NO_ANSWER."""
         info = await self._json("GET", "/server_info", timeout_s=timeout_s)
         try:
             ranks = int(info["tp_size"]) * int(info["pp_size"]) * int(info["dp_size"])
@@ -97,10 +98,10 @@ class ExternalClient(EngineClient):
 
 
 class ExternalIncarnation(Incarnation):
-    """From an answer of the engine to its death, or to our end."""
+    """Lasts from the engine's first answer until it is found dead or serving ends."""
 
     async def _wait_until_up(self) -> None:
-        """It has answered already. What cannot be found out is taken for different."""
+        """It has already answered. An unknown layout counts as a different one."""
         engine, client = self.engine, self.engine.client
         engine.up.set()
         with contextlib.suppress(*NO_ANSWER):
@@ -110,8 +111,8 @@ class ExternalIncarnation(Incarnation):
         self._slot.ready(client.url, duty=str(EngineRole.EXTERNAL))
 
     async def _retire(self, reason: str) -> None:
-        """Out of routing and fenced. An install that was broken off has paused it: that is undone,
-        its owner may have other callers."""
+        """Remove it from routing and fence it. Resume it if an interrupted install left it paused,
+        because its owner may have other clients."""
         engine, shared = self.engine, self._shared
         may_be_paused = engine.state in (EngineState.INSTALLING, EngineState.STALE)
         self.lost = shared.refill_gate(engine.plan)
@@ -125,7 +126,7 @@ class ExternalIncarnation(Incarnation):
             again_s = shared.rollout.health_check_interval
             shared.events.emit(
                 Kind.FAULT,
-                cause=f"{engine.client.url} is out of routing: {reason}; looked for again, at last "
+                cause=f"{engine.client.url} is out of routing: {reason}; polling it at least "
                 f"every {again_s:g} s (health_check_interval)",
                 subject=engine.name,
                 duty=str(EngineRole.EXTERNAL),
@@ -133,14 +134,14 @@ class ExternalIncarnation(Incarnation):
 
 
 class ExternalSlot(Slot):
-    """An address: whenever an engine answers there it is brought to the required version, and
-    serves once it has proved it."""
+    """An address. Any engine that answers there gets the required version, and serves once that is
+    verified."""
 
     def __init__(self, plan: SlotPlan, shared: Shared) -> None:
         super().__init__(plan, shared)
         assert plan.external_url is not None
         self._url = plan.external_url
-        self._missing_mono_s = shared.clock()  # since then it has not served
+        self._missing_mono_s = shared.clock()  # when it last served
         self._client = EngineClient(shared.http, self._url, self.name)
 
     def to_json(self) -> dict[str, Any]:
@@ -167,7 +168,7 @@ class ExternalSlot(Slot):
             left_s = self._limit_left_s()
             delay_s = min(again_s, interval_s, left_s if left_s > 0 else interval_s)
             await self.policy.pause(Retry(delay_s))
-            if self.starts or left_s <= 0:  # else it is only about to start
+            if self.starts or left_s <= 0:  # otherwise it may still be starting
                 again_s *= 2
 
     def _limit_left_s(self) -> float:
@@ -175,7 +176,8 @@ class ExternalSlot(Slot):
         return self._missing_mono_s + limit_s - self._shared.clock()
 
     def _park_if_overdue(self, why: str) -> None:
-        """What has not served for long does not count for the floor."""
+        """Park a slot that has not served for too long, so that it does not count for the
+        minimum."""
         if self._limit_left_s() <= 0 and self.parked_reason is None:
             limit_s = self._shared.rollout.engine_start_timeout_s
             self.park(

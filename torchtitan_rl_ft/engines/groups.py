@@ -1,4 +1,4 @@
-"""Which slot belongs to which group of engines, and which slots are one unit. Pure."""
+"""Assigns slots to engine groups, devices and prefill/decode units."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from torchtitan_rl_ft.engines.roles import EngineRole
 
 @dataclass(frozen=True)
 class SlotPlan:
-    """What a slot is for. Slots of one `unit` are retired together; `first_device` is the number
-    of its first accelerator on this node."""
+    """The configuration of a slot. Slots of one `unit` are retired together. `first_device` is the
+    index of its first accelerator on this node."""
 
     slot: int
     group: EngineGroup
@@ -24,7 +24,7 @@ class SlotPlan:
     first_device: int
     role: EngineRole = EngineRole.ACTIVE
     external_url: str | None = None
-    """Where the engine is, when it is somebody else's."""
+    """The address of an external engine."""
 
     @property
     def takes_versions(self) -> bool:
@@ -32,11 +32,11 @@ class SlotPlan:
 
 
 def slot_plans(rollout: RolloutSection) -> list[SlotPlan]:
-    """One for every engine that is started, in the order of the groups; then standby engines, and
-    those of others: they belong to the first regular group.
+    """One plan per engine, in the order of the groups. Standby and external engines come last, and
+    belong to the first regular group.
 
-    A prefill and a decode group of p and d engines make gcd(p, d) units: requests stay inside of
-    one, and the exit of a member ends all of them.
+    A prefill group of p engines and a decode group of d engines form gcd(p, d) units. A request
+    stays within one unit, and the exit of a member retires the whole unit.
     """
     groups = engine_groups(rollout)
     wanted = [(g, EngineRole.ACTIVE) for g in groups for _ in range(g.engines)]
@@ -99,8 +99,8 @@ def _first_slot(role: str, groups: Sequence[EngineGroup]) -> int:
 
 
 def shortage(plans: Sequence[SlotPlan], parked: Collection[int], floor: int) -> str | None:
-    """What is missing when the engines of the slots `parked` never come back, or None.
-    `floor` is `rollout.min_engines`."""
+    """Describe what the pool lacks without the `parked` slots, or return None. `floor` is
+    `rollout.min_engines`."""
     usable = [p for p in plans if p.slot not in parked]
     roles = {(p.unit, p.group.role) for p in usable}
     halves = {u for u, _ in roles if (u, "prefill") in roles and (u, "decode") in roles}
@@ -117,12 +117,12 @@ def shortage(plans: Sequence[SlotPlan], parked: Collection[int], floor: int) -> 
 
 
 class GroupUnknown(Exception):
-    """There is no group of that name; the message names those that there are."""
+    """No engine group has that name. The message lists the known names."""
 
 
 def chosen(groups: Sequence[EngineGroup], name: str) -> list[EngineGroup]:
-    """The groups that a request for `name` may go to. "policy" is all that take the policy's
-    versions; either half of disaggregated engines stands for both. Raises GroupUnknown."""
+    """The groups that may answer a request for `name`. "policy" selects all groups that take policy
+    versions. A prefill or decode group selects both halves. Raises GroupUnknown."""
     if name == POLICY:
         return [g for g in groups if takes_versions(g)]
     found = next((g for g in groups if g.name == name), None)

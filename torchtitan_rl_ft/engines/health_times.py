@@ -1,4 +1,4 @@
-"""The times by which engines are judged, from the configuration."""
+"""The health-check settings of the configuration."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torchtitan_rl_ft.engines.verdict import Limits
 
 @dataclass(frozen=True)
 class HealthTimes:
-    """What of `[rollout]` a job that takes a session over may change, and serving goes by."""
+    """The health-check keys of `[rollout]`. A job that takes over a session brings its own."""
 
     health_check_first_wait: float
     health_check_interval: float

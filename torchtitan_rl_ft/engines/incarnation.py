@@ -1,4 +1,4 @@
-"""One life of an engine: it comes up, is kept current, is watched, and is retired."""
+"""Runs one incarnation of an engine: wait until it is up, install versions, watch it, retire it."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class Incarnation:
     def __init__(self, engine: Engine, shared: Shared, slot: SupervisedProcess) -> None:
         self.engine, self._shared, self._slot = engine, shared, slot
         self.ending = False
-        """The end is wanted: no fault."""
+        """The retirement was requested, so it is not a fault."""
         self._on_trial = slot.policy.parked
         self.lost: RefillGate | None = None
-        """What its replacement has to wait for, once it is retired."""
+        """Set at retirement: what the replacement must wait for."""
         self._preempted: asyncio.Future[tuple[str, float]] = (
             asyncio.get_running_loop().create_future()
         )
@@ -40,7 +40,7 @@ class Incarnation:
         self._unit = shared.unit(engine.plan)
 
     async def run(self) -> str:
-        """Why the engine was retired. A process exit is noticed at once."""
+        """Return why the engine was retired. A process exit is noticed at once."""
         engine = self.engine
         tasks: list[asyncio.Future[str]] = [
             asyncio.create_task(engine.process.wait()),
@@ -71,7 +71,7 @@ class Incarnation:
         return await self._unit.join(self.engine)
 
     def preempt(self, reason: str, limit_s: float) -> None:
-        """Its place is wanted: the engine is to let go of its work within `limit_s`, and end."""
+        """Drain the engine within `limit_s` and retire it, because its slot is lent or removed."""
         if not self._preempted.done():
             self.ending = True
             self._preempted.set_result((reason, limit_s))
@@ -82,7 +82,7 @@ class Incarnation:
         return reason
 
     async def _watch_workers(self) -> str:
-        """The reason when a part of the engine is gone while its main process is up."""
+        """Return a reason when a worker process exits while the server process is up."""
         await self.engine.up.wait()
         gone = self._worker = await self.engine.process.worker_gone()
         self._shared.events.emit(Kind.FAULT, cause=str(gone), subject=self.engine.name)
@@ -112,7 +112,7 @@ class Incarnation:
 
     @property
     def _promoted(self) -> bool:
-        """A suspect is cleared first."""
+        """A suspect engine must be cleared first."""
         return self.engine.role is EngineRole.ACTIVE and self.engine.state is EngineState.STANDBY
 
     @property
@@ -131,7 +131,7 @@ class Incarnation:
         )
 
     async def _wait_until_up(self) -> None:
-        """Its limit is the prober's; an exit is noticed elsewhere."""
+        """The prober enforces the start timeout, and `run` notices an exit."""
         engine, shared = self.engine, self._shared
         await self._record()
         engine.process.resume()
@@ -169,14 +169,14 @@ class Incarnation:
     # End ------------------------------------------------------------------------------------
 
     async def _retire(self, reason: str) -> None:
-        """Out of routing first, then fenced, dead, forgotten."""
+        """Remove the engine from routing and fence it before killing it."""
         engine, shared = self.engine, self._shared
         self.lost = shared.refill_gate(engine.plan)
         engine.move(EngineState.RETIRED, reason)
         self._unit.leave(engine, reason)
         engine.client.fence()
         await shared.deregistration.forget(engine)
-        # How it ended by itself; what is still running is killed next, which is no news.
+        # Read the return code before the kill below changes it.
         code = self._worker.returncode if self._worker else engine.process.returncode
         left = await engine.process.end(shared.rollout.cleanup_timeout)
         await asyncio.to_thread(shared.records.remove, engine.slot)
@@ -197,7 +197,7 @@ async def _reason(work: Coroutine[Any, Any, str]) -> str:
 
 
 async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """`work`, which has a limit of its own, however often the caller is cancelled meanwhile."""
+    """Finish `work`, which must have its own time limit, before passing on a cancellation."""
     task, cancelled = asyncio.create_task(work), False
     while not task.done():
         try:

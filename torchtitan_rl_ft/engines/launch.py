@@ -1,4 +1,4 @@
-"""How an engine is started: command line, environment, files of its own."""
+"""Builds an engine's command line, environment and scratch folder. A `ProcessLauncher` runs it."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ _LONGEST_SCRATCH = 80
 
 @dataclass(frozen=True)
 class EngineCommand:
-    """One start of an engine: a command for each node, node 0 first; it answers at `url`.
-    `scratch` is its TMPDIR, removed with it. `bootstrap_port` is that of a prefill engine."""
+    """One start of an engine, with a command line for each node. Node 0 answers at `url`. `scratch`
+    is its TMPDIR, which is removed with it. Only a prefill engine has a `bootstrap_port`."""
 
     nodes: tuple[list[str], ...]
     env: dict[str, str]
@@ -40,8 +40,8 @@ class EngineCommand:
 
 
 class EngineCommands(Protocol):
-    """Says how to start the engine of a slot, anew for each start. Two starts with the same
-    `fingerprint` give engines that do the same."""
+    """Describes the engine of each slot. `prepare` is called for every start. Two starts with the
+    same `fingerprint` give equivalent engines."""
 
     def prepare(self, slot: int) -> EngineCommand: ...
 
@@ -58,7 +58,7 @@ class EngineCommands(Protocol):
         ...
 
     def devices(self, slot: int) -> list[int]:
-        """Numbers of the slot's accelerators on this node; none on a CPU."""
+        """The indices of the slot's accelerators on this node. Empty on a CPU."""
         ...
 
 
@@ -114,7 +114,7 @@ class SGLangCommands:
         return fingerprint([*program, *self._arguments(slot_plan(self._rollout, slot), 0)])
 
     def _arguments(self, plan: SlotPlan, node: int) -> list[str]:
-        """All but what is another one at each start."""
+        """The arguments that are the same for every start."""
         group, fixed = plan.group, self._fixed(plan.group)
         argv = [
             f"--model-path={self.model_path(group)}",
@@ -136,19 +136,19 @@ class SGLangCommands:
         return [sys.executable, "-m", module.__name__]
 
     def _fixed(self, group: EngineGroup) -> list[str]:
-        """The user's come last, so that they win."""
+        """The user's arguments come last, so that they win."""
         rollout = self._rollout
         fixed = ["--log-level-http=warning"]
         fixed += sglang_cpu.ARGUMENTS if self._on_cpu else ["--dtype=bfloat16"]
         fixed += stream_arguments(rollout)
         if rollout.pause_mode == "in_place" and takes_versions(group):
-            # Requests that run on keep their cache, so it cannot be flushed at an update, and
-            # new requests would reuse what old weights computed.
+            # Running requests keep their cache, so an update cannot flush it, and new requests
+            # would reuse entries from old weights.
             fixed.append("--disable-radix-cache")
         if rollout.placement == "colocated":
             fixed.append("--enable-memory-saver")
             if not takes_versions(group):
-                # Nobody gives it its weights again, so SGLang keeps a copy in main memory.
+                # A frozen group never gets weights again, so SGLang must keep a copy.
                 fixed.append("--enable-weights-cpu-backup")
         return [*fixed, *rollout.engine_args, *group.engine_args]
 
@@ -168,23 +168,24 @@ class SGLangCommands:
 
 
 def fingerprint(command: Sequence[str]) -> str:
-    """Of a command line, without ports and paths of its own."""
+    """Hash a command line, which must not contain ports or paths that vary between starts."""
     return hashlib.sha256("\0".join(command).encode()).hexdigest()[:16]
 
 
 def stream_arguments(rollout: RolloutSection) -> list[str]:
-    """A message of a running request holds what is new, not all tokens from the first one."""
+    """Make each streamed message hold only the new tokens."""
     interval = rollout.stream_interval_tokens
     return ["--incremental-streaming-output", f"--stream-interval={interval}"]
 
 
 def has_accelerator() -> bool:
-    """Whether this node has a GPU, told without a GPU library."""
+    """Whether this node has a GPU. Needs no GPU library."""
     return any(Path(p).exists() for p in _ACCELERATORS)
 
 
 def make_scratch(folder: RunFolder, slot: int) -> Path:
-    """An empty folder for an engine's sockets: in the run folder, or where the path is short."""
+    """Create an empty folder for an engine's sockets, in the run folder if that path is short
+    enough."""
     path = folder.path / "serving" / f"engine-{slot}"
     if len(str(path)) > _LONGEST_SCRATCH:
         return Path(tempfile.mkdtemp(prefix="rl_ft-"))

@@ -1,7 +1,8 @@
-"""The place of an engine becomes a trainer's for a while.
+"""Lends an engine's slot, with its devices, to a trainer.
 
-A lent is durable before its engine is touched, and its end before an engine is started there
-again: whatever dies in between, no two processes get one place. It ends with the job that has it.
+A slot is stored as lent before its engine is touched, and as returned before an engine starts in it
+again. So no crash can put two processes on the same devices. When the borrowing job ends, its slots
+are returned.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from torchtitan_rl_ft.events.log import Kind
 
 
 class NotLent(Exception):
-    """No place can be lent; the message says why."""
+    """No slot can be lent or returned. The message says why."""
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A slot, as the choice sees it."""
+    """The facts about a slot that decide whether it is lent."""
 
     index: int
     role: EngineRole
     lendable: bool
-    """Its engine is ours, answers alone, and takes the policy's versions; the slot is in use, not
-    lent, and has the devices that are wanted."""
+    """The slot runs a regular policy engine of this job, is neither parked nor lent, and has enough
+    devices."""
 
     live: bool
     """It has an engine that is up."""
@@ -39,12 +40,14 @@ class Candidate:
 
 
 def choose(candidates: Sequence[Candidate], floor: int) -> int:
-    """Whose place to lend: a standby's, then that of an active slot whose engine is not up, then
-    the one with the fewest samples in flight; the highest slot among equals. At least `floor`
-    engines that are up stay active. Raises NotLent."""
+    """Pick the slot to lend, so that at least `floor` running engines stay active.
+
+    Prefers a standby, then a slot whose engine is not up, then the fewest samples in flight, then
+    the highest index. Raises NotLent.
+    """
     fit = [c for c in candidates if c.lendable]
     if not fit:
-        raise NotLent("no engine of this pool has a place that can be lent")
+        raise NotLent("no engine slot of this pool can be lent")
     up = {c.index for c in candidates if c.live and c.role in TAKES_VERSIONS}
     spared = [c for c in fit if c.role is EngineRole.STANDBY or len(up - {c.index}) >= floor]
     if not spared:
@@ -54,15 +57,15 @@ def choose(candidates: Sequence[Candidate], floor: int) -> int:
 
 
 class Lending:
-    """The lent_slots of one pool, in its event loop."""
+    """Lends and returns the slots of one pool. Use it from the pool's event loop."""
 
     def __init__(self, slots: Sequence[Slot], shared: Shared, lent_slots: LentSlots) -> None:
         self._slots, self._shared, self._lent_slots = slots, shared, lent_slots
 
     async def lend(self, job_id: str, borrower: str, timeout_s: float, devices: int = 0) -> int:
-        """The slot whose place, of at least so many `devices` where there are any, is the
-        borrower's from now on: its engine has ended. What it was doing for at most `timeout_s`
-        more goes on at the others. Raises NotLent, OSError."""
+        """Lend a slot with at least `devices` devices (any slot on a CPU), and return its index
+        once its engine has exited. The engine gets `timeout_s` to drain. Raises NotLent,
+        OSError."""
         slot = self._lent_to(job_id, borrower)
         if slot is None:
             slot = self._choose(devices)
@@ -76,7 +79,7 @@ class Lending:
         return slot.index
 
     async def _grant(self, slot: Slot, lent: LentSlot, timeout_s: float) -> None:
-        slot.lent = lent  # nobody else gets it meanwhile
+        slot.lent = lent  # reserve it before the first await
         try:
             await asyncio.to_thread(self._lent_slots.put, lent)
         except OSError:
@@ -87,7 +90,7 @@ class Lending:
         slot.preempt(cause, timeout_s)
 
     def _lent_to(self, job_id: str, borrower: str) -> Slot | None:
-        """What a repeated request has been granted before."""
+        """The slot that an earlier, identical request was granted."""
         held = (s for s in self._slots if s.lent is not None and borrower)
         return next((s for s in held if s.lent == LentSlot(s.index, job_id, borrower)), None)
 
@@ -117,8 +120,8 @@ class Lending:
         return not own or len(own) >= devices
 
     async def give_back(self, index: int, cause: str = "returned") -> None:
-        """Have an engine started in the slot again; nothing when it is not lent. Raises NotLent
-        when there is no such slot, OSError."""
+        """Start an engine in the slot again, if it is lent. Raises NotLent for an unknown slot, and
+        OSError."""
         slot = next((s for s in self._slots if s.index == index), None)
         if slot is None:
             raise NotLent(f"there is no slot {index}")
@@ -126,13 +129,13 @@ class Lending:
         if lent is None:
             return
         await asyncio.to_thread(self._lent_slots.remove, lent)
-        if slot.lent is not lent:  # somebody else was as quick
+        if slot.lent is not lent:  # a concurrent call has returned it
             return
         self._shared.events.emit(Kind.LEND, phase="return", cause=cause, subject=slot.name)
         slot.take_back()
 
     async def reclaim(self, job_id: str) -> None:
-        """Take back what another job than `job_id` has. Its trainers have ended."""
+        """Take back the slots of jobs other than `job_id`. Their trainers must have exited."""
         for slot in list(self._slots):
             if slot.lent is not None and slot.lent.attempt != job_id:
                 await self.give_back(slot.index, "the job that had it is gone")

@@ -1,4 +1,4 @@
-"""Places that are lent to trainers, on disk: a later serving role starts no engine there."""
+"""Stores which slots are lent to trainers, so that a restarted serving role leaves them empty."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ class LentSlotsCorrupt(SessionUnreadable):
 class LentSlot:
     slot: int
     attempt: str
-    """The job that has it; empty: of a session that no job owns."""
+    """The borrower's job id. Empty if the session has no owner."""
 
     borrower: str
-    """A name that the job gives the lent, so that it is granted once; empty: none."""
+    """A name that makes the request idempotent. May be empty."""
 
     def __str__(self) -> str:
         return self.borrower or "a trainer"
 
 
 class LentSlots:
-    """The file. Methods that write are durable when they return; call them in a thread."""
+    """The file. Writes block until they are durable, so call them in a thread."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -59,7 +59,7 @@ class LentSlots:
             self._write()
 
     def remove(self, lent: LentSlot) -> None:
-        """Nothing when its place has been lent anew meanwhile."""
+        """Does nothing if the slot has been lent again meanwhile."""
         with self._lock:
             if self._slots.get(lent.slot) is lent:
                 del self._slots[lent.slot]

@@ -1,9 +1,8 @@
-"""Colocated engines give their memory up while the trainer computes.
+"""Releases the memory of colocated engines while the trainer computes.
 
-The order: no more requests (PAUSED), no probe (a barrier), nothing that runs, waits or travels
-between prefill and decode, an empty prefix cache, then the memory. SGLang's scheduler ends when it
-is asked for its memory while it is not idle, so it is never asked. What an install does later is in
-weights/installer.py: weights back, loaded, cache back, proved.
+The order is: stop routing (PAUSED), wait for a running probe, drain, flush the prefix cache, and
+release. SGLang's scheduler exits if it is asked to release memory while it is busy. The next
+install restores the memory (see weights/installer.py).
 """
 
 from __future__ import annotations
@@ -17,27 +16,27 @@ from torchtitan_rl_ft.engines.updates import ENGINE_ERRORS, Retire, quiet
 
 
 class ReleaseFailed(Exception):
-    """An engine would not give its memory up; it has been retired, which frees the memory too."""
+    """An engine did not release its memory. It was retired, which also frees the memory."""
 
 
 async def release(engine: Engine, limit_s: float) -> None:
-    """Have an engine that serves give its memory up. Raises ReleaseFailed; the engine then goes."""
+    """Release a serving engine's memory. On failure, retire it and raise ReleaseFailed."""
     end = time.monotonic() + limit_s
 
     def left_s() -> float:
         return max(0.001, end - time.monotonic())
 
     if engine.state is EngineState.SERVING:
-        engine.move(EngineState.PAUSED, "gives its memory up")
+        engine.move(EngineState.PAUSED, "releasing its memory")
     try:
         async with quiet(engine, limit_s):
-            if engine.state is EngineState.SERVING:  # an install was in work
-                engine.move(EngineState.PAUSED, "gives its memory up")
+            if engine.state is EngineState.SERVING:  # an install has just finished
+                engine.move(EngineState.PAUSED, "releasing its memory")
             if engine.state is not EngineState.PAUSED:
                 raise Retire(f"is {engine.state} when its memory is needed: {engine.reason}")
             await drain(engine.name, engine.client, lambda: engine.in_flight, left_s())
             await engine.client.flush(left_s())
-            # Whatever happens from here on, it holds nothing that may be served.
+            # From here on, its weights must not be served, even if the call fails.
             engine.version = engine.digest = None
             await engine.client.release_memory(left_s())
     except (NotIdle, Retire, *ENGINE_ERRORS) as e:

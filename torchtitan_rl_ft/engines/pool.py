@@ -1,4 +1,4 @@
-"""All engines of a run: opened, brought to the target version, closed together."""
+"""The pool of engine slots: standby promotion, the target version, and `rollout.min_engines`."""
 
 from __future__ import annotations
 
@@ -61,9 +61,8 @@ class EnginePool:
         memory_lent: bool = False,
         lent_slots: Mapping[int, LentSlot] | None = None,
     ) -> None:
-        """`adopted`: living engines of an earlier serving role, by slot; where it had none, or
-        has lost one, a new one is started; with `memory_lent` not before the memory is back, nor
-        where the place is lent (`lent_slots`)."""
+        """Start an engine in each slot that has no `adopted` one. Starts wait while the trainer has
+        the memory (`memory_lent`) or the slot (`lent_slots`)."""
         adopted, lent_slots = adopted or {}, lent_slots or {}
         self._shared.memory_lent = memory_lent
         self._assigning = asyncio.create_task(self._assign_roles())
@@ -119,7 +118,7 @@ class EnginePool:
             slot.policy.retry_now()
 
     async def _assign_roles(self) -> None:
-        """Have standby engines take the places of those that are lost, at once."""
+        """Promote a standby as soon as an active engine is lost."""
         while True:
             await self._shared.changes.wait_until(lambda: bool(self._promotions()), math.inf)
             while found := self._promotions():
@@ -154,8 +153,8 @@ class EnginePool:
         return self._shared.target
 
     def require(self, targets: Mapping[str, Target]) -> None:
-        """Have every engine of a group, now and later, hold the group's target. Those that hold
-        another version take no more requests from now on."""
+        """Set the version that each group's engines must hold. Engines with another version take no
+        more requests."""
         self._shared.targets.update(targets)
         if any(t.release.version > 0 for t in targets.values()):
             self.take_memory_back()
@@ -168,22 +167,22 @@ class EnginePool:
         self._shared.changes.notify()
 
     def serving(self, version: int) -> list[Engine]:
-        """Engines that can answer with the policy's `version`: a half of disaggregated ones only
-        where the other half can too."""
+        """The engines that serve policy `version`. A prefill or decode engine counts only if its
+        unit also has the other half."""
         ready = [e for e in self.engines if e.plan.takes_versions and e.serves(version)]
         whole = {e.plan.unit for e in ready if e.group.role == "prefill"}
         whole &= {e.plan.unit for e in ready if e.group.role == "decode"}
         return [e for e in ready if e.group.role == "regular" or e.plan.unit in whole]
 
     def answering(self, version: int) -> int:
-        """How many engines answer with the policy's `version`, at once or as soon as somebody asks
-        (their memory is lent)."""
+        """The number of engines that serve policy `version`, or will once they get their memory
+        back."""
         if not self._shared.memory_lent or version != self._shared.version:
             return len(self.serving(version))
         return sum(e.plan.takes_versions and bool(e.client.released) for e in self.engines)
 
     def servers(self, name: str) -> list[Server]:
-        """What can answer a request for group `name` now, as that group should. Raises
+        """The engines and pairs that can answer a request for group `name` now. Raises
         GroupUnknown."""
         names = {g.name for g in chosen(engine_groups(self._shared.rollout), name)}
         ready = []
@@ -204,9 +203,11 @@ class EnginePool:
         )
 
     async def lend_memory(self, timeout_s: float) -> list[int]:
-        """Have every engine give its memory up; slots of those that did. One that would not, or
-        is not ready to, is retired, and replaced when the memory is taken back. Raises
-        ReleaseFailed naming them, when their memory is free as well."""
+        """Release the memory of all engines, and return the slots that did so.
+
+        An engine that fails or is not ready is retired, and replaced when the memory is taken back.
+        In that case this raises ReleaseFailed, once the engine's memory is free too.
+        """
         self._shared.memory_lent = True
         present = [e for e in self.engines if not e.client.released]
         alive = [e for e in present if e.state is not EngineState.RETIRED]
@@ -217,7 +218,7 @@ class EnginePool:
         for fault in failed:
             if not isinstance(fault, ReleaseFailed):
                 raise fault
-        # What is retired holds its memory until it is dead.
+        # A retired engine holds its memory until it has exited.
         leaving = [e for e in present if e.dead_reason or not e.client.released]
         await self._shared.changes.wait_until(
             lambda: not any(e in leaving for e in self.engines),
@@ -228,8 +229,8 @@ class EnginePool:
         return sorted(e.slot for e in self.engines if e.client.released)
 
     async def _release(self, engine: Engine, timeout_s: float) -> None:
-        """Durable before and after: a later serving role must not start an engine, nor wait for
-        one, because it knows too little."""
+        """Store the state before and after, so that a restarted serving role knows who has the
+        memory."""
         put = self._shared.records.put
         await asyncio.to_thread(put, engine.record(Memory.RELEASING))
         await release(engine, timeout_s)
@@ -237,19 +238,19 @@ class EnginePool:
 
     @property
     def damaged(self) -> int | None:
-        """The required version, when it can be installed no more and no engine holds it: nobody
-        can go on before it is published again."""
+        """The required version, if no engine holds it and its files cannot be installed. It must
+        then be published again."""
         version = self._shared.version
         return version if self._shared.damaged == version and not self.answering(version) else None
 
     def take_memory_back(self) -> None:
-        """Engines take their memory back as they install what is required of them."""
+        """Let engines restore their memory with their next install."""
         if self._shared.memory_lent:
             self._shared.memory_lent = False
             self._shared.changes.notify()
 
     def groups(self) -> list[dict[str, Any]]:
-        """Each group and how many of its engines hold what they should."""
+        """The status of each group, including how many engines serve its target."""
         found = []
         for group in engine_groups(self._shared.rollout):
             target = self._shared.targets.get(group.name)
@@ -270,15 +271,15 @@ class EnginePool:
         return found
 
     async def check(self, timeout_s: float) -> tuple[int, list[int]]:
-        """Probe every engine that serves, now and all at once, whatever the waits. Returns how
-        many, and the slots of those that were found dead: they are out of routing by then. An
-        engine without a verdict within `timeout_s` stays under its check."""
+        """Probe all serving engines now. Returns their number, and the slots of the dead ones,
+        which are already out of routing. A check that outlasts `timeout_s` continues in the
+        background."""
         engines = [e for e in self.engines if e.state in (EngineState.SERVING, EngineState.SUSPECT)]
         if engines:
             tasks = [asyncio.create_task(self._verdict(e)) for e in engines]
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
-                task.cancel()  # the waiting, not the check
+                task.cancel()  # cancels only the wait, not the check
         return len(engines), sorted(e.slot for e in engines if e.gone.is_set())
 
     async def _verdict(self, engine: Engine) -> None:
@@ -287,30 +288,30 @@ class EnginePool:
             await engine.gone.wait()
 
     def all_current(self, version: int) -> bool:
-        """Every engine that is up and meant to serve `version` does, and there is one. Engines
-        that start, stand by, or die, hold nobody up."""
+        """Whether at least one engine serves `version`, and all that should. Starting, standby and
+        dying engines are ignored."""
         policy = [e for e in self.engines if e.plan.takes_versions]
         meant = [e for e in policy if e.live and e.role in TAKES_VERSIONS]
         meant = [e for e in meant if e.serves(version) or self._shared.may_join(e)]
         return bool(meant) and all(e.serves(version) for e in meant)
 
     async def run_until_failed(self) -> None:
-        """Raises PoolFailed when the floor cannot be held; an error of a slot's own code goes
-        through."""
+        """Raises PoolFailed if the pool stays below its minimum, and any internal error of a
+        slot."""
         while True:
             for failure in self._failures():
                 raise failure
             await self._shared.changes.next(self._check_floor())
 
     def _failures(self) -> Iterator[BaseException]:
-        """Errors of this package's own code."""
+        """Unexpected exceptions of the pool's tasks."""
         found = [slot.failure for slot in self.slots]
         if (task := self._assigning) is not None and task.done() and not task.cancelled():
             found.append(task.exception())
         return (f for f in found if f is not None)
 
     def _shortage(self, left: Collection[RestartPolicy]) -> str | None:
-        """What is missing with only the slots of these policies."""
+        """What the pool would lack if only the slots with these policies were left."""
         lost = {s.index for s in self.members if s.policy not in left}
         return shortage([s.plan for s in self.members], lost, self._shared.rollout.min_engines)
 

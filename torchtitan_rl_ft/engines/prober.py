@@ -1,4 +1,4 @@
-"""Looks after engines: tokens first, then probes, and acts on the verdict."""
+"""Checks the health of engines, by token progress first and by probes second (see verdict.py)."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from torchtitan_rl_ft.engines.verdict import (
 from torchtitan_rl_ft.events.log import EventSink, Kind
 
 REFUSED_DELAY_S = 5.0
-"""After a refused probe the next step comes no later: silence needs patience, a refusal less.
-Tokens may come meanwhile: an engine whose queue is full refuses probes."""
+"""The longest wait after a refused probe. Tokens may still arrive in this time, because an engine
+with a full queue refuses probes."""
 
 FIRST_FIGURES_S = 2.0
-"""When an engine in doubt is asked for its own figures, at most a quarter of the timeout after the
-first probe: late enough that a healthy one is not, and with time to see a change."""
+"""The delay between the first probe and the first request for load figures, capped at a quarter of
+the timeout. A healthy engine answers before then, and a slow one has time to show a change."""
 
 LONGEST_FIGURES_S = 5.0
-"""Limit of the second ones, at most the timeout. They are asked for only if the first ones came: a
-server that is held up for a moment is not lost, and one that is stopped costs no more time."""
+"""The timeout of the second request for load figures. It is sent only if the first was answered, so
+a stopped server costs no extra time."""
 
 
 class Prober:
-    """One check of an engine at a time, whoever asks; one way in which it dies (`mark_dead`)."""
+    """Runs at most one check per engine at a time, and marks failed engines as dead."""
 
     def __init__(
         self,
@@ -49,11 +49,11 @@ class Prober:
         self._limits, self._events, self._clock = limits, events, clock
 
     def judge_by(self, limits: Limits) -> None:
-        """From the next look on."""
+        """Use `limits` for all later checks."""
         self._limits = limits
 
     async def watch(self, engine: Engine) -> str:
-        """Until the engine is found dead, by this watch or by another check; returns why."""
+        """Return the reason once the engine is found dead, by this task or by another check."""
         try:
             while not engine.dead_reason:
                 engine.attention.clear()
@@ -70,8 +70,7 @@ class Prober:
                 engine.checking.cancel()
 
     async def check(self, engine: Engine) -> Verdict:
-        """Whether the engine lives, now, whatever the waits. Checks asked for at the same time
-        are one check."""
+        """Check the engine now. Concurrent callers share one check."""
         if engine.checking is None or engine.checking.done():
             engine.checking = asyncio.create_task(self._check(engine))
         checking = engine.checking
@@ -81,9 +80,8 @@ class Prober:
         return checking.result()
 
     async def _check(self, engine: Engine) -> Verdict:
-        """The lock makes it a barrier: an install waits for the end of this, and this for the
-        end of an install. While it is held nobody pauses the engine, so that the verdict holds
-        although a newer version may have been required meanwhile (STALE)."""
+        """The lock keeps installs and checks apart. Nothing can pause the engine during the check,
+        so the verdict holds even if the engine became STALE meanwhile."""
         async with engine.quiet:
             if engine.state not in PROBED or engine.dead_reason:
                 return Verdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
@@ -118,7 +116,7 @@ class _Check:
         self._engine, self._limits, self._clock = engine, limits, clock
         self._began = clock()
         self._probes: list[asyncio.Task[str]] = []
-        self._accepted = 0  # probes that the engine may be at work on
+        self._accepted = 0  # probes that the engine may be working on
         self._before: Figures | None = None
         self._before_mono_s = self._began
 
@@ -140,8 +138,8 @@ class _Check:
                 task.cancel()
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
-        """Send one more probe and wait for a sign of life; None when there is none `until` then,
-        or all probes so far were refused and it is time for the next."""
+        """Send another probe, and return the first sign of life. Returns None at `until`, or sooner
+        if all probes were refused."""
         left_s = self._began + self._limits.timeout_s - self._clock()
         self._accepted += 1
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
@@ -165,7 +163,7 @@ class _Check:
             )
 
     async def _ask(self, limit_s: float) -> str:
-        """What is wrong with the answer to a probe; empty when nothing is."""
+        """Send a probe and return its error, or "" on success."""
         try:
             await self._engine.client.probe(limit_s)
         except EngineTimeout:
@@ -173,7 +171,7 @@ class _Check:
         except EngineRefused as e:
             self._accepted -= 1
             return str(e)
-        except Exception as e:  # whatever is wrong with an answer, it is no sign of life
+        except Exception as e:  # no malformed answer counts as a sign of life
             return str(e) or type(e).__name__
         return ""
 
@@ -183,7 +181,7 @@ class _Check:
     def _silent(self) -> str:
         return f"no answer in {self._clock() - self._began:.3g} s"
 
-    # What the engine shows of itself ------------------------------------------------------
+    # Load figures -------------------------------------------------------------------------
 
     async def _first_figures(self) -> None:
         timeout_s = self._limits.timeout_s
@@ -214,7 +212,7 @@ class _Check:
 
 
 async def _wait_for(work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
-    """Until `work` is done, at most `timeout_s`."""
+    """Wait up to `timeout_s` for `work`."""
     try:
         async with asyncio.timeout(timeout_s if timeout_s < float("inf") else None):
             await work

@@ -1,4 +1,4 @@
-"""The processes of one engine, and everything that they leave on this machine."""
+"""The processes of one engine, with their scratch folder and shared memory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessLauncher, ProcessSpec
 
 WORKER_PREFIX = "sglang::"
-"""SGLang's schedulers and detokenizers give themselves such titles."""
+"""The prefix of the process titles of SGLang's schedulers and detokenizers."""
 
 SCHEDULER_PREFIX = WORKER_PREFIX + "scheduler"
 DETOKENIZER_PREFIX = WORKER_PREFIX + "detokenizer"
@@ -33,7 +33,7 @@ DETOKENIZER_PREFIX = WORKER_PREFIX + "detokenizer"
 
 @dataclass(frozen=True)
 class WorkerGone:
-    """One of SGLang's own processes has ended, the server process is up."""
+    """An SGLang worker process has exited while the server process is up."""
 
     title: str
     pid: int
@@ -48,8 +48,7 @@ class WorkerGone:
 
 @dataclass
 class EngineProcess:
-    """A unit: processes that live and end together, the main one first, started here or adopted;
-    their scratch folder, their shared memory."""
+    """One server process per node, the main one first. They live and end together."""
 
     processes: tuple[Process, ...]
     url: str
@@ -58,7 +57,7 @@ class EngineProcess:
     members: frozenset[ProcessId] = frozenset()
     shared_memory: frozenset[Path] = frozenset()
     bootstrap_port: int | None = None
-    """Where decode engines meet this prefill engine."""
+    """The port on which decode engines reach this prefill engine."""
 
     admin_key: str = field(default="", repr=False)
 
@@ -129,7 +128,7 @@ class EngineProcess:
 
     @property
     def shown(self) -> dict[str, Any]:
-        """For status."""
+        """The fields for the status route."""
         return {
             "pid": self.id.pid,
             "start_time": self.id.start_time,
@@ -138,13 +137,12 @@ class EngineProcess:
 
     @property
     def returncode(self) -> int | None:
-        """Of the first process that has ended, as `subprocess` gives it; None while all run and
-        when nobody can tell."""
+        """The return code of the first node that has exited, if it is known."""
         return next((p.returncode for p in self.processes if p.returncode is not None), None)
 
     @property
     def ended(self) -> str | None:
-        """How one of the processes ended, in words; None while all run."""
+        """How a node exited, in words, or None while all run."""
         for node, root in enumerate(self.processes):
             if root.ended:
                 how = process.describe(root.returncode)
@@ -152,7 +150,7 @@ class EngineProcess:
         return None
 
     async def wait(self) -> str:
-        """Until one of the processes ends; says how."""
+        """Wait until a node exits, and say how."""
         await race(*(p.wait() for p in self.processes))
         return self.ended or "ended"
 
@@ -165,16 +163,15 @@ class EngineProcess:
             self.shared_memory |= found.shared_memory
 
     def listens(self) -> bool:
-        """Whether its address is its own. The port was free when it was chosen; an engine listens
-        tens of seconds later, and another program, or another job's engine, may be there by then.
-        Looks at the processes that were observed."""
+        """Whether an observed member listens on the engine's port. Another program may have taken
+        the port while the engine was starting."""
         port = urlsplit(self.url).port
         assert port is not None
         return any(listens(member, port) for member in self.members)
 
     async def worker_gone(self) -> WorkerGone:
-        """Wait until one of SGLang's own processes ends while the main one is up. The server
-        outlives its scheduler by seconds, answering nothing. Called when the engine is up."""
+        """Wait until a worker process exits while the server is up. The server outlives its
+        scheduler by seconds, without answering. Call this once the engine is up."""
 
         async def exit_of(worker: ProcessId, title: str) -> WorkerGone:
             return WorkerGone(title, worker.pid, await process.wait_gone(worker))
@@ -186,14 +183,14 @@ class EngineProcess:
         return await asyncio.Future()  # never: `wait` reports the exit of a server process
 
     def _workers(self) -> list[tuple[ProcessId, str]]:
-        """SGLang's own processes that are up, with what they call themselves."""
+        """The living worker processes and their titles."""
         below = [p for root in self.processes for p in process.descendants(root.id)]
         titles = ((p, _title(p)) for p in below)
         return [(p, title.split()[0]) for p, title in titles if title.startswith(WORKER_PREFIX)]
 
     def work(self) -> tuple[float | None, int | None]:
-        """Seconds that the schedulers have worked, or wanted to, and how often the detokenizer had
-        something to do; None when there is no such process here."""
+        """The seconds that the schedulers were runnable, and how often the detokenizers ran. Each
+        is None if there is no such process."""
         schedulers, detokenizers = [], []
         for member in self.members:
             title = _title(member)
@@ -239,7 +236,7 @@ class EngineProcess:
 
 
 def _title(member: ProcessId) -> str:
-    """What a process calls itself; empty when it is gone."""
+    """The process title, or "" if the process is gone."""
     try:
         return " ".join(psutil.Process(member.pid).cmdline())
     except psutil.NoSuchProcess:
@@ -247,8 +244,8 @@ def _title(member: ProcessId) -> str:
 
 
 async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int]:
-    """End an engine that an earlier serving role left, and remove its files. Returns pids that
-    were alive. Only processes with the recorded pid *and* start time are touched."""
+    """Kill an engine that an earlier serving role left, and remove its files. Returns the pids that
+    were alive. A process must match the recorded pid *and* start time."""
     roots = [p.id for p in record.processes]
     ended = [m.pid for m in {*roots, *record.members} if m.alive()]
     await process.kill_sessions(roots, deadline_mono_s, record.members)

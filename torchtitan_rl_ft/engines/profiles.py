@@ -1,9 +1,9 @@
-"""Profilers of the engines, switched on and off for all of them.
+"""Starts and stops the profilers of all engines.
 
     FOLDER/engine-<slot>-<pid>/<engine>-TP-<rank>.trace.json.gz     (Chrome trace)
 
-What was asked of which engine is told by these folders, so that a restarted serving role knows it
-too: SGLang 0.5.23 loses a profile that is started a second time.
+An engine's folder also records that its profiler was started, even across a restart of serving.
+This matters because SGLang 0.5.23 loses a profile that is started twice.
 """
 
 from __future__ import annotations
@@ -19,62 +19,68 @@ from torchtitan_rl_ft.events.log import EventSink, Kind
 
 TRACES = "*.trace.json.gz"
 STOP_TIMEOUT_S = 120.0
-"""The engine writes its trace, and computes nothing meanwhile."""
+"""The engine generates nothing while it writes its trace."""
 
 START_TIMEOUT_S = 30.0
 
 
 class EngineProfiles:
-    """Of engines of this host; engines of others write to their own disks."""
+    """Skips external engines, which would write to their own disks."""
 
     def __init__(self, engines: Callable[[], Iterable[Engine]], events: EventSink) -> None:
         self._engines, self._events = engines, events
         self._asking = asyncio.Lock()
-        self._said: set[Path] = set()  # of which engines a warning has told
+        self._warned: set[Path] = set()  # trace folders that were warned about
 
     async def start(self, folder: Path) -> list[int]:
-        """Engines that are up and not profiled yet are from now on; their slots. May be asked
-        again, for those that came up later."""
+        """Start profiling the engines that are up and not profiled yet, and return their slots.
+        Call it again to include engines that came up later."""
         async with self._asking:
             return await self._all(folder, self._start, began=False)
 
     async def stop(self, folder: Path) -> list[int]:
-        """Have the traces written; the slots whose engines did."""
+        """Write the traces, and return the slots that did."""
         async with self._asking:
             return await self._all(folder, self._stop, began=True)
 
     async def _all(
         self, folder: Path, act: Callable[[Engine, Path], Awaitable[None]], *, began: bool
     ) -> list[int]:
-        chosen = [(e, place) for e, place in self._places(folder) if place.exists() == began]
-        done = await asyncio.gather(*(self._told(act, e, place) for e, place in chosen))
+        chosen = [
+            (e, trace_folder)
+            for e, trace_folder in self._trace_folders(folder)
+            if trace_folder.exists() == began
+        ]
+        done = await asyncio.gather(
+            *(self._call(act, e, trace_folder) for e, trace_folder in chosen)
+        )
         return sorted(e.slot for (e, _), fine in zip(chosen, done, strict=True) if fine)
 
-    def _places(self, folder: Path) -> Iterator[tuple[Engine, Path]]:
+    def _trace_folders(self, folder: Path) -> Iterator[tuple[Engine, Path]]:
         for engine in self._engines():
             if engine.live and engine.role is not EngineRole.EXTERNAL:
-                place = folder / f"{engine.name}-{engine.process.id.pid}"
-                if not any(place.glob(TRACES)):
-                    yield engine, place
+                trace_folder = folder / f"{engine.name}-{engine.process.id.pid}"
+                if not any(trace_folder.glob(TRACES)):
+                    yield engine, trace_folder
 
-    async def _told(
-        self, act: Callable[[Engine, Path], Awaitable[None]], engine: Engine, place: Path
+    async def _call(
+        self, act: Callable[[Engine, Path], Awaitable[None]], engine: Engine, trace_folder: Path
     ) -> bool:
-        """The lock keeps probes away: an engine that writes its trace does not answer them."""
+        """The lock keeps probes away, because an engine does not answer while it writes a trace."""
         try:
             async with engine.quiet:
-                await act(engine, place)
+                await act(engine, trace_folder)
         except (EngineUnreachable, EngineRefused, OSError) as e:
-            if place not in self._said:  # asked again at each step
-                self._said.add(place)
-                cause = f"{engine.name} is not profiled, it serves on: {e}"
+            if trace_folder not in self._warned:  # asked again at each step
+                self._warned.add(trace_folder)
+                cause = f"{engine.name} is not profiled, but keeps serving: {e}"
                 self._events.emit(Kind.WARN, cause=cause, subject=engine.name)
             return False
         return True
 
-    async def _start(self, engine: Engine, place: Path) -> None:
-        place.mkdir(parents=True)
-        await engine.client.start_profile(str(place), engine.name, START_TIMEOUT_S)
+    async def _start(self, engine: Engine, trace_folder: Path) -> None:
+        trace_folder.mkdir(parents=True)
+        await engine.client.start_profile(str(trace_folder), engine.name, START_TIMEOUT_S)
 
-    async def _stop(self, engine: Engine, place: Path) -> None:
+    async def _stop(self, engine: Engine, trace_folder: Path) -> None:
         await engine.client.stop_profile(STOP_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""What engines hold, on disk: a later serving role adopts them, or cleans up after them."""
+"""Stores each engine's processes and files, so that a later serving role can adopt or kill it."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 
 class Memory(StrEnum):
-    """Of a colocated engine."""
+    """The state of a colocated engine's memory."""
 
     HELD = "held"
-    RELEASING = "releasing"  # it was asked to give it up; whether it has is not known
+    RELEASING = "releasing"  # the release was requested, and its result is unknown
     RELEASED = "released"
 
 
@@ -34,8 +34,8 @@ class ProcessRecord:
 
 @dataclass(frozen=True)
 class EngineRecord:
-    """One engine. `processes`: the main one first; `members`: all that it was seen to have.
-    `fingerprint` stands for its command line (engines/launch.py)."""
+    """One engine. `processes` has one entry per node, the main one first. `members` holds every
+    process that it was seen to have. `fingerprint` is the hash of its command line."""
 
     slot: int
     url: str
@@ -48,11 +48,11 @@ class EngineRecord:
     bootstrap_port: int | None = None
     duty: str = "active"
     up: bool = False
-    """It has been up: what it needs to answer again is no start."""
+    """It has finished starting."""
 
     memory: Memory = Memory.HELD
     admin_key: str = field(default="", repr=False)
-    """For its admin routes. Empty for an engine of release 0.1.0, which asks for none."""
+    """The key of its admin routes. Empty for an engine of release 0.1.0, which needs none."""
 
     @property
     def main(self) -> ProcessId:
@@ -60,7 +60,7 @@ class EngineRecord:
 
     @property
     def alive(self) -> bool:
-        """Whether all its processes are."""
+        """Whether the processes of all nodes are alive."""
         return all(p.id.alive() for p in self.processes)
 
     def to_json(self) -> dict[str, Any]:
@@ -103,7 +103,7 @@ class EngineRecord:
             group=str(given["group"]),
             bootstrap_port=given["bootstrap_port"],
             duty=str(given["duty"]),
-            # A session may have been kept by a version without these.
+            # Sessions of older versions lack these fields.
             up=bool(given.get("up", False)),
             memory=Memory(given.get("memory", Memory.HELD)),
             admin_key=str(given.get("admin_key", "")),
@@ -111,8 +111,7 @@ class EngineRecord:
 
 
 class EngineRecords:
-    """The file, which only its owner can read. Methods that write are durable when they return;
-    call them in a thread."""
+    """The file, with mode 0600. Writes block until they are durable, so call them in a thread."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -120,7 +119,7 @@ class EngineRecords:
         self._lock = threading.Lock()
 
     def read(self) -> list[EngineRecord]:
-        """What an earlier serving role left. Raises RecordsCorrupt."""
+        """The records of an earlier serving role. Raises RecordsCorrupt."""
         try:
             given = json.loads(self.path.read_bytes())
             return [EngineRecord.from_json(r) for r in given.values()]
@@ -133,7 +132,7 @@ class EngineRecords:
             ) from e
 
     def keep(self, records: Iterable[EngineRecord]) -> None:
-        """Start from these instead of none."""
+        """Replace all records with `records`."""
         with self._lock:
             self._records = {r.slot: r for r in records}
             self._write()

@@ -1,4 +1,4 @@
-"""What each slot of a pool is for, and when a replacement may join. Pure."""
+"""The role of each engine slot, the promotion of standbys, and when a replacement may join."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ class EngineRole(StrEnum):
     ACTIVE = "active"  # its engine takes versions and requests
     STANDBY = "standby"  # its engine is kept up and idle
     QUARANTINED = "quarantined"  # parked and replaced; a standby once it recovers
-    EXTERNAL = "external"  # somebody else's engine: never started or ended
+    EXTERNAL = "external"  # an engine that this job neither starts nor stops
 
 
 TAKES_VERSIONS = frozenset({EngineRole.ACTIVE, EngineRole.EXTERNAL})
@@ -20,11 +20,11 @@ STANDS_BY = frozenset({EngineRole.STANDBY, EngineRole.QUARANTINED})
 
 @dataclass(frozen=True)
 class SlotView:
-    """A slot, as the assignment of roles sees it."""
+    """The facts about a slot that decide promotions."""
 
     index: int
     role: EngineRole
-    lost: bool = False  # had an engine, or should have had one from the start, and has none up
+    lost: bool = False  # its engine has died, and no replacement is up
     ready: bool = False  # its engine is up and idle
     usable: bool = True  # not parked
     group: str = "policy"
@@ -39,8 +39,8 @@ class Promotion:
 
 
 def promotions(slots: Sequence[SlotView]) -> list[Promotion]:
-    """Which standby slots take over now: one that is ready for each active slot that lost its
-    engine, the lowest first; for a slot that is parked one that still starts will do."""
+    """Pair each active slot that lost its engine with a ready standby, lowest index first. A parked
+    slot also accepts a standby that is still starting."""
     standby = [p for p in slots if p.role is EngineRole.STANDBY and p.usable]
     found = []
     for slot in slots:
@@ -56,9 +56,12 @@ def promotions(slots: Sequence[SlotView]) -> list[Promotion]:
 
 @dataclass(frozen=True)
 class RefillGate:
-    """When the replacement of an engine that was lost at version `lost_at` may start and take
-    requests (`rollout.refill_start`). `others` counts the active engines that are up, `floor` is
-    `rollout.min_engines`: below it nobody waits, or the next version would never come."""
+    """Decides when the replacement of an engine that was lost at version `lost_at` may start and
+    take requests (`rollout.refill_start`).
+
+    `others` counts the active engines that are up, and `floor` is `rollout.min_engines`. Below the
+    floor no replacement waits, because the next version would never come.
+    """
 
     refill_start: str
     lost_at: int

@@ -1,4 +1,4 @@
-"""What the engines of a pool have in common."""
+"""The state and services that all slots of a pool share."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from torchtitan_rl_ft.weights.transports.base import Release
 
 @dataclass(frozen=True)
 class Target:
-    """The version that the engines of a group are to hold, and how they prove that they do."""
+    """The version that a group's engines must hold, and the checksums that verify it."""
 
     release: Release
     proof: Proof
@@ -38,7 +38,7 @@ class Target:
 
 @dataclass
 class Shared:
-    """Parts that every slot and every life of a pool uses."""
+    """Passed to every slot and incarnation of a pool."""
 
     rollout: RolloutSection
     plans: Sequence[SlotPlan]
@@ -56,13 +56,12 @@ class Shared:
     changes: Changes
     deregistration: Deregistration
     targets: dict[str, Target] = field(default_factory=dict)
-    """Group -> what its engines are to hold. Frozen groups have version 0, which is none of the
-    policy's: their own checkpoint."""
+    """The target of each group. A frozen group has version 0, its own checkpoint."""
 
     engines: Callable[[], Iterable[Engine]] = tuple
     """The present engines of the pool."""
     memory_lent: bool = False
-    """The trainer has the memory of colocated engines: none takes it back, and none starts."""
+    """The trainer has the memory of colocated engines, so no engine starts or restores memory."""
 
     damaged: int | None = None
     """A version whose files cannot be installed any more, as the last engine to try has found."""
@@ -77,7 +76,7 @@ class Shared:
 
     @property
     def target(self) -> Target | None:
-        """That of the groups that take the policy's versions."""
+        """The target of the groups that take policy versions."""
         return next((t for t in self.targets.values() if t.release.version > 0), None)
 
     def target_for(self, plan: SlotPlan) -> Target | None:
@@ -89,7 +88,7 @@ class Shared:
         return self.target.release.version if self.target is not None else 0
 
     def refill_gate(self, plan: SlotPlan) -> RefillGate:
-        """For the replacement of an engine that is lost now. A frozen one waits for no version."""
+        """The gate for replacing an engine that is lost now. A frozen engine never waits."""
         refill_start = self.rollout.refill_start if plan.takes_versions else "at_once"
         return RefillGate(refill_start, self.version)
 

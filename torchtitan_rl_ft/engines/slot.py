@@ -1,4 +1,4 @@
-"""A place for an engine: what runs there next, and how often it may be tried."""
+"""An engine slot: the supervised process that runs one engine after another."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
 
 PARKED_LOG_LINES = 4
-"""Fewer than are shown of the log of serving itself, which tells this too."""
+"""Fewer than the supervisor shows of serving's log, which must also fit this message."""
 
 ADDRESS_TRIES = 16
 
@@ -66,8 +66,8 @@ class Slot(SupervisedProcess):
         lost: bool = False,
         lent: LentSlot | None = None,
     ) -> None:
-        """Start an engine, or adopt the one of `record`. `lost`: there was one that an earlier
-        serving role has lost. `lent`: the place was lent by it."""
+        """Start an engine, or adopt the one in `record`. `lost` means that an earlier serving role
+        lost this slot's engine, and `lent` that it lent the slot."""
         self.lent = lent
         if lost and lent is None:
             self._lost = RefillGate("at_once", 0)
@@ -93,19 +93,19 @@ class Slot(SupervisedProcess):
     # Lending --------------------------------------------------------------------------------
 
     def preempt(self, reason: str, limit_s: float) -> None:
-        """Have the engine let go of its work, within `limit_s`, and end."""
+        """Drain the engine within `limit_s`, and retire it."""
         if self._incarnation is not None:
             self._incarnation.preempt(reason, limit_s)
 
     def take_back(self) -> None:
-        """As a new slot: the end of its engine was no failure."""
+        """Return a lent slot to service, with a full restart budget."""
         self.lent, self._lost, self.last_failure = None, None, ""
         self.policy = RestartPolicy(self.policy.limits)
         self._shared.changes.notify()
 
     @property
     def engine(self) -> Engine | None:
-        """The present one."""
+        """The current engine."""
         return self._incarnation.engine if self._incarnation is not None else None
 
     @property
@@ -134,7 +134,7 @@ class Slot(SupervisedProcess):
 
     @property
     def failure(self) -> BaseException | None:
-        """An error in the slot's own code: it has stopped working."""
+        """The unexpected exception that ended the slot's task, if any."""
         if self._task is None or not self._task.done() or self._task.cancelled():
             return None
         return self._task.exception()

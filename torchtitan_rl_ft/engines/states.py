@@ -28,7 +28,7 @@ LEGAL: dict[EngineState, frozenset[EngineState]] = {
     S.INSTALLING: frozenset({S.SERVING, S.STALE, S.RETIRED}),
     S.SERVING: frozenset({S.PAUSED, S.STALE, S.SUSPECT, S.DRAINING, S.RETIRED}),
     S.PAUSED: frozenset({S.SERVING, S.STALE, S.SUSPECT, S.RETIRED}),
-    # And back to the state it left, which `StateMachine` knows: suspicion skips no install.
+    # It may also return to its previous state, which `StateMachine` remembers.
     S.SUSPECT: frozenset({S.RETIRED}),
     S.DRAINING: frozenset({S.RETIRED}),
     S.RETIRED: frozenset(),

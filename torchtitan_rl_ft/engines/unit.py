@@ -8,20 +8,20 @@ from torchtitan_rl_ft.engines.engine import Engine
 
 
 class Unit:
-    """The present engines of the slots of one unit. A generation ends with its first member:
-    those that joined before are told, those that join later are the next one."""
+    """The current engines of one unit. When one retires, all current members retire too. Engines
+    that join later form the next generation."""
 
     def __init__(self) -> None:
         self._members: dict[Engine, asyncio.Future[str]] = {}
 
     def join(self, engine: Engine) -> asyncio.Future[str]:
-        """Is given the reason when another member has been retired."""
+        """The future resolves to a reason when another member retires."""
         ended = asyncio.get_running_loop().create_future()
         self._members[engine] = ended
         return ended
 
     def leave(self, engine: Engine, reason: str) -> None:
-        """`engine` is being retired. Nothing, when another member was before it."""
+        """Retire the other members with `engine`, unless another member has retired first."""
         if engine not in self._members:
             return
         members, self._members = self._members, {}

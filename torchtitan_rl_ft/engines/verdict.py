@@ -1,14 +1,14 @@
 """Whether an engine is alive: decided from what was observed, by pure functions.
 
-Every phase of an engine's life has its own limit:
+Each engine state has its own time limit:
 
 | phase | limit | why |
 |---|---|---|
-| STARTING | `start_s` | imports and weights take their time, an exit is noticed elsewhere |
-| STARTING, was up before | `install_s` | adopted: it has to answer, nothing more |
+| STARTING | `start_s` | imports and loading are slow; an exit is noticed separately |
+| STARTING, was up before | `install_s` | an adopted engine only has to answer |
 | STALE | none | waits for a version that nobody has published yet |
-| INSTALLING | `install_s` each try | the installer's own limit; here only what it missed |
-| PAUSED, DRAINING | none | cannot generate, by our own wish |
+| INSTALLING | `install_s` each try | a backstop for the installer's own limit |
+| PAUSED, DRAINING | none | is not meant to generate |
 | SERVING, STANDBY | `first_wait_s`, `interval_s`, `timeout_s` | two stages, below |
 | SUSPECT | `timeout_s` | checked again soon, until it is cleared or dead |
 
@@ -30,17 +30,17 @@ PROBED = frozenset({EngineState.SERVING, EngineState.STANDBY, EngineState.SUSPEC
 """A paused or installing engine cannot answer a probe; a starting one has its own limit."""
 
 BACKSTOP_S = 2.0
-"""What the installer may take beyond its own limit before it is taken for stuck."""
+"""How far the installer may overrun its own limit before the engine counts as stuck."""
 
 SUSPECT_DELAY_S = 1.0
-"""From a check of a suspect to the next."""
+"""The pause between two checks of a suspect engine."""
 
 LONGEST_PASS_S = 300.0
-"""SGLang's own limit for one forward pass (--watchdog-timeout): longer silence is no computing."""
+"""SGLang's own limit for one forward pass (--watchdog-timeout)."""
 
 BUSY_SHARE = 0.05
-"""Share of the time that a scheduler at work is on a CPU, or waits for one, at least. Stopped half
-of the time it is 0.5, however busy the machine; hung, stopped or idle it is below 0.01."""
+"""The least share of time for which a working scheduler is runnable. It is 0.5 for one that is
+stopped half of the time, however busy the host, and below 0.01 for a hung or idle one."""
 
 OWN_RUNS = 3
 """Runs of the detokenizer that one probe may cause."""
@@ -48,7 +48,7 @@ OWN_RUNS = 3
 
 @dataclass(frozen=True)
 class Limits:
-    """Seconds, except `failures`: probes that have to fail."""
+    """All limits are in seconds, except `failures`, the number of probes that must fail."""
 
     first_wait_s: float
     interval_s: float
@@ -60,14 +60,14 @@ class Limits:
 
     @property
     def share_s(self) -> float:
-        """From one probe of a check to the next."""
+        """The time between two probes of a check."""
         return self.timeout_s / self.failures
 
 
 @dataclass(frozen=True)
 class Figures:
-    """What an engine shows of itself without generating anything. SGLang's scheduler publishes
-    load figures after each forward pass and about once a second while it is idle."""
+    """Evidence of work that needs no generation. SGLang's scheduler publishes load figures after
+    each forward pass, and about once a second while it is idle."""
 
     published_s: float  # Unix time of the scheduler's last load figures
     prefilled_tokens: int  # of prompts, since the start
@@ -97,7 +97,7 @@ class Health(StrEnum):
 
 @dataclass(frozen=True)
 class Verdict:
-    """`again_s`: when to look again if nothing changes before."""
+    """`again_s` is the time until the next verdict is due, if nothing changes before."""
 
     health: Health
     reason: str
@@ -105,7 +105,7 @@ class Verdict:
 
 
 def judge(seen: Observation, limits: Limits) -> Verdict:
-    """First stage, and the limits of phases that are not probed."""
+    """Apply the first stage, or the time limit of a state that is not probed."""
     match seen.state:
         case EngineState.STARTING if seen.was_up:
             limit_s = min(limits.start_s, limits.install_s)
@@ -145,8 +145,8 @@ def _first_stage(seen: Observation, limits: Limits) -> Verdict:
 
 
 def conclude(failures: Sequence[str], silent_s: float, computing: str, limits: Limits) -> Verdict:
-    """After a check whose probes all failed, without a token meanwhile. `silent_s`: since the
-    last token or answered probe; `computing`: what `computes` said."""
+    """Judge an engine after all probes failed and no token arrived. `silent_s` is the time since
+    its last sign of life, and `computing` is the result of `computes`."""
     plural = "s" if len(failures) != 1 else ""
     counted = f"{len(failures)} probe{plural} failed: {'; '.join(dict.fromkeys(failures))}"
     if computing and silent_s < limits.busy_s:
@@ -155,13 +155,13 @@ def conclude(failures: Sequence[str], silent_s: float, computing: str, limits: L
 
 
 def computes(before: Figures | None, after: Figures | None, elapsed_s: float, probes: int) -> str:
-    """How the engine's own figures, `elapsed_s` apart, show that it computes; empty when they do
-    not. `probes`: prompt tokens that our probes may have added.
+    """Describe how two figures, `elapsed_s` apart, show that the engine computes, or return "".
+    `probes` is the number of prompt tokens that our own probes may have added.
 
-    Either prompts are being read, pass after pass; or its scheduler is at work inside one pass; or
-    passes end and their tokens are made text, too few yet for a message of the stream. Work alone
-    is no proof: a scheduler whose detokenizer hangs goes on generating tokens that never arrive,
-    and one without --sleep-on-idle polls; both finish passes.
+    There are three proofs: it prefills prompts; its scheduler works inside one long pass; or its
+    detokenizer runs, but has too few tokens for a streamed message yet. CPU time alone is no proof.
+    A scheduler whose detokenizer hangs keeps generating tokens that never arrive, and one without
+    --sleep-on-idle polls.
     """
     if before is None or after is None:
         return ""

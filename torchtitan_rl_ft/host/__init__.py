@@ -1,1 +1,1 @@
-"""This machine: processes started and ended, what they hold, what they wrote."""
+"""Operating-system helpers for this host: processes, ports, shared memory, files and logs."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 
 class Changes:
-    """Wakes all waiters whenever something changed; each looks for itself what did."""
+    """Wakes all waiters on every change. Each waiter checks its own condition."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
@@ -18,13 +18,13 @@ class Changes:
         self._event = asyncio.Event()
 
     async def next(self, timeout_s: float) -> None:
-        """Until something changes, at most `timeout_s`."""
+        """Wait up to `timeout_s` for the next change."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._event.wait()
 
     async def wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
-        """True as soon as `predicate()` holds; False when it did not within `timeout_s`."""
+        """Return True as soon as `predicate()` holds, or False after `timeout_s`."""
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         while not predicate():

@@ -1,4 +1,4 @@
-"""What the processes of a run hold on this machine, so that its end can be verified."""
+"""Tracks the processes, ports and shared memory of a run, to verify that none is left behind."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from torchtitan_rl_ft.run_folder import ProcessId
 SHM = Path("/dev/shm")
 
 IPC_PREFIXES = ("psm_", "torch_", "sem.", "nccl-", "ucx_", "sglang", "sgl_", "__KMP_")
-"""Names that the libraries of our processes give to segments. Others in there may be a user's
-files (models, data sets), which are mapped as well and are none of ours."""
+"""Name prefixes of the segments that our libraries create. Other mapped files in /dev/shm may be
+the user's models or data sets, and must not be removed."""
 
 
 @dataclass
@@ -40,13 +40,13 @@ class Footprint:
                 self.ports.add(port)
 
     def forget(self, processes: Iterable[ProcessId]) -> None:
-        """Leave these, and what they map, out from now on."""
+        """Stop tracking `processes` and the shared memory that they map."""
         for process in processes:
             self.processes.discard(process)
             self.shared_memory -= mapped_shared_memory(process.pid)
 
     def leftovers(self) -> list[str]:
-        """What of it is still there, one line each."""
+        """Describe each resource that still exists, one per line."""
         alive = {p.pid for p in self.processes if p.alive()}
         lines = [f"process {pid}" for pid in alive]
         lines += [
@@ -68,7 +68,7 @@ class Footprint:
 
 
 def mapped_shared_memory(pid: int) -> set[Path]:
-    """Named segments of inter-process communication that process `pid` maps."""
+    """The named IPC segments that process `pid` maps."""
     found = set()
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
@@ -81,7 +81,7 @@ def mapped_shared_memory(pid: int) -> set[Path]:
 
 
 def listening_ports() -> list[tuple[int | None, int]]:
-    """(pid, port) of each listening TCP socket; pid None when it cannot be told."""
+    """The pid and port of each listening TCP socket. The pid is None if it is unknown."""
     return [
         (c.pid, c.laddr.port)
         for c in psutil.net_connections("tcp")

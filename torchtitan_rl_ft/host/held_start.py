@@ -2,8 +2,8 @@
 
     python -I -S held_start.py PROGRAM [ARGUMENT...]
 
-The byte means that the starter has written down that it started this process. When the starter
-dies before, the pipe ends without a byte and nothing runs that nobody knows of.
+The parent sends the byte once it has recorded this process. If the parent dies first, the pipe
+closes and the program never runs, so no unrecorded process is left behind.
 """
 
 import os
@@ -12,7 +12,7 @@ import sys
 
 def main(command: list[str]) -> None:
     if not os.read(0, 1):
-        sys.exit("the starter has died")
+        sys.exit("not started: the parent process has died")
     nothing = os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, 0)
     os.close(nothing)

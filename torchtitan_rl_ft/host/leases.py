@@ -1,4 +1,4 @@
-"""Lease files, which tell a replica group that has ended from one that is only silent.
+"""Lease files, which distinguish a replica group that has ended from one that is only silent.
 
 The first rank of a group writes one file, named after the group's id in torchft, and touches it
 with each heartbeat. The lease has ended once the group releases it or its process is gone. A
@@ -37,7 +37,7 @@ class Leases:
     def renew(self, member: str) -> None:
         try:
             os.utime(self._path(member))
-        except FileNotFoundError:
+        except FileNotFoundError:  # the lighthouse removes the lease of a long-silent group
             self.acquire(member)
 
     def release(self, member: str) -> None:

@@ -6,14 +6,14 @@ import re
 from pathlib import Path
 
 _CONTROL_SEQUENCE = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|[@-Z\\^_])")
-"""Of terminals (ECMA-48), by which loggers colour their lines."""
+"""Terminal escape sequences (ECMA-48), which loggers use for colours."""
 
 _TAIL_BYTES = 16 * 1024
 _LINE_CHARS = 400
 
 
 def last_lines(log: Path, n: int = 8) -> list[str]:
-    """Up to `n` last non-empty lines of `log`; none when it cannot be read."""
+    """The last `n` non-empty lines of `log`. Empty if it cannot be read."""
     try:
         with open(log, "rb") as f:
             f.seek(0, 2)

@@ -1,4 +1,4 @@
-"""Signs of life of a process that is one event loop: one that is held, or stopped, gives none."""
+"""Heartbeats from an event loop. They stop when the loop is blocked or the process is stopped."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BEAT_S = 1.0
 
 @asynccontextmanager
 async def beating(folder: Path, name: str, rank: str = "") -> AsyncIterator[PhaseFile]:
-    """Beat from the running loop while the body runs. Raises OSError."""
+    """Write heartbeats from the running loop while the body runs. Raises OSError."""
     file = PhaseFile(folder, name, rank)
     task = asyncio.create_task(_beat(file))
     try:

@@ -1,11 +1,10 @@
-"""Becomes another program that the kernel kills when its parent dies.
+"""Executes a program so that the kernel kills it when its parent dies.
 
     python -I -S parent_bound.py PARENT_PID PROGRAM [ARGUMENT...]
 
-Run by path and without site-packages, so that it costs some 15 ms. A wrapper, not a
-`preexec_fn`: Python code between fork and exec may deadlock in a process with threads. The
-setting survives exec. It is tied to the parent's *thread* that forked, so only a thread that
-lives as long as its process (the main one) may start bound children.
+It runs by path and without site-packages, and costs about 15 ms. A `preexec_fn` cannot do this job,
+because Python code between fork and exec may deadlock in a process with threads. The kernel ties
+the child to the *thread* that forked it, so only the main thread may start such children.
 """
 
 import ctypes

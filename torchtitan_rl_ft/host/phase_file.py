@@ -1,10 +1,10 @@
-"""Where a process of a run stands: a small file that it rewrites, read by a watcher outside it.
+"""Each process reports its current phase in a small file, which the hang detector reads.
 
-    PHASES/<host>.<pid>     checksum, JSON, blanks up to RECORD_BYTES
+    PHASES/<host>.<pid>     checksum, JSON, padded with blanks to RECORD_BYTES
 
-Two counters tell a wedged process from one that waits: `marks` grows when the work goes on,
-`beats` when a side thread (or the event loop) of the process runs at all. A process that is
-stopped, or whose GIL is held, does neither.
+Two counters distinguish a hung process from a waiting one. `marks` grows when the work makes
+progress. `beats` grows whenever a heartbeat thread or the event loop runs. Neither grows in a
+process that is stopped, or blocked in a native call that holds the GIL.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from typing import Any
 from torchtitan_rl_ft.run_folder import ProcessId
 
 RECORD_BYTES = 2048
-"""Within one page: rewritten by one call."""
+"""Less than one page, so that a single write replaces the record."""
 
 LAST_OF_A_STEP = "report"
-"""Once a process has been through this phase, its phases are no longer the first of their kind."""
+"""Leaving this phase completes a step."""
 
 FIRST = "first_"
-"""Before a phase's name: until the process has committed a step (caches are cold, code is
-compiled)."""
+"""The prefix of phase names until the process has committed a step. The first step is slower,
+because caches are cold and code is compiled."""
 
 ONCE = frozenset({"starting", "standby"})
-"""Phases before any step: nothing to tell apart."""
+"""Phases that precede all steps, and so never get the `FIRST` prefix."""
 
 TRAINER_PHASES = (
     "starting",
@@ -52,15 +52,15 @@ TRAINER_PHASES = (
     "dump",
     "restarting",
 )
-"""All that a trainer's rank can be in."""
+"""All phases of a trainer rank."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PhaseRecord:
-    """What one process says of itself."""
+    """The content of a phase file."""
 
     name: str  # of the role: "trainer-1", "standby-0", "rollout"
-    rank: str = ""  # inside its group; "launcher"; "" for a role of one process
+    rank: str = ""  # its number, "launcher", or "" for a role with one process
     pid: int
     start_time: float
     host: str
@@ -70,7 +70,7 @@ class PhaseRecord:
     marks: int = 0
     beats: int = 0
     since_mono_s: float = 0.0  # when the phase was entered, on the clock of its host
-    generation: int = 0  # in-process restarts of its group, as it knows them
+    generation: int = 0  # the number of in-process restarts of its group
     longest_s: dict[str, float] = field(default_factory=dict)  # phase (perhaps first_) -> seconds
     counts: dict[str, int] = field(default_factory=dict)  # how often each was finished
 
@@ -80,7 +80,7 @@ class PhaseRecord:
 
     @property
     def key(self) -> str:
-        """Of its limit."""
+        """The name under which the current phase's time limit is found."""
         return key_of(self.phase, self.settled)
 
     @property
@@ -92,7 +92,7 @@ class PhaseRecord:
 
     @classmethod
     def decode(cls, data: bytes) -> PhaseRecord | None:
-        """None for one that is being rewritten, or no record."""
+        """Returns None for a torn or invalid record."""
         body = data[9:].rstrip()
         try:
             if int(data[:8], 16) != zlib.crc32(body):
@@ -112,9 +112,9 @@ def key_of(phase: str, settled: bool) -> str:
 
 
 class PhaseFile:
-    """Written by the process that it speaks of. Safe to use from several threads.
+    """The phase file of this process. Thread-safe.
 
-    Raises OSError from `open` only: a full disk later must not end a step.
+    Only the constructor raises OSError: a disk that fills up later must not fail a step.
     """
 
     def __init__(self, folder: Path, name: str, rank: str = "", generation: int = 0) -> None:
@@ -143,7 +143,7 @@ class PhaseFile:
             self._write()
 
     def enter(self, phase: str, step: int | None = None) -> None:
-        """The work goes on in `phase`; the phase it is in already: it has come forward there."""
+        """Enter `phase`. Entering the current phase again reports progress in it."""
         with self._lock:
             self._mark()
             if phase != self._now["phase"]:
@@ -153,7 +153,7 @@ class PhaseFile:
             self._write()
 
     def start_again(self, generation: int) -> None:
-        """The process begins anew, as after its start."""
+        """Reset to the state after a start, for an in-process restart."""
         with self._lock:
             self._mark()
             self._settled = False
@@ -163,19 +163,19 @@ class PhaseFile:
             self._write()
 
     def rename(self, name: str) -> None:
-        """The process takes another role."""
+        """Report under another role name, after a standby's promotion."""
         with self._lock:
             self._now["name"] = name
             self._write()
 
     def beat(self) -> None:
-        """Called all the time, by a thread that needs nothing but the interpreter."""
+        """Write a heartbeat. Call it periodically from a thread that needs only the GIL."""
         with self._lock:
             self._beats += 1
             self._write()
 
     def now(self) -> tuple[str, float]:
-        """(key of its limit, seconds since it has last come forward)."""
+        """The key of the current time limit, and the seconds since the last progress."""
         with self._lock:
             key = key_of(str(self._now["phase"]), self._settled)
             return key, time.monotonic() - self._marked_mono_s
@@ -219,7 +219,7 @@ def path_of(folder: Path, pid: int) -> Path:
 
 
 def read(path: Path) -> PhaseRecord | None:
-    """None when there is no whole record now."""
+    """Returns None if the file is missing or torn."""
     try:
         return PhaseRecord.decode(path.read_bytes())
     except OSError:
@@ -227,7 +227,7 @@ def read(path: Path) -> PhaseRecord | None:
 
 
 def records(folder: Path) -> Iterator[PhaseRecord]:
-    """Of all living processes of this host. Files of dead ones are removed."""
+    """The records of all living processes on this host. Removes the files of dead ones."""
     for path in sorted(folder.glob(f"{socket.gethostname()}.*")):
         record = read(path)
         if record is None:

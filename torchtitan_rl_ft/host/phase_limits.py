@@ -1,4 +1,4 @@
-"""How long a process may be in a phase, and whether one is over that. Pure decisions."""
+"""Time limits for each phase, and the decision that a process has exceeded one."""
 
 from __future__ import annotations
 
@@ -8,33 +8,32 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.host.phase_file import FIRST, ONCE, PhaseRecord
 
 LEARNED_FACTOR = 5.0
-"""A learned limit is this many times the longest that was observed."""
+"""A learned limit is this multiple of the longest observed duration."""
 
 LEARNED_FLOOR_S = 10.0
-"""No learned limit is shorter: what takes milliseconds is held up by a busy machine for seconds."""
+"""The shortest learned limit. A busy host can delay a phase of milliseconds by seconds."""
 
 LEARNED_SAMPLES = 5
-"""Observations before a phase's limit is learned (of a first step: one)."""
+"""Observations needed to learn a limit. A phase of the first step needs only one."""
 
 WAIT_MARGIN_S = 60.0
-"""Beyond the time in which a waiting process gives up by itself."""
+"""Added to the timeout after which a waiting process gives up by itself."""
 
 UNLIMITED = float("inf")
 
 
 @dataclass(frozen=True)
 class Limits:
-    """Seconds by phase. What a person configured goes before what was learned, that before the
-    limits of phases in which waiting is legal, those before `default_s`."""
+    """Time limits by phase. The precedence is: configured, learned, waiting, `default_s`."""
 
     default_s: float
-    silence_s: float  # without any sign of life, whatever the phase
+    silence_s: float  # the limit without a heartbeat, in any phase
     waiting_s: Mapping[str, float] = field(default_factory=dict)
     configured_s: Mapping[str, float] = field(default_factory=dict)
     learned_s: Mapping[str, float] = field(default_factory=dict)
 
     def of(self, key: str) -> tuple[float, str]:
-        """(limit of `key`, where it comes from)."""
+        """The limit for `key`, and its origin."""
         for source, name in ((self.configured_s, "configured"), (self.learned_s, "learned")):
             if key in source:
                 return source[key], name
@@ -47,10 +46,10 @@ class Limits:
 def waiting_limits(
     *, batch_wait_timeout_s: float, quorum_timeout_s: float, manager_timeout_s: float
 ) -> dict[str, float]:
-    """Of the phases in which a trainer waits for others and gives up by itself."""
+    """Limits for the phases in which a trainer waits for others, under its own timeout."""
     return {
         "waiting_for_batch": batch_wait_timeout_s + WAIT_MARGIN_S,
-        # A heal is part of it, on the manager's own time.
+        # This phase includes healing, which the manager's timeout bounds.
         "quorum": quorum_timeout_s + 2 * manager_timeout_s + WAIT_MARGIN_S,
         "standby": UNLIMITED,
     }
@@ -78,10 +77,11 @@ def calculate(
     waiting: Mapping[str, float],
     stretch: Mapping[str, float] | None = None,
 ) -> dict[str, float]:
-    """Limits learned from what was observed: the longest of each phase times `LEARNED_FACTOR`,
-    and `stretch` of it (a limit that has ended a process may have been too short), at least
-    `LEARNED_FLOOR_S`. None of a phase in which waiting is legal, however short the waits were, and
-    none of a phase that was seen too rarely."""
+    """Learn limits from observed durations.
+
+    A limit is the phase's longest duration times `LEARNED_FACTOR` and its `stretch`, and at least
+    `LEARNED_FLOOR_S`. Waiting phases and rarely seen phases get no learned limit.
+    """
     found = {}
     for key, seconds in longest_s.items():
         phase = key.removeprefix(FIRST)
@@ -95,16 +95,18 @@ def calculate(
 
 @dataclass(frozen=True)
 class Observed:
-    """What a watcher has seen of one process: its counters, and the seconds in which they did not
-    move. Counted by the watcher's own looks, so that a clock that is set, or a watcher that was
-    itself held up, accuses nobody."""
+    """A process's last record, and how long its counters have stood still.
+
+    The times add up the detector's own polling intervals, so neither a clock change nor a stalled
+    detector makes a process look hung.
+    """
 
     record: PhaseRecord
     still_s: float = 0.0
     silent_s: float = 0.0
 
     def seen(self, record: PhaseRecord, passed_s: float) -> Observed:
-        """After another look, `passed_s` later."""
+        """Add a record that was read `passed_s` after the last one."""
         moved = record.marks != self.record.marks
         alive = moved or record.beats != self.record.beats
         return Observed(
@@ -116,7 +118,7 @@ class Observed:
 
 @dataclass(frozen=True)
 class Overdue:
-    """A process that has to be ended, and why."""
+    """The limit that a process has exceeded."""
 
     key: str
     limit_s: float
@@ -129,13 +131,13 @@ def judge(observed: Observed, limits: Limits) -> Overdue | None:
     if observed.silent_s > limits.silence_s:
         reason = (
             f"no sign of life for {observed.silent_s:.1f} s in phase {record.phase} (limit "
-            f"{limits.silence_s:g} s): stopped, or its interpreter is held"
+            f"{limits.silence_s:g} s): the process is stopped, or blocked in a native call"
         )
         return Overdue("silence", limits.silence_s, "recovery.rank_silence_timeout_s", reason)
     limit_s, origin = limits.of(record.key)
     if observed.still_s > limit_s:
         reason = (
-            f"{observed.still_s:.1f} s in phase {record.phase} without coming forward (limit "
+            f"no progress for {observed.still_s:.1f} s in phase {record.phase} (limit "
             f"{limit_s:g} s, {origin})"
         )
         return Overdue(record.key, limit_s, origin, reason)

@@ -1,8 +1,7 @@
-"""Ports for what is started later.
+"""Chooses ports for processes that start later.
 
-What is started with a port binds it seconds, an engine tens of seconds, after it was chosen. So
-these are none that the kernel gives meanwhile to an outgoing connection or to a server that asked
-for any port.
+Such a process binds its port seconds later, and an engine tens of seconds later. The ports
+therefore lie below the ephemeral range, from which the kernel might assign them meanwhile.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from pathlib import Path
 
 HOST = "127.0.0.1"
 LOCAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
-"""From where the kernel takes the ports of outgoing connections."""
+"""The kernel's ephemeral port range."""
 LOWEST_PORT = 15000
 PORT_TRIES = 64
 LAST_PORT = 65535
@@ -36,9 +35,8 @@ def free_ports(n: int) -> list[int]:
 
 
 def free_of(numbers: Iterable[int], enough: int = LAST_PORT) -> int:
-    """How many of these ports a server could listen on now, at any address of this machine; no
-    more than `enough` are looked for. One from which a connection was closed a moment ago is not
-    among them, unless the server says SO_REUSEADDR."""
+    """Count the ports in `numbers` that are free on all addresses, up to `enough`. A port in
+    TIME_WAIT counts as taken."""
     free = 0
     for port in numbers:
         if free >= enough:

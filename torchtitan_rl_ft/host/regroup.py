@@ -1,5 +1,5 @@
-"""How the ranks of a group that start again inside their processes meet: the launcher numbers the
-generations of its group and names the port of each.
+"""The rendezvous after an in-process restart: a group's launcher writes the number and the
+port of each generation to a file, and its ranks poll it.
 
     PHASES/<group>.generation     {"generation": 2, "master_port": 40123}
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 from torchtitan_rl_ft.run_folder import write_atomic
 
 GENERATION_ENV = "TORCHTITAN_RL_FT_GENERATION"
-"""Of the group, as a rank was started. Not set: no launcher that regroups."""
+"""The group's generation when the rank was started. Unset if the rank has no launcher."""
 
 RESTARTING = "restarting"
 """The phase of a rank that waits for the next generation."""

@@ -1,4 +1,4 @@
-"""Standard output that nobody reads any more: `torchtitan check FILE | head`."""
+"""Tolerates a closed standard output, as in `torchtitan check FILE | head`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Generator
 
 @contextlib.contextmanager
 def while_read() -> Generator[None]:
-    """Print inside as long as somebody reads; what is printed afterwards goes nowhere."""
+    """Leave the block at a broken pipe, and discard all later output."""
     try:
         yield
         sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""Output whose reader has stopped to read: whoever writes on would stand still with it."""
+"""Detects output that would block because its reader has stopped reading."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ import select
 from typing import IO, Any
 
 MOST_CHARS = 1000
-"""That can be written at once: 4096 bytes (PIPE_BUF) at least, in any language."""
+"""This many characters fit into PIPE_BUF (4096 bytes) in UTF-8."""
 
 
 def writable(file: IO[Any]) -> bool:
-    """Whether `MOST_CHARS` can be written without a wait. Not to a terminal that is held with
-    Ctrl-S, nor to the full pipe of a reader that is stopped. What is no file of the system never
-    waits; one that is closed at the other end says so when it is written to."""
+    """Whether `MOST_CHARS` can be written without blocking.
+
+    False for a terminal that is paused with Ctrl-S, and for a full pipe. True for an object without
+    a file descriptor, and for a closed pipe, where the write fails at once.
+    """
     try:
         fd = file.fileno()
     except (OSError, ValueError):

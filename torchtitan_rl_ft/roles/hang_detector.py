@@ -1,9 +1,8 @@
-"""Ends ranks that are wedged. It runs outside them (in the supervisor, or in the launcher of a
-group that was started by hand): inside a rank nothing can act while the GIL is held or the process
-is stopped, and torchft's own beat, from a thread of its own, goes on and would block the quorum of
-all others.
+"""Kills processes that exceed the time limit of their phase (see host/phase_limits.py).
 
-What is over its limit is decided in host/phase_limits.py; this file looks and acts.
+It runs in the supervisor, or in the launcher of a group that was started by hand. It cannot run
+inside a rank, where no Python code runs while the GIL is held. torchft's native heartbeat thread
+would keep such a rank in the quorum, and block all other groups.
 """
 
 from __future__ import annotations
@@ -38,14 +37,14 @@ logger = logging.getLogger(__name__)
 INTERVAL_S = 0.5
 
 DUMP_S = 1.0
-"""Time that a rank gets to write its stacks before it is killed."""
+"""The time that a rank gets to dump its stacks before it is killed."""
 
 SAVE_INTERVAL_S = 10.0
-"""Between two writes of what was learned."""
+"""The shortest time between two writes of the learned limits."""
 
 
 def job_limits(resolved: Resolved) -> Limits:
-    """Of a job, without what was learned."""
+    """The job's limits, without the learned ones."""
     recovery = resolved.sections.recovery
     limits = limits_of(recovery, resolved.sections.fault_tolerance)
     if recovery.enable_ft_package:
@@ -63,10 +62,11 @@ class _Stored(msgspec.Struct):
 
 
 class LearnedLimits:
-    """What the phases of a run took, over all its ranks and starts (phases/limits.json)."""
+    """Limits learned from the phase durations of all ranks and starts (phases/limits.json)."""
 
     def __init__(self, path: Path, layout: dict[str, Any], waiting_s: dict[str, float]) -> None:
-        """`layout`: values on which durations depend; what was learned under others is not used."""
+        """`layout` holds the settings that affect durations. Durations that were stored under other
+        settings are ignored."""
         self._path, self._layout, self._waiting_s = path, layout, waiting_s
         self._longest_s: dict[str, float] = {}
         self._counts: dict[str, int] = {}
@@ -102,8 +102,8 @@ class LearnedLimits:
             self._counts[key] = max(record.counts.get(key, 0), self._counts.get(key, 0))
 
     def was_too_short(self, key: str) -> None:
-        """A learned limit has ended a rank: the next one is twice as long, so that a phase which
-        does take longer today cannot end rank after rank."""
+        """Double a learned limit that has killed a rank, so that a phase that has really become
+        slower does not kill one rank after another."""
         self._stretch[key] = 2.0 * self._stretch.get(key, 1.0)
         self._saved_s = float("-inf")
 
@@ -129,7 +129,7 @@ class LearnedLimits:
 
 
 class HangDetector:
-    """Looks at the phase files of a run's processes on this host."""
+    """Polls the phase files of a run's processes on this host."""
 
     def __init__(
         self,
@@ -141,26 +141,26 @@ class HangDetector:
         only: str | None = None,
         interval_s: float = INTERVAL_S,
     ) -> None:
-        """`only`: the name of the one group to watch."""
+        """`only` restricts the detector to one group."""
         self._folder, self._events, self._limits = folder, events, limits
         self._learned, self._only, self._interval_s = learned, only, interval_s
         self._seen: dict[ProcessId, Observed] = {}
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Poll until cancelled."""
         last_s = time.monotonic()
         while True:
             await asyncio.sleep(self._interval_s)
             now_s = time.monotonic()
-            # When this process was held up itself, nobody else is to blame.
+            # If this process was stalled itself, do not count that time against the others.
             passed_s, last_s = min(now_s - last_s, 2 * self._interval_s), now_s
             try:
                 await self.look(passed_s)
-            except OSError as e:  # a full disk: looks go on
-                logger.warning("a look at the ranks has failed: %s", e)
+            except OSError as e:  # a full disk; keep polling
+                logger.warning("cannot check the ranks for hangs: %s", e)
 
     async def look(self, passed_s: float) -> None:
-        """Once; `passed_s` since the last look."""
+        """Poll once, `passed_s` after the last poll."""
         seen: dict[ProcessId, Observed] = {}
         for record in records(self._folder.phases):
             if self._only not in (None, record.name):
@@ -171,7 +171,7 @@ class HangDetector:
         self._learn([o.record for o in seen.values()])
         limits = self.limits()
         overdue = [(o, late) for o in seen.values() if (late := judge(o, limits)) is not None]
-        # Together: ranks of one group wait for one another, all of them are late.
+        # Concurrently: the ranks of a group wait for each other, so all of them are late.
         await asyncio.gather(*(self._end(o.record, late) for o, late in overdue))
 
     def limits(self) -> Limits:
@@ -199,10 +199,10 @@ class HangDetector:
             limit_s=late.limit_s,
             limit_of=late.origin,
         )
-        logger.warning("%s (process %d) is ended: %s", record.who, record.pid, late.reason)
+        logger.warning("killing %s (process %d): %s", record.who, record.pid, late.reason)
         if late.origin == "learned" and self._learned is not None:
             self._learned.was_too_short(late.key)
-        if record.rank.isdigit():  # it has registered for the signal
+        if record.rank.isdigit():  # only ranks handle this signal
             process.kill(record.id, STACKS_SIGNAL)
             await asyncio.sleep(DUMP_S)
         process.kill(record.id, signal.SIGKILL)

@@ -1,8 +1,8 @@
-"""The inspector role (`recovery.run_workload_inspector_server`): what every rank of this host is
-doing now, over HTTP on loopback with the run's token. It only looks; the run goes on without it.
+"""The inspector role (`recovery.run_workload_inspector_server`): a read-only HTTP view of the ranks
+on this host. It listens on loopback and requires the run's token.
 
-    GET /v1/phases                    where each rank stands, for how long, and its limit
-    GET /v1/stacks?rank=trainer-1.0   the stacks of all threads of a rank, also of one that hangs
+    GET /v1/phases                    each rank's phase, its duration and its time limit
+    GET /v1/stacks?rank=trainer-1.0   the stacks of all threads of a rank, even if it hangs
     GET /v1/events?last=n             the last lines of events.jsonl
 """
 
@@ -38,7 +38,7 @@ NAME = "inspector"
 
 STACKS_TIMEOUT_S = 3.0
 QUIET_S = 0.2
-"""Stacks are whole when nothing was added for this long."""
+"""A stack dump is complete once the log has not grown for this long."""
 
 MAX_EVENTS = 10_000
 
@@ -98,7 +98,7 @@ def routes(resolved: Resolved) -> list[web.RouteDef]:
         except ValueError:
             n = 0
         if not 1 <= n <= MAX_EVENTS:
-            raise RequestError(400, f"last is a number from 1 to {MAX_EVENTS}")
+            raise RequestError(400, f"last must be a number from 1 to {MAX_EVENTS}")
         found = await asyncio.to_thread(lambda: deque(read_events(folder.events), n))
         return web.json_response({"events": [json.loads(event.to_line()) for event in found]})
 
@@ -114,7 +114,7 @@ def rank_name(record: PhaseRecord) -> str:
 
 
 def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
-    """Of all watched processes of this host."""
+    """The phases of all watched processes on this host."""
     limits = job_limits(resolved)
     if resolved.sections.recovery.calc_ft_timeouts:
         limits = dataclasses.replace(limits, learned_s=LearnedLimits.of(resolved).limits_s())
@@ -139,7 +139,7 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
 
 
 def _state(record: PhaseRecord) -> str:
-    """running, sleeping, stopped, ...: the kernel's word, which needs no answer of the rank."""
+    """The kernel's state of the process (running, sleeping, stopped), which needs no answer."""
     try:
         return psutil.Process(record.pid).status()
     except psutil.NoSuchProcess:
@@ -148,18 +148,18 @@ def _state(record: PhaseRecord) -> str:
 
 def _rank(folder: RunFolder, name: str) -> PhaseRecord:
     known = {rank_name(r): r for r in records(folder.phases)}
-    # Other processes have not registered for the signal: it would end them.
+    # Only ranks handle the signal. It would kill any other process.
     ranks = {n: r for n, r in known.items() if r.rank.isdigit()}
     if name not in ranks:
-        raise RequestError(404, f"rank is one of {', '.join(sorted(ranks)) or 'none that is up'}")
+        raise RequestError(404, f"rank is one of {', '.join(sorted(ranks)) or '(no rank is up)'}")
     return ranks[name]
 
 
 def read_stacks(record: PhaseRecord) -> str:
-    """The rank writes them to its log (faulthandler), whatever its interpreter is doing; from there
-    they are read. Raises RequestError."""
+    """Make the rank dump its stacks to its log with faulthandler, and read them from there. Raises
+    RequestError."""
     if _state(record) == psutil.STATUS_STOPPED:
-        raise RequestError(409, f"process {record.pid} is stopped (SIGSTOP): it writes nothing")
+        raise RequestError(409, f"process {record.pid} is stopped (SIGSTOP) and cannot dump stacks")
     log = _log_of(record)
     begin = log.stat().st_size
     if not process.kill(record.id, STACKS_SIGNAL):
@@ -181,11 +181,11 @@ def read_stacks(record: PhaseRecord) -> str:
 
 
 def _log_of(record: PhaseRecord) -> Path:
-    """Where its stderr goes."""
+    """The file that receives the process's stderr."""
     path = Path(f"/proc/{record.pid}/fd/2")
     try:
         if stat.S_ISREG(path.stat().st_mode):
             return path.resolve()
     except OSError as e:
-        raise RequestError(409, f"the log of process {record.pid} is not to be had: {e}") from e
-    raise RequestError(409, f"stderr of process {record.pid} is no file: look there")
+        raise RequestError(409, f"cannot find the log of process {record.pid}: {e}") from e
+    raise RequestError(409, f"stderr of process {record.pid} is not a file, so it cannot be read")

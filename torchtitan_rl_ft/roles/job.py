@@ -1,4 +1,4 @@
-"""A job made ready to run: its folder, its token, its model, and the roles it consists of."""
+"""Prepares a job's run folder, token and model, and lists its roles."""
 
 from __future__ import annotations
 
@@ -35,10 +35,7 @@ from torchtitan_rl_ft.weights.initial import check_tied_head
 
 @contextmanager
 def exclusive(folder: RunFolder) -> Generator[None]:
-    """Hold the run folder for one supervisor; the kernel lets go when the process dies.
-
-    Raises ConfigError when another one holds it.
-    """
+    """Lock the run folder for one supervisor. Raises ConfigError if another one holds it."""
     folder.path.mkdir(parents=True, exist_ok=True)
     fd = os.open(folder.path / ".supervisor.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
@@ -46,7 +43,7 @@ def exclusive(folder: RunFolder) -> Generator[None]:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise ConfigError(
-                f"another `torchtitan run` is at work in {folder.path}: wait for its end, or set "
+                f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
                 "job.dump_folder to another folder"
             ) from None
         yield
@@ -55,10 +52,10 @@ def exclusive(folder: RunFolder) -> Generator[None]:
 
 
 def prepare(resolved: Resolved, session: Session) -> start_state.Start:
-    """Make the run folder ready for its roles, and the session that an earlier job has left.
-    Called with the folder held.
+    """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
+    the folder's lock.
 
-    Raises ConfigError (the state of folder or session does not allow a start), OSError.
+    Raises ConfigError if the state of the folder or session forbids a start, and OSError.
     """
     folder = resolved.run_folder
     try:
@@ -73,8 +70,8 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
         _refuse_stranger(folder, session)
     else:
         session.forget_dead()
-    # All other roles are started anew. An address that stays, of another host or of the folder
-    # that this one is a copy of, would be asked by those that start before its successor.
+    # All other roles start anew. Remove their old addresses, which may point to another host or, in
+    # a copied folder, to another run.
     for role in folder.roles():
         if role.name != SERVING or session.serving is None:
             folder.unregister(role.name)
@@ -87,9 +84,11 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
 
 
 def join(resolved: Resolved) -> Resolved:
-    """Make the run folder ready for a role started by hand: what the first one makes, the token
-    and the choice of the transport too, the others find. Returns the job with that. Raises
-    ConfigError, OSError."""
+    """Prepare the run folder for a role that is started by hand. The first such role creates the
+    token and chooses the transport, and later ones reuse both.
+
+    Returns the configuration with that transport. Raises ConfigError, OSError.
+    """
     folder = resolved.run_folder
     prepare_model(resolved)  # the choice of the transport depends on its size
     if folder.resolved_config.exists():
@@ -105,11 +104,11 @@ def join(resolved: Resolved) -> Resolved:
 
 
 def _check_dumps(resolved: Resolved) -> None:
-    """What train_only trains on is there, before anything is started. Raises ConfigError."""
+    """Check the dumps that train_only needs, before anything starts. Raises ConfigError."""
     if debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY:
         return
     from torchtitan_rl_ft.journal.dump_files import DumpInvalid
-    from torchtitan_rl_ft.rollout import settings  # here: no other start needs a tokenizer
+    from torchtitan_rl_ft.rollout import settings  # only this mode needs a tokenizer
 
     tokenizer = settings.load_tokenizer(model_folder(resolved))
     try:
@@ -136,8 +135,7 @@ def _keep_metadata(resolved: Resolved, *, fresh: bool) -> None:
 
 
 def _refuse_stranger(folder: RunFolder, session: Session) -> None:
-    """Raises ConfigError when the run folder names a living serving role that is not the
-    session's."""
+    """Raise ConfigError if the run folder names a living serving role outside the session."""
     serving = start_state.living_serving(folder)
     known = session.serving.pid if session.serving is not None else None
     if serving is not None and serving.pid != known:
@@ -171,7 +169,7 @@ def trainer_spec(folder: RunFolder, replica_id: int) -> RoleSpec:
 
 
 def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpec]:
-    """Trainer processes that wait for the place of a lost group."""
+    """Trainer processes that wait to replace a lost group."""
     if recovery.standby == "none":
         return []
     spare = recovery.standby == "spare"
@@ -200,15 +198,15 @@ def _spec(
 def role_env(
     folder: RunFolder, base: dict[str, str], session: Session | None = None
 ) -> dict[str, str]:
-    """Environment of every role. The token travels here and in no file of the run folder; a
-    serving role that was taken over brings its own."""
+    """The environment of every role. It carries the token, which is in no file of the run folder. A
+    serving role that was taken over keeps its token."""
     token = session.token() if session is not None else None
     if token is not None:
         folder.set_token(token)  # for roles that are started by hand
     env = {**base, RUN_ENV: str(folder.path), TOKEN_ENV: token or folder.token(create=True)}
     if session is not None:
         env |= session.owner.environment()
-    env["PYTHONUNBUFFERED"] = "1"  # the last lines before a SIGKILL are in the log
+    env["PYTHONUNBUFFERED"] = "1"  # so that a SIGKILL loses no log lines
     env.setdefault("PYTHONFAULTHANDLER", "1")
     env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: the roles share the cores
     return env

@@ -1,4 +1,5 @@
-"""Two heartbeat timeouts on torchft's lighthouse, which has one and cannot be told of an exit.
+"""Gives torchft's lighthouse two heartbeat timeouts. It has only one, and no way to learn of an
+exit.
 
 The server runs with a short timeout. The lighthouse role sends it heartbeats on behalf of every
 group whose lease (host/leases.py) holds. A group that has ended drops out after the short timeout,

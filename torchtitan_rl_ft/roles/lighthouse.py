@@ -36,10 +36,10 @@ _CONNECT_TIMEOUT = timedelta(seconds=10)
 
 @functools.cache
 def load_extension() -> Any:
-    """torchft's extension module alone: its servers and clients.
+    """Load only torchft's extension module, with its servers and clients.
 
-    `import torchft` pulls in torch and OpenTelemetry, seconds before a quorum can form; the
-    extension needs neither. Raises ModuleNotFoundError when torchft is not installed.
+    `import torchft` would import torch and OpenTelemetry, which delays the first quorum by seconds.
+    Raises ModuleNotFoundError if torchft is not installed.
     """
     package = importlib.util.find_spec("torchft")
     if package is None or not package.submodule_search_locations:
@@ -70,7 +70,7 @@ def start_server(section: FaultToleranceSection, port: int) -> tuple[Any, str]:
         quorum_tick_ms=section.quorum_tick_ms,
         heartbeat_timeout_ms=section.heartbeat_timeout_ms,
     )
-    # Its own address names the host, which need not resolve to the loopback it is bound to.
+    # The server reports the host name, which need not resolve to loopback.
     return server, f"http://{HOST}:{urlsplit(server.address()).port}"
 
 
@@ -96,7 +96,7 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
 
 
 def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: threading.Event) -> None:
-    """Until `stop`. The supervisor's watcher replaces a lighthouse whose `phase` stands still."""
+    """Run until `stop`. The hang detector kills a lighthouse whose `phase` stands still."""
     client = load_extension().LighthouseClient(url, _CONNECT_TIMEOUT)
     while not stop.is_set():
         phase.enter("running")
@@ -109,7 +109,7 @@ def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: thread
 
 
 def main(resolved: Resolved) -> int:
-    """Serve until SIGTERM. The caller's exit code."""
+    """Serve until SIGTERM. Returns the exit code."""
     stop = stop_event()
     folder = RunFolder(resolved.sections.job.dump_folder)
     attempt = int(os.environ.get(ATTEMPT_ENV, "1"))

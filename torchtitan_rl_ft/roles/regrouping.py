@@ -1,8 +1,10 @@
-"""The ranks of a group start again without it: dead ones as new processes, living ones in place.
+"""Restarts the ranks of a group under a living launcher: dead ranks as new processes, and living
+ranks in process.
 
-One barrier a generation: the next one begins when every rank is dead or waits for it, so that no
-rank goes ahead into a rendezvous that another one will not come to. A rank that does neither in
-time is killed and started again with the dead.
+Each generation begins with a barrier: every rank must be dead or waiting, so that no rank enters a
+rendezvous that another will miss. A rank that is neither in time is killed and restarted too.
+
+Ranks share this barrier and one restart budget, so they are not separate `SupervisedProcess`es.
 """
 
 from __future__ import annotations
@@ -20,14 +22,14 @@ from torchtitan_rl_ft.supervisor.launchers.base import Process
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 JOIN_TIMEOUT_S = 30.0
-"""How long a living rank may take to see that the others are gone, or begin again."""
+"""How long a living rank may take to reach the barrier."""
 
 POLL_S = 0.1
 
 
 @dataclass(frozen=True)
 class RankState:
-    """One rank as its launcher sees it. `phase` and `generation` are its own word."""
+    """One rank as its launcher sees it. `phase` and `generation` come from its phase file."""
 
     alive: bool
     phase: str = ""
@@ -37,8 +39,8 @@ class RankState:
 def decide(
     ranks: Mapping[int, RankState], generation: int, waited_s: float
 ) -> tuple[bool, frozenset[int]]:
-    """(whether the next generation may begin, ranks to kill first). Pure. `waited_s`: since the
-    first rank was found dead or waiting."""
+    """Return whether the next generation may begin, and the ranks to kill first. `waited_s` is the
+    time since the first rank was found dead or waiting."""
     waiting = {
         rank
         for rank, state in ranks.items()
@@ -48,7 +50,7 @@ def decide(
     if not waiting and not dead:
         return False, frozenset()
     late = set(ranks) - waiting - dead
-    # One that is still coming up holds nothing, and waits for one that is gone.
+    # A starting rank has no state to lose, and would wait for the dead rank.
     to_kill = {rank for rank in late if dead and ranks[rank].phase == "starting"}
     if waited_s > JOIN_TIMEOUT_S:
         to_kill = late
@@ -57,7 +59,7 @@ def decide(
 
 @dataclass
 class Regrouping:
-    """Generations of one group, for its launcher."""
+    """Tracks the generations of one group for its launcher."""
 
     folder: RunFolder
     name: str
@@ -73,9 +75,9 @@ class Regrouping:
         self._policy = RestartPolicy(self.limits)
 
     def may_restart(self, rank: int, returncode: int) -> bool:
-        """Whether a rank that has ended is started again alone; else its group ends."""
+        """Whether a dead rank is restarted alone. Otherwise its group ends."""
         if rank in self._killed and returncode == -signal.SIGKILL:
-            return True  # in consequence of an end that was counted
+            return True  # killed because of a failure that was already counted
         retry = retry_at(Rung.ROLE, fault_of_exit(returncode), self._policy, time.monotonic())
         if retry.parked:
             self.events.emit(
@@ -100,8 +102,8 @@ class Regrouping:
         )
 
     def next_env(self, ranks: Mapping[int, Process]) -> dict[str, str] | None:
-        """What the environment of ranks that are to be started says, when the next generation
-        begins now. Raises OSError."""
+        """Begin the next generation if the barrier is complete, and return the environment for
+        restarted ranks. Otherwise return None. Raises OSError."""
         now_s = time.monotonic()
         states = {rank: self._state(child) for rank, child in ranks.items()}
         go, to_kill = decide(states, self.generation, now_s - (self._since_s or now_s))

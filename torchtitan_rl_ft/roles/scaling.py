@@ -31,7 +31,7 @@ ASK_AGAIN_S = 0.5
 
 
 def why_refused(job: Resolved, groups: int) -> str | None:
-    """Why `job` cannot run with so many replica groups."""
+    """Why `job` cannot run with this number of replica groups, or None if it can."""
     ft, rl = job.sections.fault_tolerance, job.sections.rl
     samples = rl.groups_per_step * rl.samples_per_prompt
     most = samples // data_parallel_parts(1, ft.ranks_per_group, job.values["parallelism"])
@@ -133,7 +133,7 @@ class Scaler:
             logger.warning("%s: %s", path, e)
 
     async def _post(self, role: str, path: str, body: dict[str, Any], waits_s: float = 0.0) -> Any:
-        """`waits_s`: how long the route may wait before it answers."""
+        """`waits_s` is how long the route may wait before it answers."""
 
         def post() -> Any:
             client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._token)

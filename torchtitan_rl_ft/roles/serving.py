@@ -67,12 +67,11 @@ REAPER_WAIT_S = 15.0
 GRACE_S = 0.2
 
 SESSION_ERRORS = (NotOwner, SessionBusy, SessionUnreadable)
-"""Another job has the session: a restart meets it again."""
+"""Errors that a restart would hit again, such as a session that another job owns."""
 
 
 def main(resolved: Resolved) -> int:
-    """Serve until /v1/shutdown, SIGTERM, SIGINT or the end of the retention. The caller's exit
-    code."""
+    """Serve until /v1/shutdown, SIGTERM, SIGINT or the session's expiry. Returns the exit code."""
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
     commands = SGLangCommands(sections.rollout, model_path, folder, on_cpu=not has_accelerator())
@@ -126,7 +125,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         await _take(session, stack)
         owner = Owner.from_environment()
         if owner is not None and owner.alive() is False:
-            # The next job, which may be starting, found no session: it must not meet one now.
+            # The next job may be starting. It has found no session, so do not create one.
             print(f"torchtitan: serving: {owner} has died: nothing is started", file=sys.stderr)
             return ExitCode.FAILED
         beats = await stack.enter_async_context(contextlib.AsyncExitStack())
@@ -147,8 +146,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         )
         ownership = Ownership(session, events, service.admission)
         earlier = await ownership.open(claim(resolved), _this_process(folder), by_hand=_by_hand())
-        # A job's role that fails is started again and finds the session; one that is stopped, or
-        # that nobody restarts, ends it.
+        # After a failure, the supervisor restarts this role, which finds the session again. After a
+        # stop, or without a supervisor, the session ends.
         stack.callback(lambda: ownership.dispose() if stop.is_set() or _by_hand() else None)
         service.continue_above(RunFolder(earlier))
         session.write_token(folder.token())
@@ -186,7 +185,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             dispose,
         ).table()
         app = server.make_app(folder.token(), routes)
-        # A long poll outlives its caller: the last one would hold up every end of a job.
+        # A long poll outlives its caller, and would otherwise delay the end of every job.
         url, runner = await server.start(app, grace_s=GRACE_S)
         stack.push_async_callback(runner.cleanup)
         await ownership.ready(url)
@@ -201,8 +200,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
 
 
 async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> None:
-    """Hold the session while `stack` is open. The warden may be ending what an earlier role has
-    left: that is waited for. Raises SessionBusy, SessionUnreadable."""
+    """Lock the session while `stack` is open. Waits for a reaper that is cleaning up after an
+    earlier role. Raises SessionBusy, SessionUnreadable."""
     end = time.monotonic() + REAPER_WAIT_S
     while True:
         try:
@@ -244,7 +243,7 @@ def _by_hand() -> bool:
 
 
 def claim(resolved: Resolved) -> Claim:
-    """What the job of this role asks of its session; without a job, this role itself."""
+    """The claim of this role's job on the session, or of the role itself if it has no job."""
     owner = Owner.from_environment() or Owner.this_process(
         secrets.token_hex(8), resolved.run_folder.path
     )

@@ -1,4 +1,4 @@
-"""A job's hold on its serving session: found, taken over, released or disposed of."""
+"""The job's side of its serving session: find it, take it over, detach from it or end it."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers
 SERVING = "serving"
 
 ATTACH_TIMEOUT_S = 10.0
-"""A serving role that does not answer within this time is ended and started again; its engines
-go on."""
+"""A serving role that does not answer within this time is killed and restarted. Its engines keep
+running."""
 
 KILL_TIMEOUT_S = 5.0
 
 STOP_SHARE = 0.5
-"""Share of the time for a disposal that serving gets to end its engines by itself."""
+"""The share of the time limit that serving gets to stop its engines by itself."""
 
 _NEVER_KEPT = (ExitCode.DONE, ExitCode.CONFIG, ExitCode.NUMERIC)
 
 
 def retain_ttl_s(resolved: Resolved) -> float:
-    """How long an unowned session is kept; in a debug mode it ends with its job."""
+    """How long a session without an owner is kept. In a debug mode it ends with its job."""
     rollout = resolved.sections.rollout
     return rollout.retain_ttl if debug_mode(rollout) is DebugMode.NONE else 0.0
 
@@ -67,7 +67,7 @@ def claim_of(resolved: Resolved, owner: Owner) -> Claim:
 
 
 def kept_after(exit_code: int, resolved: Resolved) -> bool:
-    """Whether serving and engines stay for another job after such an end. Pure."""
+    """Whether serving and its engines stay for another job after this exit code."""
     if retain_ttl_s(resolved) <= 0:
         return False
     if exit_code == ExitCode.INTERRUPTED:
@@ -76,7 +76,7 @@ def kept_after(exit_code: int, resolved: Resolved) -> bool:
 
 
 class Session:
-    """The session of one job. `serving` is the role of an earlier job, when it was taken over."""
+    """The session of one job. `serving` is set if an earlier job's role was taken over."""
 
     def __init__(self, resolved: Resolved) -> None:
         self._resolved = resolved
@@ -89,10 +89,10 @@ class Session:
         return retain_ttl_s(self._resolved) > 0
 
     def take_over(self) -> None:
-        """Attach to what an earlier job has left. A serving role that is dead, or does not
-        answer, is left to a new one, which adopts the engines.
+        """Attach to an earlier job's session. If its serving role is dead or silent, a new role
+        adopts the engines later.
 
-        Raises ConfigError: the session is another job's, or does not fit. Nothing has changed then.
+        Raises ConfigError, and changes nothing, if the session has another owner or does not fit.
         """
         claim = claim_of(self._resolved, self.owner)
         try:
@@ -104,15 +104,15 @@ class Session:
         if self._ended_with_its_job(record):
             self.folder.remove()
             return
-        # The same decision as serving's, which counts: here it also covers a dead serving role.
+        # Serving makes the binding decision. This check also covers a dead serving role.
         if reason := why_not_attached(record, claim):
             raise ConfigError(reason)
         if record.serving.alive() and self._attach(record.serving, claim):
             self.serving = record.serving
 
     def _ended_with_its_job(self, record: SessionRecord) -> bool:
-        """A session of another host that cannot have outlived its job, whose run folder is ours
-        now: we hold its lock, so that job is dead."""
+        """Whether the session ran on another host and cannot have outlived its job. That job is
+        dead, because this one holds the lock of its run folder."""
         elsewhere = record.serving.alive() is None and not record.by_hand
         ours = record.run_folder == str(self._resolved.run_folder.path)
         return elsewhere and ours and record.retain_ttl_s <= 0
@@ -135,7 +135,7 @@ class Session:
             client.close()
 
     def forget_dead(self) -> None:
-        """Remove what a dead session has left on this machine (shared memory, files)."""
+        """Remove the shared memory and files that a dead session left on this host."""
         with contextlib.suppress(SessionUnreadable):
             asyncio.run(end_session(self.folder, self._resolved.sections.rollout.cleanup_timeout))
 
@@ -144,7 +144,7 @@ class Session:
         return self.folder.token() if self.serving is not None else None
 
     def role(self, spec: RoleSpec) -> RoleSpec:
-        """`spec` as this session needs it."""
+        """Adapt the serving role's `spec` to this session. Other roles stay as they are."""
         if spec.name != SERVING:
             return spec
         adopt = None
@@ -153,7 +153,7 @@ class Session:
         return replace(spec, outlives_parent=self.outlives_job, adopt=adopt)
 
     def _attach(self, serving: ServingAt, claim: Claim) -> bool:
-        """False when the role did not answer; it has been killed then. Raises ConfigError."""
+        """Kills the role and returns False if it does not answer. Raises ConfigError."""
         client = client_of(self.folder, serving)
         try:
             client.post("/v1/attach", asdict(claim), deadline_s=ATTACH_TIMEOUT_S)
@@ -167,8 +167,7 @@ class Session:
             client.close()
 
     def processes(self) -> set[ProcessId]:
-        """What of the session lives, while it is ours: serving, engines, warden, and all below
-        them."""
+        """Serving, the engines, the reaper and their descendants, while this job owns them."""
         try:
             record = self.folder.read()
             if record is None or record.last_attempt != self.owner.attempt:
@@ -178,7 +177,7 @@ class Session:
             return set()
 
     def may_be_kept(self, exit_code: int) -> bool:
-        """Whether it is to be kept after such an end, and there is a serving role to keep."""
+        """Whether the session stays after this exit code, and has a living serving role."""
         if not kept_after(exit_code, self._resolved):
             return False
         with contextlib.suppress(SessionUnreadable):
@@ -189,7 +188,7 @@ class Session:
         return False
 
     async def detach(self, limit_s: float) -> None:
-        """Let the session go, to be kept. A serving role that does not answer is killed.
+        """Leave the session for the next job. Kills a serving role that does not answer.
 
         Raises RoleRefused, RoleUnreachable.
         """
@@ -201,32 +200,32 @@ class Session:
         try:
             await asyncio.to_thread(client.post, "/v1/detach", body, deadline_s=0.9 * limit_s)
         except RoleUnreachable:
-            # A new one will adopt the engines; until then the warden looks after them.
+            # A new role will adopt the engines. Until then the reaper watches them.
             await process.stop_alone(record.serving.id, KILL_TIMEOUT_S)
             raise
         finally:
             client.close()
 
     async def dispose(self, limit_s: float) -> None:
-        """End all that is left of the session, if it is ours. Raises SessionUnreadable."""
+        """End the session, unless another job has taken it. Raises SessionUnreadable."""
         record = self.folder.read()
         if record is None or record.last_attempt == self.owner.attempt:
             await end_session(self.folder, limit_s)
 
     def farewell(self) -> list[str]:
-        """What a person should know about a session that is kept."""
+        """Messages that tell the user about a kept session."""
         record = self.folder.read()
         if record is None:
             return []
         engines = len(self.folder.engine_holds())
         unreplayed = (
-            "rollout.journal = false: the batches and prompts of this run cannot be replayed, the "
-            "next job goes on from its newest checkpoint alone"
+            "rollout.journal = false: the batches and prompts of this run cannot be replayed, so "
+            "the next job resumes from the newest checkpoint alone"
         )
         return [
             f"serving session {self.folder.id} is kept for {record.retain_ttl_s:g} s "
-            f"({engines} engines): run the same command with --recovery.auto_continue_train to go "
-            f"on with it, or `torchtitan stop {self.folder.id}` to end it",
+            f"({engines} engines): run the same command with --recovery.auto_continue_train to "
+            f"reuse it, or `torchtitan stop {self.folder.id}` to end it",
             *([] if journaling(self._resolved.sections.rollout) else [unreplayed]),
         ]
 
@@ -243,11 +242,11 @@ def living_processes(folder: SessionFolder) -> set[ProcessId]:
 
 
 def _of_this_host(folder: SessionFolder) -> SessionRecord | None:
-    """Raises SessionUnreadable for another host's: its pids mean nothing here."""
+    """Raises SessionUnreadable for a session on another host, whose pids mean nothing here."""
     record = folder.read()
     if record is not None and record.serving.alive() is None:
         raise SessionUnreadable(
-            f"session {folder.id} is on host {record.serving.host}: say that there"
+            f"session {folder.id} runs on host {record.serving.host}; run this command there"
         )
     return record
 
@@ -259,7 +258,7 @@ def _own_roots(record: SessionRecord) -> set[ProcessId]:
 
 @dataclass(frozen=True)
 class Ended:
-    """What a disposal found alive, and what it could not end."""
+    """What `end_session` found alive, and the processes that it could not kill."""
 
     serving: bool
     engines: int
@@ -267,9 +266,11 @@ class Ended:
 
 
 async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
-    """End serving, engines and warden, remove what they hold, and forget the session. Again:
-    nothing. Only processes with a recorded pid *and* start time are touched. A serving role of
-    another host is left alone. Raises SessionUnreadable."""
+    """Stop serving, the engines and the reaper, and remove their files and the session.
+
+    Idempotent. Signals only processes whose pid *and* start time match the records. Raises
+    SessionUnreadable, also for a session on another host.
+    """
     end = time.monotonic() + limit_s
     record = _of_this_host(folder)
     records = EngineRecords(folder.engines)
@@ -278,7 +279,7 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
     try:
         engines = sum(r.alive for r in records.read())
     except RecordsCorrupt:
-        if not serving:  # else that one knows its engines: it ends them, and the file with them
+        if not serving:  # a living role stops its engines and removes the file itself
             raise
     if serving:
         assert record is not None

@@ -1,6 +1,7 @@
-"""The supervisor role, `torchtitan run`: keeps the roles of a job up, shows progress, sums up.
+"""The supervisor role, `torchtitan run`: runs the roles of a job, and prints progress and a
+summary.
 
-It holds nothing that the run folder cannot rebuild.
+All of its state can be rebuilt from the run folder.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ logger = logging.getLogger(__name__)
 
 
 def main(resolved: Resolved) -> int:
-    """Run the job to its end; returns the exit code.
+    """Run the job to its end, and return the exit code.
 
-    Raises ConfigError when the run folder does not allow a start; nothing has been started then.
+    Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
     folder = resolved.run_folder
     try:
@@ -82,7 +83,7 @@ def _with_transport(resolved: Resolved, session: Session) -> Resolved:
 def run_job(
     resolved: Resolved, start: start_state.Start, specs: Sequence[RoleSpec], session: Session
 ) -> int:
-    """Keep `specs` up in the prepared run folder until the job ends, then sum up."""
+    """Run `specs` in the prepared run folder until the job ends, then print the summary."""
     folder = resolved.run_folder
     attempt = folder.next_attempt(NAME)
     log = _log_to(folder.log_file(NAME, attempt))
@@ -98,7 +99,7 @@ def run_job(
         outcome = asyncio.run(_supervise(resolved, specs, session, events))
         try:
             events.emit(Kind.RUN, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)
-        except OSError as e:  # a full disk: the outcome is told all the same
+        except OSError as e:  # a full disk; still print the outcome
             _say(f"warning: {e}")
     finally:
         folder.unregister(NAME)
@@ -156,7 +157,7 @@ async def _supervise(
 
 
 def _borrowed_slots(resolved: Resolved, session: Session, events: EventLog) -> BorrowedSlots | None:
-    """Where promoted standbys train; None: where they have waited."""
+    """Returns None if standbys have their own devices."""
     if resolved.sections.recovery.standby != "from_rollout":
         return None
     folder = resolved.run_folder
@@ -187,7 +188,7 @@ def _save_curve(folder: RunFolder, summary: Summary) -> None:
                 path, summary.reward_steps, summary.rewards, folder.path.name, summary.evaluations
             )
         except OSError as e:
-            _say(f"warning: no curve: {e}")
+            _say(f"warning: cannot save the reward curve: {e}")
             return
         with while_read():
             print(f"{'curve':<11}{path}", flush=True)
@@ -195,7 +196,7 @@ def _save_curve(folder: RunFolder, summary: Summary) -> None:
 
 class _LogFile(logging.FileHandler):
     def handleError(self, record: logging.LogRecord) -> None:
-        """A full disk: the line is lost, and nothing of it comes to the terminal."""
+        """On a full disk, drop the line instead of printing a traceback."""
 
 
 def _log_to(path: Path) -> logging.Handler:

@@ -1,9 +1,9 @@
-"""The trainer role: launches the ranks of one replica group and ends with them.
+"""The trainer role: launches the ranks of one replica group and exits with them.
 
-A group of one rank *becomes* the rank, so that its exits and signals pass no middleman. A group
-of several has this launcher above it: the death of any rank ends the group, since the others
-could only wait for it; with `recovery.inprocess_restart` they begin again in place, with a new
-process for the dead one (regrouping.py).
+A group with one rank executes the rank in place, so that exit codes and signals need no forwarding.
+A larger group runs under this launcher. The death of any rank ends the group, because the others
+could only wait for it. With `recovery.inprocess_restart`, only the dead rank gets a new process
+(see regrouping.py).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ ROLE_WAIT_TIMEOUT_S = 60.0
 """How long a group waits for another role to come up before it gives up."""
 
 RANK_EXIT_TIMEOUT_S = 10.0
-"""Time that the other ranks get between SIGTERM and SIGKILL once the group is ending."""
+"""The time between SIGTERM and SIGKILL for the remaining ranks of a failed group."""
 
 RANK_COMMAND = ("-m", "torchtitan_rl_ft.trainer.entry")
 
@@ -121,7 +121,7 @@ def rank_env(group: Mapping[str, str], rank: int) -> dict[str, str]:
 
 
 def main(resolved: Resolved) -> int:
-    """Run one replica group; returns its exit code, or does not return (one rank: exec)."""
+    """Run one replica group and return its exit code. With one rank, exec it instead."""
     section = resolved.sections.fault_tolerance
     folder = RunFolder(resolved.sections.job.dump_folder)
     standby = os.environ.get(STANDBY_ENV, "").partition(":")[0]
@@ -130,7 +130,7 @@ def main(resolved: Resolved) -> int:
         _drop_torchft_variables(folder, name)
     try:
         lighthouse = _lighthouse_url(folder) if section.enable else None
-        if ATTEMPT_ENV not in os.environ:  # by hand: nobody else is about to start these
+        if ATTEMPT_ENV not in os.environ:  # started by hand: the other roles may be missing
             for role in roles_of_trainers(resolved.sections.rollout):
                 wait_for_role(folder, role, ROLE_WAIT_TIMEOUT_S)
         env = group_env(
@@ -158,11 +158,11 @@ def main(resolved: Resolved) -> int:
             command,
             env,
             graceful=recovery.exit_signal_handler,
-            # A rank that is started again comes as one of a waiting group.
+            # A restarted rank of a standby would come up as a standby again.
             regrouping=None if standby else _regrouping(folder, name, recovery, events),
         )
         detector = None
-        if ATTEMPT_ENV not in os.environ:  # by hand: no supervisor watches its ranks
+        if ATTEMPT_ENV not in os.environ:  # started by hand: no supervisor watches the ranks
             detector = HangDetector(folder, events, job_limits(resolved), only=name)
         return asyncio.run(_launch(group, section.ranks_per_group, detector))
 
@@ -184,7 +184,7 @@ def _events(folder: RunFolder, name: str) -> EventLog:
 def _regrouping(
     folder: RunFolder, name: str, recovery: RecoverySection, events: EventLog
 ) -> Regrouping | None:
-    """None: the death of a rank ends its group."""
+    """Returns None if the death of a rank ends its group."""
     if not recovery.inprocess_restart:
         return None
     limits = RestartLimits(recovery.role_max_restarts, recovery.role_restart_window_s)
@@ -228,17 +228,16 @@ class RankGroup:
         graceful: bool = False,
         regrouping: Regrouping | None = None,
     ) -> None:
-        """`graceful`: SIGTERM asks the ranks to leave at a step boundary; SIGINT ends them.
-        `regrouping`: a dead rank is started again alone, the others begin again in place."""
+        """With `graceful`, SIGTERM asks the ranks to exit at a step boundary, and SIGINT stops
+        them. With `regrouping`, a dead rank is restarted alone."""
         self._folder, self._name, self._command, self._env = folder, name, command, env
         self._graceful, self._regrouping = graceful, regrouping
         self._launcher = LocalLauncher()
         self._ranks: dict[int, Process] = {}
 
     async def run(self, n_ranks: int) -> int:
-        """Start the ranks and wait. 0 when all ended with 0, REQUEUE when all have left at a step
-        boundary, else the code of the first that did not (128 + number for a signal); SIGTERM ends
-        all, or asks them to leave."""
+        """Run the ranks. Returns 0 if all succeeded, REQUEUE if they stopped at a step boundary,
+        and otherwise the exit code for the first failure."""
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stop.set)

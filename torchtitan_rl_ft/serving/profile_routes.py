@@ -1,4 +1,4 @@
-"""The route by which rollout has the engines profiled (docs/architecture.md)."""
+"""The route through which the rollout role starts and stops the engines' profilers."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ class ProfileRoutes:
         body = await json_body(request)
         action, folder = body.get("action"), body.get("folder")
         if action not in ("start", "stop") or not isinstance(folder, str) or not folder:
-            raise RequestError(400, 'needed: "action", start or stop, and "folder"')
+            raise RequestError(400, 'the body needs "action" (start or stop) and "folder"')
         act = self._profiles.start if action == "start" else self._profiles.stop
         return web.json_response({"slots": await act(Path(folder))})

@@ -1,7 +1,5 @@
-"""Places of engines that lost trainer groups borrow (`recovery.standby = "from_rollout"`).
-
-The routes are serving's (docs/architecture.md): what can be spared is decided there.
-"""
+"""Borrows engine slots from serving for lost trainer groups (`recovery.standby = "from_rollout"`).
+Serving decides which slot it can spare."""
 
 from __future__ import annotations
 
@@ -28,16 +26,17 @@ class Borrowed:
 
 
 class BorrowedSlots:
-    """Borrows a group for each group that a standby is to replace, and returns it."""
+    """Borrows a slot for each group that a standby replaces, and returns it."""
 
     def __init__(self, serving: RoleClient, job_id: str, ranks: int, events: EventSink) -> None:
-        """`attempt`: the job that owns the session. `ranks` of a group: devices that it needs."""
+        """`job_id` identifies the session's owner. A group needs one device for each of its
+        `ranks`."""
         self._serving, self._job_id, self._ranks = serving, job_id, ranks
         self._events = events
         self._by_group: dict[str, Borrowed] = {}
 
     async def borrow(self, group: str) -> list[int] | None:
-        """Raises NoSlot."""
+        """Return the slot's devices, or None on a CPU. Raises NoSlot."""
         if group in self._by_group:
             await self.give_back(group)
             raise NoSlot("the group failed on borrowed devices, so it restarts on its own devices")
@@ -59,8 +58,8 @@ class BorrowedSlots:
         return list(borrowed.devices) or None
 
     async def on_first_commit(self, group: str) -> None:
-        """A group without devices is needed no longer once the group trains: nothing of the
-        slot's is in use. One with devices stays with the process that computes on them."""
+        """Return a slot without devices, which the group does not use. A slot with devices stays
+        borrowed while the group computes on them."""
         if (borrowed := self._by_group.get(group)) is not None and not borrowed.devices:
             await self.give_back(group)
 
@@ -69,8 +68,8 @@ class BorrowedSlots:
         try:
             await self._post("/v1/return", {"slot": borrowed.slot}, RETURN_TIMEOUT_S)
         except (RoleRefused, RoleUnreachable) as e:
-            # Tried again when the group is lost again; it ends with the job in any case.
-            cause = f"engine-{borrowed.slot} is not returned: {e}"
+            # Retried when the group is lost again. At the latest, the end of the job returns it.
+            cause = f"could not return engine-{borrowed.slot}: {e}"
             self._events.emit(Kind.WARN, cause=cause, subject=group)
         else:
             del self._by_group[group]

@@ -1,4 +1,4 @@
-"""One time budget for all clean-up at a job's end."""
+"""One time budget for all clean-up steps at the end of a job."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from dataclasses import dataclass
 logger = logging.getLogger(__name__)
 
 RESERVE_SHARE = 0.25
-"""Share of the budget that is kept back, in equal parts, for the steps that are still to come: a
-step that hangs leaves each of them some time."""
+"""The share of the budget that is reserved for later steps, in equal parts, so that a step that
+hangs cannot starve them."""
 
 
 @dataclass(frozen=True)
 class CleanupError:
-    """A step of the clean-up failed, or was not done within its limit."""
+    """A clean-up step failed or timed out."""
 
     step: str
     cause: str
@@ -27,8 +27,8 @@ class CleanupError:
 
 
 class Cleanup:
-    """Runs `steps` steps, one after another, within `budget_s` seconds together. Every step is
-    attempted, whatever became of the earlier ones; their errors are kept and logged."""
+    """Runs `steps` steps in sequence within `budget_s` seconds. A failed step is logged and
+    recorded, and does not stop the later ones."""
 
     def __init__(
         self, budget_s: float, steps: int, clock: Callable[[], float] = time.monotonic
@@ -39,12 +39,12 @@ class Cleanup:
         self.errors: list[CleanupError] = []
 
     def limit_s(self) -> float:
-        """What the next step may take; always positive."""
+        """The time limit of the next step. Always positive."""
         later_s = self._reserve_s * max(0, self._left - 1)
         return max(self._reserve_s, self._end - self._clock() - later_s)
 
     async def step(self, name: str, work: Callable[[float], Awaitable[None]]) -> None:
-        """Do `work`, which is told its limit in seconds and cancelled when that is over."""
+        """Run `work`, which receives its time limit in seconds and is cancelled at that limit."""
         limit_s = self.limit_s()
         self._left -= 1
         try:
@@ -52,7 +52,7 @@ class Cleanup:
                 await work(limit_s)
         except TimeoutError:
             self._failed(CleanupError(name, f"not done within {limit_s:.1f} s (cleanup_timeout)"))
-        except Exception as e:  # whatever it is, the other steps are due
+        except Exception as e:  # the remaining steps must still run
             logger.exception("clean-up: %s", name)
             self._failed(CleanupError(name, f"{type(e).__name__}: {e}"))
 

@@ -26,10 +26,10 @@ class Fault(StrEnum):
     STEP = "a step failed"
     PEER_RANK = "a rank of the same group is gone"
     PROCESS = "a process ended"
-    WEDGED = "a process is over its limit"
+    WEDGED = "a process hangs"
     MEMORY = "out of memory"
     DEVICE = "the device's context is lost"
-    STARVED = "no batch, or a role that does not answer"
+    STARVED = "no batch arrived, or a role does not answer"
     CONFIG = "wrong configuration"
     NUMERIC = "numeric stop"
     WRONG_RESULT = "wrong results of one group"
@@ -55,12 +55,12 @@ FIRST_RUNG = {
 NO_RESTART_HELPS = {
     Fault.CONFIG: "the configuration is at fault, a restart would not help",
     Fault.NUMERIC: "stopped on numeric grounds, a restart would not help",
-    Fault.WRONG_RESULT: "another group found its results wrong, it is not started again",
+    Fault.WRONG_RESULT: "another group found its results wrong, so it is not restarted",
 }
 
 
 def fault_of_exit(returncode: int | None) -> Fault:
-    """Of a process that has ended and should not have. None: nobody told how."""
+    """Classify an unexpected exit. `returncode` is None if it is unknown."""
     codes: dict[int, Fault] = {
         ExitCode.CONFIG: Fault.CONFIG,
         ExitCode.NUMERIC: Fault.NUMERIC,
@@ -70,7 +70,8 @@ def fault_of_exit(returncode: int | None) -> Fault:
 
 
 def retry_at(rung: Rung, fault: Fault, policy: RestartPolicy, now_s: float) -> Retry:
-    """Record `fault` in the `policy` of `rung`. A parked retry means: go to the next rung."""
+    """Record `fault` in the `policy` of `rung`. A parked result means: escalate to the next
+    rung."""
     rungs = list(Rung)
     if rungs.index(FIRST_RUNG[fault]) > rungs.index(rung):
         return policy.give_up(NO_RESTART_HELPS.get(fault, fault))

@@ -1,4 +1,4 @@
-"""Early ends of a job: what the configuration says, and what SIGTERM means to the supervisor."""
+"""Early exits of a job: the configured stop conditions, and the graceful exit on SIGTERM."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ ASK_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 1.0
 
 HURRY_SHARE = 0.5
-"""Share of rollout.cleanup_timeout that a save still gets after a second SIGTERM."""
+"""The share of rollout.cleanup_timeout that a save still gets after a second SIGTERM."""
 
 SAME_SIGNAL_S = 2.0
-"""SIGTERM again so soon is the same one: schedulers signal a process and also its group."""
+"""A SIGTERM that repeats within this time is ignored: schedulers signal both a process and its
+process group."""
 
 
 class GracefulExit:
-    """Asks the ledger on behalf of the supervisor, until the run ends or the time is over."""
+    """Asks the ledger to stop at a step boundary, until the run ends or the time is up."""
 
     def __init__(
         self,
@@ -38,9 +39,9 @@ class GracefulExit:
         hurry_limit_s: float,
         mono_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`ask(reason, timeout_s)` blocks; it raises RoleUnreachable, RoleRefused. `limit_s`: how
-        long the way to a step boundary and the save may take; `hurry_limit_s`: after a second
-        SIGTERM."""
+        """`ask(reason, timeout_s)` blocks, and raises RoleUnreachable or RoleRefused. `limit_s`
+        bounds the time to reach a step boundary and save. `hurry_limit_s` replaces it after a
+        second SIGTERM."""
         self._ask = ask
         self._limit_s, self._hurry_limit_s, self._mono_s = limit_s, hurry_limit_s, mono_s
         self._asked_mono_s: float | None = None
@@ -52,7 +53,8 @@ class GracefulExit:
         return self._asked_mono_s is not None
 
     def on_sigterm(self, give_up: Callable[[str], None]) -> None:
-        """The first one asks, a second one hurries; `give_up(why)` when the time is over."""
+        """The first SIGTERM starts the exit, and a second shortens its time limit. Calls
+        `give_up(why)` at the limit."""
         loop, now_s = asyncio.get_running_loop(), self._mono_s()
         if self._asked_mono_s is None:
             self._asked_mono_s = now_s
@@ -68,12 +70,12 @@ class GracefulExit:
         self._timer = loop.call_later(limit_s, give_up, f"{why} {limit_s:g} s")
 
     async def _keep_asking(self) -> None:
-        """A ledger that is restarted has forgotten."""
+        """A restarted ledger forgets the request, so repeat it."""
         while True:
             try:
                 await asyncio.to_thread(self._ask, "SIGTERM to the supervisor", ASK_TIMEOUT_S)
             except (RoleUnreachable, RoleRefused) as e:
-                logger.warning("the ledger does not hear that the run is to stop: %s", e)
+                logger.warning("cannot ask the ledger to stop the run: %s", e)
             await asyncio.sleep(ASK_AGAIN_S)
 
     async def close(self) -> None:
@@ -86,7 +88,7 @@ class GracefulExit:
 
 
 def graceful_exit(resolved: Resolved, token: str) -> GracefulExit | None:
-    """None without `recovery.exit_signal_handler`: SIGTERM is the end at once."""
+    """Returns None without `recovery.exit_signal_handler`: SIGTERM then ends the job at once."""
     sections, folder = resolved.sections, resolved.run_folder
     if not sections.recovery.exit_signal_handler:
         return None
@@ -106,13 +108,13 @@ def graceful_exit(resolved: Resolved, token: str) -> GracefulExit | None:
 
 
 def note_of(folder: RunFolder, owner: Owner | None, name: str = "exit.json") -> ExitNote | None:
-    """Where the ledger's decision is kept; None for a ledger that no job has started."""
+    """The file that stores the ledger's decision to stop. None if the role was started by hand."""
     return None if owner is None else ExitNote(folder.path / name, owner.attempt)
 
 
 def exits_of(resolved: Resolved) -> Exits:
-    """For the ledger of this process. Time counts from the start of the job's supervisor or, in a
-    role that was started by hand, of this process."""
+    """The stop conditions for this process's ledger. Elapsed time counts from the start of the
+    job's supervisor, or of this process if it was started by hand."""
     sections, folder = resolved.sections, resolved.run_folder
     owner = Owner.from_environment()
     here = owner is not None and owner.host == socket.gethostname()
@@ -129,7 +131,7 @@ def exits_of(resolved: Resolved) -> Exits:
 
 
 def reason_of(folder: RunFolder, owner: Owner) -> str | None:
-    """Why and where the ledger has stopped this job."""
+    """Why, and after which step, the ledger stopped this job."""
     note = note_of(folder, owner)
     found = note.read() if note is not None else None
     return None if found is None else f"stopped after step {found[0]} ({found[1]}): start it again"

@@ -1,4 +1,4 @@
-"""What a role's exit means: finished, restart, park, or end the run. No effects."""
+"""Decides what a role's exit means: finished, restart, park, or end the run."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, fault_of_exit, r
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
 
 COMPLETE = (ExitCode.DONE, ExitCode.REQUEUE)
-"""Ends of a role that has done its part, at least for now."""
+"""Exit codes of a role that has done its part, or has saved in order to be requeued."""
 
 
 class RoleKind(StrEnum):
-    """What a role's exit code 0 means to the run."""
+    """Determines what a role's exit with code 0 means to the run."""
 
     DRIVER = "driver"  # the run is done
-    WORKER = "worker"  # its part is done
-    SERVICE = "service"  # a fault: it serves until it is told to stop
-    HELPER = "helper"  # a fault, but the run goes on without it
-    STANDBY = "standby"  # a fault; the run goes on without it
+    WORKER = "worker"  # this trainer group is done
+    SERVICE = "service"  # a fault: it must serve until it is stopped
+    HELPER = "helper"  # a fault, but the run continues without it
+    STANDBY = "standby"  # like HELPER, and it can replace a lost worker
 
     @property
     def optional(self) -> bool:
@@ -34,10 +34,10 @@ class RoleKind(StrEnum):
 
 class Action(StrEnum):
     FINISHED = "finished"  # nothing to do
-    STOPPED = "stopped"  # it was told to, or the run ends anyway
+    STOPPED = "stopped"  # it was asked to stop, or the run is ending
     RESTART = "restart"  # start it again after delay_s
-    PARK = "park"  # go on without it if the minimums allow, and retry it after delay_s
-    DONE = "done"  # end the run: complete
+    PARK = "park"  # continue without it if the minimums allow; retry after delay_s
+    DONE = "done"  # end the run successfully
     FAIL = "fail"  # end the run with exit_code
 
 
@@ -46,19 +46,19 @@ class Verdict:
     action: Action
     reason: str
     delay_s: float | None = 0.0
-    """None: only on request."""
+    """None means that the role is retried only on request."""
 
     exit_code: int = ExitCode.DONE
-    """Of the run, if this exit ends it now or later."""
+    """The run's exit code, if this exit ends the run now or later."""
 
 
 def after_exit(
     kind: RoleKind, returncode: int | None, policy: RestartPolicy, *, ending: bool, now_s: float
 ) -> Verdict:
-    """Decide on a role that has ended, and record a failure in its `policy`.
+    """Decide what follows a role's exit, and record a failure in its `policy`.
 
-    `returncode` is negative for a signal, and None for an adopted role. `ending`: the run's
-    outcome is settled, or the role is no longer wanted.
+    `returncode` is negative for a signal, and None for an adopted role. `ending` means that the
+    run's outcome is settled, or that the role is no longer wanted.
     """
     if ending and (returncode not in COMPLETE or kind is not RoleKind.WORKER):
         return Verdict(Action.STOPPED, "the run is ending")
@@ -73,7 +73,7 @@ def after_exit(
     fault = fault_of_exit(returncode)
     retry = retry_at(kind.rung, fault, policy, now_s)
     if not retry.parked:
-        reason = "it ended although the run goes on" if returncode == 0 else describe(returncode)
+        reason = "it exited before the end of the run" if returncode == 0 else describe(returncode)
         return Verdict(Action.RESTART, reason, retry.delay_s)
     code = ExitCode.FAILED if fault is Fault.PROCESS else ExitCode(returncode or 0)
     restarts_off = policy.limits.max_restarts == 0 and fault is not Fault.WRONG_RESULT

@@ -1,4 +1,4 @@
-"""Whether a job can still go on without its parked roles."""
+"""Decides whether a job can continue without its parked roles."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ class Minimums:
         self._by_kind[RoleKind.WORKER] = Minimum(min_workers, timeout_s)
 
     def culprit(self, roles: Iterable[Role], now_s: float, *, trained: bool) -> Role | None:
-        """The parked role whose failure ends the job now, if any. A job that has not completed
-        its first step does not wait for retries: its failure is most likely deterministic."""
+        """Return the parked role whose failure ends the job now, if any.
+
+        A job that has not `trained` a step yet does not wait for retries, because its failure is
+        most likely deterministic.
+        """
         kinds: dict[str, list[Role]] = defaultdict(list)
         for role in roles:
-            # Groups also leave when the job ends normally, so they count a while longer.
+            # Groups also finish when the job ends normally, so they count for a while longer.
             left = role.finished_s is not None and now_s - role.finished_s > self._timeout_s
             if not role.kind.optional and not left:
                 kinds[RoleKind.WORKER if role.kind is RoleKind.WORKER else role.name].append(role)

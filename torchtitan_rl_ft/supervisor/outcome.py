@@ -1,4 +1,4 @@
-"""How a run ended, and what of it may stay."""
+"""The outcome of a run."""
 
 from __future__ import annotations
 
@@ -11,18 +11,17 @@ from torchtitan_rl_ft.supervisor.cleanup import Cleanup
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a run ended. `detail` are further lines for people (last lines of a log)."""
+    """How a run ended. `detail` holds further lines to print, such as the end of a log."""
 
     exit_code: int
     cause: str
     detail: list[str] = field(default_factory=list)
     kept: bool = False
-    """Its session stays for another job."""
+    """Whether the serving session stays for another job."""
 
 
 def with_leftovers(outcome: Outcome, cleanup: Cleanup, left: Sequence[str], kept: bool) -> Outcome:
-    """The run's own error comes first; what went wrong in the clean-up counts when there is
-    none."""
+    """Add the clean-up's results. They change the exit code only if the run itself succeeded."""
     exit_code, cause, detail = outcome.exit_code, outcome.cause, list(outcome.detail)
     if cleanup.errors and exit_code == ExitCode.DONE:
         exit_code, cause = ExitCode.FAILED, str(cleanup.errors[0])

@@ -13,8 +13,8 @@ _POLL_S = 0.25
 
 
 class FirstCommit:
-    """Tells when `group` (empty: any) has reported a commit since this object was made. In a job
-    without trainers a sealed batch counts instead."""
+    """Detects the first commit of `group` after this object was created. An empty `group` matches
+    all groups. In a job without trainers, a sealed batch counts instead."""
 
     def __init__(self, events: Path, group: str, *, trainers: bool = True) -> None:
         self._group = group

@@ -1,8 +1,8 @@
-"""The restart policy of every supervised process: roles, ranks, engines and their helpers.
+"""The restart policy of every supervised process: roles, ranks, engines and sidecars.
 
-A process that fails is restarted while its budget lasts. After that it is parked: the job goes
-on without it and retries it with growing pauses until it works again. The job ends only when
-parked processes keep it below a minimum for too long.
+A failed process is restarted while its budget lasts. After that it is parked: the job continues
+without it and retries it with growing pauses until it works again. The job ends only when parked
+processes keep it below a minimum for too long.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class RestartPolicy:
 
 
 class Minimum:
-    """Which processes of one kind the job needs, and how long it may lack them."""
+    """The processes of one kind that the job needs, and how long it may lack them."""
 
     def __init__(
         self, needed: int | Callable[[Sequence[RestartPolicy]], bool], timeout_s: float

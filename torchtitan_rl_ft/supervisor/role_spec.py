@@ -1,4 +1,4 @@
-"""One role of a job, as the keeper is told of it."""
+"""The description of a role that the supervisor keeps running."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ class RoleSpec:
     kind: RoleKind
     argv: tuple[str, ...]
     outlives_parent: bool = False
-    """It, and what it starts, is not ended by our death."""
+    """The role and its children survive the supervisor's death."""
 
     adopt: tuple[ProcessId, Path] | None = None
-    """The role is up already, as this process with this log."""
+    """The process and log of a role that is already running."""
 
     env: Mapping[str, str] = field(default_factory=dict)
-    """What its environment has beside that of all roles."""
+    """Variables added to the environment that all roles share."""
 
 
 def replica_id(name: str) -> int:
-    """Of the role "trainer-N"."""
+    """Return N for the role name "trainer-N"."""
     return int(name.rpartition("-")[2])

@@ -1,4 +1,4 @@
-"""Ends the processes of a run within the clean-up budget and names what is left."""
+"""Stops the processes of a run within the clean-up budget, and reports what is left."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torchtitan_rl_ft.supervisor.outcome import Outcome, with_leftovers
 from torchtitan_rl_ft.supervisor.role import Role
 
 TERM_GRACE_SHARE = 0.5
-"""Share of the clean-up budget that roles get between SIGTERM and SIGKILL."""
+"""The share of the clean-up budget that roles get between SIGTERM and SIGKILL."""
 
 
 class ServingSession(Protocol):
@@ -59,8 +59,8 @@ class Shutdown:
     async def run(
         self, roles: Collection[Role], tasks: Collection[asyncio.Task[None]], outcome: Outcome
     ) -> Outcome:
-        """Signal the roles, then kill what is left of their trees; a session that is to be kept
-        is released instead. Returns the outcome with what is still there."""
+        """Signal the roles, then kill what is left of their process trees. A session that is kept
+        is detached instead. Returns `outcome` with any leftovers added."""
         session = self._session
         kept = session is not None and session.may_be_kept(outcome.exit_code)
         ending = [r for r in roles if not (kept and r.spec.outlives_parent)]
@@ -76,7 +76,7 @@ class Shutdown:
         async def kill_the_rest(limit_s: float) -> None:
             deadline = time.monotonic() + 0.95 * limit_s
             known = everything
-            # Orphans are adopted by this process, so that nothing below it escapes.
+            # This process adopts orphans, so no descendant escapes.
             while left := self._to_kill({*known, *process.descendants()}, kept):
                 self._footprint.observe(left)
                 known = set(await process.kill_until_gone(left, deadline))

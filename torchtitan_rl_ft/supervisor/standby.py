@@ -1,6 +1,8 @@
-"""Standby trainers of a run, as the supervisor keeps them: up, and given the group of a lost group.
+"""Promotes a standby trainer to replace a lost trainer group.
 
-The contract is in docs/architecture.md, "Standby trainers".
+A standby registers in the run folder once it is ready. `POST /v1/promote` with `replica_id`,
+`attempt` and `devices` turns its process into that group. If the promotion fails, the standby is
+killed and the group restarts normally.
 """
 
 from __future__ import annotations
@@ -21,34 +23,34 @@ from torchtitan_rl_ft.supervisor.progress import FirstCommit
 from torchtitan_rl_ft.supervisor.role_spec import replica_id
 
 PROMOTE_TIMEOUT_S = 5.0
-"""A standby sleeps beside us: one that has not answered by then never will."""
+"""A standby is idle, so one that has not answered by then is stuck."""
 
 SETTLE_TIMEOUT_S = 60.0
-"""How long the start of the next standby waits for the first commit of the promoted group."""
+"""How long the next standby's start waits for the promoted group's first commit."""
 
 KILL_TIMEOUT_S = 5.0
 
 
 @dataclass
 class Standby:
-    """One life of a standby. `taken`: it is being given a group, or has one; for good."""
+    """One incarnation of a standby. It is `taken` from the start of its promotion."""
 
     name: str
     attempt: int
     process: Process
     taken: bool = False
     promoted: asyncio.Future[str] = field(default_factory=asyncio.Future)
-    """The group it has, once it has it."""
+    """Resolves to the name of the group that it has become."""
 
 
 def choose(standbys: Iterable[Standby], ready: Callable[[Standby], bool]) -> Standby | None:
-    """The one that takes a group now: the lowest name of those that are ready and free. Pure."""
+    """Pick the ready, free standby with the lowest name."""
     free = [s for s in standbys if not s.taken and ready(s)]
     return min(free, key=lambda s: s.name, default=None)
 
 
 class Standbys:
-    """The standbys of one run. A standby counts nowhere: not as a worker, not in the quorum."""
+    """The standbys of one run. They count neither as workers nor in the quorum."""
 
     def __init__(
         self,
@@ -64,12 +66,12 @@ class Standbys:
         self._up: dict[str, Standby] = {}
 
     def started(self, name: str, attempt: int, process: Process) -> Standby:
-        """A standby was started. It may be chosen once it has registered."""
+        """Record a new standby. It can be promoted once it has registered."""
         self._up[name] = Standby(name, attempt, process)
         return self._up[name]
 
     def ended(self, standby: Standby) -> None:
-        """Its process is gone, and it has no group."""
+        """Record that a standby exited without being promoted."""
         standby.taken = True
         self._forget(standby)
         self._folder.unregister(standby.name)
@@ -79,13 +81,13 @@ class Standbys:
             del self._up[standby.name]
 
     async def promote(self, group: str, cause: str) -> tuple[int, Standby] | None:
-        """Give `group` to a standby, whose process is the group's from now on; with the count of
-        starts of the group. None when there is none that takes it: the group is started anew."""
+        """Turn a standby into `group`. Returns the group's new attempt number and the standby, or
+        None if the group must restart instead."""
         noticed = time.monotonic()
         standby = choose(self._up.values(), self._ready)
         if standby is None:
             if waiting := sorted(s.name for s in self._up.values() if not s.taken):
-                cause = f"{', '.join(waiting)} not ready: {group} is started anew"
+                cause = f"{', '.join(waiting)} not ready: restarting {group}"
                 self._events.emit(Kind.WARN, cause=cause, subject=group)
             return None
         standby.taken = True
@@ -101,7 +103,7 @@ class Standbys:
             await asyncio.to_thread(self._ask, standby, body)
         except (RoleRefused, RoleUnreachable) as e:
             self._events.emit(Kind.FAULT, cause=f"not promoted: {e}", subject=standby.name)
-            # It might still take the group that its group is about to be started in.
+            # Otherwise it might still become the group, beside the restarted one.
             await standby.process.end(KILL_TIMEOUT_S)
             self._forget(standby)
         if self._up.get(standby.name) is not standby:  # it has ended meanwhile
@@ -124,8 +126,8 @@ class Standbys:
         return attempt, standby
 
     async def wait_for_commit(self, group: str = "") -> None:
-        """Until the promoted group has committed, or any group of a job that starts: a start
-        meanwhile would share the cores with them. Bounded."""
+        """Wait a bounded time for a commit of the promoted `group`, or of any group if it is empty.
+        A standby that started earlier would compete with the group for CPU time."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._settle_timeout_s):
                 await FirstCommit(self._folder.events, group).wait()
@@ -145,7 +147,7 @@ class Standbys:
             client.close()
 
     def _link_logs(self, standby: Standby, group: str, attempt: int) -> None:
-        """Its logs are found under the name of its group, too."""
+        """Link the standby's logs under the name of its group."""
         for log in self._folder.path.glob(f"logs/{standby.name}*/attempt_{standby.attempt}.log"):
             rank = log.parent.name.removeprefix(standby.name)  # ".1", or nothing
             if not rank or rank.startswith("."):

@@ -1,4 +1,4 @@
-"""The HTTP interface of an SGLang gateway (smg 1.13): who is listed, and requests."""
+"""An HTTP client for the worker list of an SGLang gateway (smg 1.13)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CONFLICT = 409
 
 
 class GatewayError(Exception):
-    """The gateway did not do what it was asked."""
+    """A call to the gateway failed."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Worker:
 
 
 class GatewayClient:
-    """Every call has a limit; none is repeated here. Raises GatewayError."""
+    """Every call has a timeout and is not retried. Raises GatewayError."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str, key: str) -> None:
         self._http, self.url, self._key = http, url, key
@@ -45,19 +45,18 @@ class GatewayClient:
             raise GatewayError(f"GET /workers: answer not understood: {answer!r:.200}") from e
 
     async def add(self, url: str, timeout_s: float) -> bool:
-        """Ask for `url` to be listed: it is, some milliseconds later. False while it still is
-        listed, perhaps on its way out. `runtime` spares the gateway to find out what answers
-        there."""
+        """Ask the gateway to list `url`, which takes it a few milliseconds. Returns False if `url`
+        is still listed, perhaps while it is being removed."""
         worker = {
             "url": url,
-            "runtime": "sglang",
+            "runtime": "sglang",  # saves the gateway from detecting it
             "worker_type": "regular",
             "connection_mode": "http",
             "models": [{"id": MODEL}],
             # Without a key each addition is a warning. The gateway never gets an admin key.
             "api_key": self._key,
-            # Two seconds after a bad request SGLang closes the connection that it came on, whatever
-            # runs there: each is used once.
+            # SGLang closes a connection two seconds after a bad request on it, even if another
+            # request is running. So use each connection once.
             "http_pool": {"pool_max_idle_per_host": 0},
         }
         answer = await self._ask(
@@ -66,7 +65,7 @@ class GatewayClient:
         return "code" not in answer
 
     async def remove(self, worker_id: str, timeout_s: float) -> None:
-        """Requests that it is answering go on."""
+        """Unlist a worker. Its running requests continue."""
         path = f"/workers/{worker_id}"
         await self._ask("DELETE", path, timeout_s, accepted=(200, 202, 204, 404))
 

@@ -1,4 +1,4 @@
-"""An SGLang gateway in front of the engines: kept alive, and its list of engines kept true."""
+"""Supervises an SGLang gateway, and keeps its worker list equal to the serving engines."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ NAME = "gateway"
 START_LIMIT_S = 30.0
 CALL_LIMIT_S = 1.5
 SETTLE_S = 0.02
-"""The gateway lists what it was told some milliseconds later."""
+"""The gateway applies a change a few milliseconds after it accepts it."""
 
 SETTLE_ROUNDS = 25
 RETRY_S = 0.25
 AUDIT_S = 1.0
-"""How often the list is compared when nothing has changed here."""
+"""How often the list is checked when the engines have not changed."""
 
 SILENT_CALLS = 3
-"""Unanswered in a row, the gateway is replaced: it may be stopped or stuck."""
+"""The gateway is replaced after this many unanswered calls in a row."""
 
 
 class GatewayProgram(Protocol):
-    """The command line of a gateway at `port`; `metrics_port` is free as well."""
+    """Builds the command line of a gateway from two free ports."""
 
     def __call__(self, port: int, metrics_port: int) -> list[str]: ...
 
@@ -53,7 +53,7 @@ def smg_program(port: int, metrics_port: int) -> list[str]:
 
 
 class Gateway(Sidecar):
-    """`wanted` gives the engines that may get requests now; `folder` where logs are."""
+    """`wanted` returns the engines that may receive requests now."""
 
     def __init__(
         self,
@@ -70,21 +70,21 @@ class Gateway(Sidecar):
         )
         self._http, self._changes, self._wanted = http, changes, wanted
         self._program = program
-        self._ids: dict[str, str] = {}  # of all on the gateway's list, by URL
+        self._ids: dict[str, str] = {}  # worker ids by URL
         self._ready: set[str] = set()
-        self._added: dict[str, float] = {}  # monotonic time of what is about to be listed
+        self._added: dict[str, float] = {}  # when each pending addition was accepted
         self._warned: set[str] = set()
         self._silent = self._unsettled = 0
         self._next_client: GatewayClient | None = None
         self.client: GatewayClient | None = None
-        """None while there is no gateway that answers."""
+        """None while the gateway does not answer."""
 
     def listed_of(self, engines: Iterable[Engine]) -> list[Engine]:
         listed = self.listed
         return [e for e in engines if e.client.url in listed]
 
     def route(self, listed: Sequence[Engine]) -> GatewayRoute:
-        """For one request to any of the engines in `listed`, which serve the same version."""
+        """A route for one request to any engine in `listed`. All of them serve the same version."""
         assert self.client is not None
         first = listed[0]
         return GatewayRoute(
@@ -124,7 +124,7 @@ class Gateway(Sidecar):
     # List -----------------------------------------------------------------------------------
 
     async def monitor(self, process: Process) -> str:
-        """Keep the gateway's list equal to `wanted`; returns why it has to be replaced."""
+        """Keep the gateway's list equal to `wanted`. Returns why the gateway must be replaced."""
         client = self._next_client
         assert client is not None
         if not await self._wait_until_up(client):
@@ -157,7 +157,7 @@ class Gateway(Sidecar):
         return False
 
     async def _reconcile(self, client: GatewayClient) -> float:
-        """One comparison, and what follows from it; returns the seconds until the next one."""
+        """Correct the gateway's list once. Returns the seconds until the next check."""
         try:
             workers = await client.workers(CALL_LIMIT_S)
         except GatewayError as e:
@@ -188,8 +188,7 @@ class Gateway(Sidecar):
         return SETTLE_S if self._unsettled <= SETTLE_ROUNDS else RETRY_S
 
     async def forget(self, engine: Engine) -> None:
-        """Take a retired engine off the list, now. Raises DeregistrationFailed; the next rounds
-        try again, whoever else does."""
+        """Unlist a retired engine now. Raises DeregistrationFailed; `_reconcile` then retries."""
         client, url = self.client, engine.client.url
         if client is None or url not in self._ids:
             return
@@ -215,13 +214,13 @@ class Gateway(Sidecar):
         try:
             await call
         except GatewayError as e:
-            self._warn_once(url, f"{url} not {what}, tried again: {e}")
+            self._warn_once(url, f"{url} was not {what}; retrying: {e}")
             return False
         self._warned.discard(url)
         return True
 
     def _warn_once(self, subject: str, cause: str) -> None:
-        """Once, until it works again."""
+        """Warn once per subject, until a call for it succeeds again."""
         if subject not in self._warned:
             self._warned.add(subject)
             self._events.emit(Kind.WARN, cause=f"gateway: {cause}", subject=NAME)

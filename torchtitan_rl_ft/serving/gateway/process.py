@@ -1,8 +1,8 @@
-"""The gateway's own process: `python -m ...serving.gateway.process PORT METRICS_PORT`.
+"""The gateway's entry point: `python -m ...serving.gateway.process PORT METRICS_PORT`.
 
-Started through smg's constructor and not its command line, which cannot set the time for which
-a worker that was taken off the list is kept (5 s): an engine is off the list for the milliseconds
-of an install, and has to be back on it at once.
+It calls smg's constructor, because smg's command line cannot change the 5 s for which a removed
+worker is kept. An engine leaves the list only for the milliseconds of an install, and must be able
+to return at once.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import sys
 
 HOST = "127.0.0.1"
 KEY_ENV = "TORCHTITAN_RL_FT_GATEWAY_KEY"
-"""The secret that each of its routes but /health asks for."""
+"""The secret that all routes except /health require."""
 
 LONGEST_REQUEST_S = 24 * 3600
-"""Limits are the callers': they hang up, and the gateway then ends the request in the engine."""
+"""Callers enforce their own timeouts. When one disconnects, the gateway aborts its request."""
 
 
 def serve(port: int, metrics_port: int, key: str) -> None:
-    """Until SIGTERM. Raises RuntimeError when a port is taken."""
+    """Serve until SIGTERM. Raises RuntimeError if a port is taken."""
     from smg.smg_rs import PolicyType, Router
 
     Router(
@@ -35,7 +35,7 @@ def serve(port: int, metrics_port: int, key: str) -> None:
         policy=PolicyType.Manual,
         assignment_mode="min_load",
         max_idle_secs=600,
-        # Who is alive, what is asked again and how long it may take is decided by serving.
+        # Serving does the health checks, retries and timeouts.
         disable_health_check=True,
         remove_unhealthy_workers=False,
         disable_retries=True,

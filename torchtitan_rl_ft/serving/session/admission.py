@@ -1,4 +1,4 @@
-"""Whether requests for samples are taken."""
+"""The gate through which sample requests pass."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ from torchtitan_rl_ft.host.changes import Changes
 
 
 class Admission:
-    """Open unless a session's owner has yet to publish (ownership.py). Requests wait while
-    it is closed; nothing is disposed of."""
+    """Closed until the session's owner has published a policy. Requests wait meanwhile."""
 
     def __init__(self) -> None:
         self._changes = Changes()
         self.closed: str | None = None
-        """Why, while it is."""
+        """The reason why it is closed, or None."""
 
     def close(self, reason: str) -> None:
         self.closed = reason
@@ -23,5 +22,5 @@ class Admission:
         self._changes.notify()
 
     async def opened(self, timeout_s: float) -> bool:
-        """True as soon as it is open; False when it was not within `timeout_s`."""
+        """Return True as soon as it is open, or False after `timeout_s`."""
         return await self._changes.wait_until(lambda: self.closed is None, timeout_s)

@@ -1,7 +1,7 @@
-"""Whose the session is: attach, detach, admission, orphans, time to live.
+"""Session ownership: attach, detach, admission, orphaned trainers and expiry.
 
-One job owns a session at a time. It is decided here alone, one request after another, by the
-process that serves the session; session.json is the durable form of what was decided.
+One job owns a session at a time. The serving process makes these decisions one after another, and
+stores them in session.json.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ Liveness = Callable[[HostProcess], bool | None]
 
 
 class NotOwner(Exception):
-    """The session is not the caller's, or cannot become it; the message says why."""
+    """The caller does not own the session, or may not take it over."""
 
 
 @dataclass(frozen=True)
 class Claim:
-    """A job that asks for a session."""
+    """A job's request for a session."""
 
     owner: Owner
     session: str
     rule: str
     frozen: Mapping[str, Any]
-    """config/session_identity.py: frozen."""
+    """The settings that must match the session's (see config/session_identity.py)."""
 
     retain_ttl_s: float
     health: HealthTimes
@@ -64,10 +64,10 @@ def is_alive(of: HostProcess) -> bool | None:
 def why_not_attached(
     record: SessionRecord | None, claim: Claim, alive: Liveness = is_alive
 ) -> str | None:
-    """Why `claim` must not have the session, or None: it is free and fits. Pure but for `alive`.
+    """Why `claim` may not have the session, or None if it is free and fits.
 
-    An owner that lives, or of which nobody can tell, keeps it; and so does another host: what
-    engines hold there cannot be taken over, nor ended, from here.
+    An owner keeps the session unless it is known to be dead. A session on another host is never
+    taken over, because its engines cannot be adopted or stopped from here.
     """
     if record is None:
         return None
@@ -77,15 +77,15 @@ def why_not_attached(
     if record.by_hand and alive(record.serving) is not False:
         return (
             f"session {record.id} is served by a role that was started by hand (process "
-            f"{record.serving.pid} on {record.serving.host}): end it first, {end}"
+            f"{record.serving.pid} on {record.serving.host}): end it first with {end}"
         )
     owner = record.owner
     if owner is not None and owner.attempt != claim.owner.attempt:
         living = alive(owner)
         if living is None:
             return (
-                f"session {record.id} belongs to {owner}, and whether that lives cannot be told "
-                f"from here: end it there, {end}, or set rollout.session_id to another name"
+                f"session {record.id} belongs to {owner}, which cannot be checked from this "
+                f"host: run {end} there, or set rollout.session_id to another name"
             )
         if living:
             return (
@@ -94,20 +94,19 @@ def why_not_attached(
             )
     if alive(record.serving) is None:
         return (
-            f"session {record.id} was served on {record.serving.host}, and whether its engines "
-            f"live cannot be told from here: end it there, {end}, or set rollout.session_id to "
-            "another name"
+            f"session {record.id} was served on {record.serving.host}, so its engines cannot be "
+            f"checked from this host: run {end} there, or set rollout.session_id to another name"
         )
     if changed := differences(record.frozen, claim.frozen):
         return (
             f"session {record.id} was started with another configuration: {'; '.join(changed)}. "
-            f"Change it back to go on with the living engines, or end them with {end}"
+            f"Change it back to reuse the running engines, or end them with {end}"
         )
     return None
 
 
 class Ownership:
-    """The session's state, in one event loop. `me` is the serving process, by its id."""
+    """The session's state. Use it from one event loop."""
 
     def __init__(
         self,
@@ -124,8 +123,8 @@ class Ownership:
         self._changes = Changes()
         self._record: SessionRecord | None = None
         self.on_handover: Callable[[str], Awaitable[None]] | None = None
-        """Told `attempt` of each new owner ("": none) once the trainers of the one before have
-        ended."""
+        """Called with each new owner's job id ("" for none), after the previous owner's trainers
+        have exited."""
 
     @property
     def record(self) -> SessionRecord:
@@ -135,13 +134,15 @@ class Ownership:
     # Start ------------------------------------------------------------------------------
 
     async def open(self, claim: Claim, serving: ServingAt, *, by_hand: bool) -> str:
-        """Take the session up, with the session's lock held: anew, or after a serving process
-        that has died. `by_hand`: no job has started us. Returns the run folder that the session
-        was in. Raises NotOwner, SessionUnreadable."""
+        """Create the session, or continue it after its serving process died. The caller holds the
+        session's lock.
+
+        Returns the session's previous run folder. Raises NotOwner, SessionUnreadable.
+        """
         async with self._lock:
             before = self.folder.read()
             asked = claim
-            if by_hand and before is not None:  # a person may; engines that do not fit are ended
+            if by_hand and before is not None:  # allowed by hand; engines that differ are ended
                 asked = replace(claim, frozen=before.frozen)
             if reason := why_not_attached(before, asked, self._alive):
                 raise NotOwner(reason)
@@ -161,7 +162,7 @@ class Ownership:
     # Jobs -------------------------------------------------------------------------------
 
     async def attach(self, claim: Claim) -> None:
-        """Give the session to `claim`'s job. Again for its owner: nothing. Raises NotOwner."""
+        """Give the session to the job of `claim`. Idempotent. Raises NotOwner."""
         async with self._lock:
             if reason := why_not_attached(self.record, claim, self._alive):
                 raise NotOwner(reason)
@@ -193,11 +194,11 @@ class Ownership:
             )
 
     async def detach(self, attempt: str) -> None:
-        """The job lets the session go, to be kept. Again: nothing. Raises NotOwner."""
+        """Keep the session without an owner. Idempotent. Raises NotOwner."""
         async with self._lock:
             self.check_own(attempt)
             if self.record.owner is not None:
-                await self._disown("its job has let it go")
+                await self._disown("its job has detached")
 
     def check_own(self, attempt: str) -> None:
         """Raises NotOwner unless `attempt` is the owner, or was the last one."""
@@ -227,13 +228,13 @@ class Ownership:
 
     @property
     def attempt(self) -> str:
-        """That of the owner; empty when there is none."""
+        """The owner's job id, or "" if there is no owner."""
         owner = self.record.owner
         return owner.attempt if owner is not None else ""
 
     def borrower(self, attempt: str | None) -> str:
-        """The attempt whose an engine's place becomes that `attempt` (None: not told) borrows.
-        Raises NotOwner when it is not the owner's, or there is no owner."""
+        """The job id under which a slot is lent to the caller, whose `attempt` may be None. Raises
+        NotOwner if the caller is not the owner, or there is no owner."""
         self.check_publisher(attempt)
         if self.record.owner is None and not self.record.by_hand:
             raise NotOwner(f"session {self.record.id} belongs to no job")
@@ -260,7 +261,7 @@ class Ownership:
     # Publishing -------------------------------------------------------------------------
 
     def check_publisher(self, attempt: str | None) -> None:
-        """Raises NotOwner when `attempt` (None: not told) is not the owner's."""
+        """Raise NotOwner if `attempt` is given and is not the owner's job id."""
         owner = self.record.owner
         if attempt is not None and (owner is None or attempt != owner.attempt):
             raise NotOwner(
@@ -268,8 +269,8 @@ class Ownership:
             )
 
     async def published(self, attempt: str | None) -> None:
-        """A policy of `attempt` (None: not told) has been published: admission opens, if that one
-        is the owner. It may have lost the session while engines took its policy."""
+        """Open admission after a publish, if its job still owns the session. The job may have lost
+        it while the engines were loading."""
         async with self._lock:
             owner = self.record.owner
             if owner is None or attempt not in (None, owner.attempt) or self.record.published:
@@ -278,15 +279,14 @@ class Ownership:
 
     @property
     def awaits_publish(self) -> str | None:
-        """The attempt whose first publish admission waits for."""
+        """The id of the job whose first publish admission is waiting for."""
         owner = self.record.owner
         return owner.attempt if owner is not None and not self.record.published else None
 
-    # The course of time -----------------------------------------------------------------
+    # Expiry -----------------------------------------------------------------------------
 
     async def watch(self) -> str:
-        """Notice the owner's death and the end of the retention; returns why the session is to
-        be disposed of."""
+        """Detach an owner that dies. Returns the reason once the session has expired."""
         while True:
             record = self.record
             if record.by_hand:
@@ -301,7 +301,7 @@ class Ownership:
                 await self._changes.wait_until(lambda r=record: self.record is not r, over_s)
 
     async def _watch_owner(self, record: SessionRecord, owner: Owner) -> None:
-        if self._alive(owner) is None:  # not of this host: it has to detach
+        if self._alive(owner) is None:  # on another host, so it must detach by itself
             await self._changes.wait_until(lambda: self.record is not record, 3600.0)
             return
         await race(
@@ -313,17 +313,17 @@ class Ownership:
                 await self._disown(f"{owner} has died")
 
     def dispose(self) -> None:
-        """Forget the session once its engines have ended; else that is left to the warden."""
+        """Remove the session if all its engines have exited. Otherwise leave that to the reaper."""
         left = [p for hold in self.folder.engine_holds() for p in hold.processes if p.alive()]
         if not left:
             if self.record.warden is not None:
                 process.kill(self.record.warden)
             self.folder.remove()
 
-    # Durable form -----------------------------------------------------------------------
+    # Storage ----------------------------------------------------------------------------
 
     async def _put(self, record: SessionRecord) -> None:
-        """Durable first, then in force."""
+        """Store the record before it takes effect."""
         await asyncio.to_thread(self.folder.write, record)
         self._record = record
         if record.by_hand or record.published:

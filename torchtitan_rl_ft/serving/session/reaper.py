@@ -1,14 +1,14 @@
-"""Ends the engines of a session when nobody is left to do it.
+"""The reaper: kills the engines of an expired session if its serving role cannot.
 
     python -I -S reaper.py SESSION_FOLDER
 
-One process per session, started by the serving role and outliving it. It looks at session.json
-once a second. When the session has no living owner for longer than its time to live and its serving
-role is dead, or is alive and has let the time pass (it hangs), every recorded process is killed, by
-pid and start time, and the session folder is removed. It ends when the folder has gone.
+The serving role starts one reaper per session, which outlives it and reads session.json once a
+second. When the session has had no living owner for its time to live, and serving is dead or hung,
+the reaper kills every recorded process and removes the session folder. It exits when that folder is
+gone.
 
-Standard library only, run by path and without site-packages: small, started in some 30 ms, and
-nothing that it needs can be changed under it by an environment.
+It runs by path, without site-packages and with the standard library alone. That keeps it small and
+independent of changes to the Python environment.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers  # noqa: 
 
 POLL_S = 1.0
 HANGING_S = 30.0
-"""How much later than it should a living serving role may dispose of its session."""
+"""The extra time that a living serving role gets to end its own session."""
 KILL_TIMEOUT_S = 10.0
 
 
 def due_in_s(
     record: SessionRecord, orphaned_boot_s: float | None, now_boot_s: float
 ) -> float | None:
-    """Seconds until the session is to be ended from here; None while it is in good hands.
+    """Seconds until the reaper must end the session, or None while it has an owner.
 
-    `orphaned_boot_s`: when it was first seen without a living owner.
+    `orphaned_boot_s` is when the session was first seen without a living owner.
     """
     if orphaned_boot_s is None:
         return None
@@ -60,13 +60,13 @@ def due_in_s(
 
 
 def owned(record: SessionRecord) -> bool:
-    """Whether somebody looks after the session, or may do so."""
+    """Whether the session's owner may be alive."""
     owner: HostProcess | None = record.serving if record.by_hand else record.owner
     return owner is not None and owner.alive() is not False
 
 
 def watch(folder: SessionFolder) -> None:
-    """Until the session is gone, by itself or by us."""
+    """Return once the session is gone."""
     orphaned_boot_s: float | None = None
     said = ""
     while True:
@@ -93,15 +93,15 @@ def watch(folder: SessionFolder) -> None:
 
 
 def say(line: str, before: str) -> str:
-    """Write `line` to the log unless it is what was said `before`; returns it."""
+    """Print `line` unless it repeats the line `before`. Returns `line`."""
     if line != before:
         print(line, flush=True)
     return line
 
 
 def end(folder: SessionFolder, record: SessionRecord) -> bool:
-    """Kill what the session holds and forget it. False when it was taken up meanwhile. Raises
-    SessionBusy, SessionUnreadable."""
+    """Kill the session's processes and remove it. Returns False if a new serving role has taken it
+    over meanwhile. Raises SessionBusy, SessionUnreadable."""
     if record.serving.alive():  # it hangs
         kill({record.serving.id}, KILL_TIMEOUT_S)
     with folder.serving_lock():
@@ -131,7 +131,7 @@ def main(argv: list[str]) -> None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return  # the session has one
+        return  # another reaper is running
     watch(folder)
 
 

@@ -1,4 +1,5 @@
-"""The routes of a session's owner (docs/architecture.md)."""
+"""The routes through which a job owns a session. They answer 400 for an invalid body, and 409 if
+the caller may not own the session."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ class Detach(msgspec.Struct):
 
 
 class SessionRoutes:
-    """`serve` goes on for each new owner, `dispose` ends the engines and then the role."""
+    """`serve` is called for each new owner. `dispose` stops the engines and then the role."""
 
     def __init__(
         self,
