@@ -160,20 +160,6 @@ class SessionRecord:
         )
 
 
-@dataclass(frozen=True)
-class EngineHold:
-    """The processes and files of one recorded engine."""
-
-    roots: tuple[ProcessId, ...]
-    members: tuple[ProcessId, ...]
-    scratch: Path
-    shared_memory: tuple[Path, ...]
-
-    @property
-    def processes(self) -> tuple[ProcessId, ...]:
-        return (*self.roots, *self.members)
-
-
 def sessions_home() -> Path:
     return state_home() / "sessions"
 
@@ -239,13 +225,16 @@ class SessionFolder:
 
     # Engines ----------------------------------------------------------------------------
 
-    def engine_holds(self) -> list[EngineHold]:
-        """The processes and files of the recorded engines. Raises SessionUnreadable."""
+    def engine_processes(self) -> set[ProcessId]:
+        """The living processes of the recorded engines. Raises SessionUnreadable."""
+        found = set()
         try:
-            records = json.loads(self.engines.read_bytes())
-            return [_hold(record) for record in records.values()]
+            for engine in json.loads(self.engines.read_bytes()).values():
+                found |= {ProcessId(p["pid"], p["start_time"]) for p in engine["processes"]}
+                found |= {ProcessId(*member) for member in engine["members"]}
+            return {p for p in found if p.alive()}
         except (FileNotFoundError, NotADirectoryError):
-            return []
+            return set()
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
             raise SessionUnreadable(
                 f"{self.engines} cannot be read ({type(e).__name__}: {e}): end the engines of the "
@@ -259,7 +248,7 @@ class SessionFolder:
         known = [] if record is None else [record.serving, record.owner]
         if any(p is not None and p.alive() is not False for p in known):
             return True
-        return any(p.alive() for hold in self.engine_holds() for p in hold.processes)
+        return bool(self.engine_processes())
 
     # Secret and locks -------------------------------------------------------------------
 
@@ -317,12 +306,3 @@ def _is_at(fd: int, path: Path) -> bool:
         return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:
         return False
-
-
-def _hold(record: dict[str, Any]) -> EngineHold:
-    return EngineHold(
-        roots=tuple(ProcessId(p["pid"], p["start_time"]) for p in record["processes"]),
-        members=tuple(ProcessId(pid, start_time) for pid, start_time in record["members"]),
-        scratch=Path(record["scratch"]),
-        shared_memory=tuple(map(Path, record["shared_memory"])),
-    )

@@ -125,7 +125,7 @@ def lend(role: ServingRole, **fields: object) -> dict:
     return role.client.post("/v1/lend", {"timeout_s": 10.0, **fields}, deadline_s=20)
 
 
-def test_a_loan_outlives_the_serving_role(tmp_path: Path) -> None:
+def test_a_slot_stays_lent_across_a_restart_of_serving(tmp_path: Path) -> None:
     settings = {"engine_python": fake_engine_program(tmp_path), "cleanup_timeout": 5.0}
     role = start_serving(tmp_path, **settings)
     try:

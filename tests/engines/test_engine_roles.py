@@ -1,4 +1,4 @@
-"""Pure decisions about slots: who is promoted, when a replacement joins, what is adopted."""
+"""Engine roles, promotion of standbys, refill gates and adoption decisions."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def test_memory_that_engines_have_given_up_stays_the_trainers() -> None:
         ({0: S, 1: S, 2: S}, [A, A, S]),
     ],
 )
-def test_adopted_engines_keep_their_duties(
+def test_adopted_engines_keep_their_roles(
     adopted: dict[int, EngineRole], expected: list[EngineRole]
 ) -> None:
     plans = slot_plans(RolloutSection(engines=2, standby_engines=1))

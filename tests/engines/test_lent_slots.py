@@ -1,4 +1,4 @@
-"""Whose place is lent, and that a loan outlives the serving role. Pure but for the file."""
+"""Which slot is lent to a trainer, and how lent slots are stored."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_the_floor_is_kept(given_: list[tuple[EngineRole, bool, bool, int]], flo
     assert len(left) >= floor or candidates[lent].role is S
 
 
-def test_loans_come_back_as_they_were_made(tmp_path: Path) -> None:
+def test_lent_slots_come_back_as_they_were_made(tmp_path: Path) -> None:
     path = tmp_path / "loans.json"
     lent_slots = LentSlots(path)
     assert lent_slots.read() == {}
@@ -93,7 +93,7 @@ def test_loans_come_back_as_they_were_made(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["{", '[{"slot": 0}]', "[3]"])
-def test_loans_that_cannot_be_read_say_what_to_do(tmp_path: Path, text: str) -> None:
+def test_lent_slots_that_cannot_be_read_say_what_to_do(tmp_path: Path, text: str) -> None:
     path = tmp_path / "loans.json"
     path.write_text(text)
     with pytest.raises(LentSlotsCorrupt, match=r"loans\.json cannot be read .* remove the file"):

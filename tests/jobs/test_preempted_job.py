@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from job_run import Job
 
+from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -41,7 +42,7 @@ class StubScheduler:
             self.job.start(*self.command)
             if waiting:
                 self.job.wait_step(begun + 2)
-                self.engines.append(self.job.session.engine_holds()[0].roots[0])
+                self.engines.append(EngineRecords(self.job.session.engines).read()[0].main)
                 waiting.pop(0)(self.job)
             self.codes.append(self.job.end(timeout_s=120))
             assert len(self.codes) <= len(preemptions) + 1, self.job.story()

@@ -21,6 +21,7 @@ from job_run import SUPERVISOR, Job
 from policies import tiny_model, token_of, write_policy
 from serving_role import FAKES, fake_engine_program
 
+from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -106,7 +107,7 @@ class SmallJob(Job):
 
     def engines(self) -> list[ProcessId]:
         assert self.session is not None
-        return [hold.roots[0] for hold in self.session.engine_holds()]
+        return [record.main for record in EngineRecords(self.session.engines).read()]
 
     def serving_id(self) -> ProcessId:
         return self.session_record().serving.id

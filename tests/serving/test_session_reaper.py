@@ -1,4 +1,4 @@
-"""The reaper: ends what a session holds when nobody is left to do it, and nothing else."""
+"""The reaper kills the processes of an expired session, and no others."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from torchtitan_rl_ft.engines.records import EngineRecord, EngineRecords, ProcessRecord
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session import reaper
 from torchtitan_rl_ft.session_folder import (
@@ -55,13 +56,11 @@ def record_engine(session: SessionFolder, root: ProcessId, *members: ProcessId, 
     scratch.mkdir()
     segment = scratch.with_suffix(".shm")
     segment.write_text("x")
-    engine = {
-        "processes": [{"pid": root.pid, "start_time": root.start_time, "log": "x"}],
-        "members": [[m.pid, m.start_time] for m in (root, *members)],
-        "scratch": str(scratch),
-        "shared_memory": [str(segment)],
-    }
-    session.engines.write_text(json.dumps({"0": engine}))
+    main = ProcessRecord(root, Path("log"))
+    everyone = frozenset({root, *members})
+    EngineRecords(session.engines).put(
+        EngineRecord(0, "url", "fingerprint", (main,), everyone, scratch, frozenset({segment}))
+    )
     return segment
 
 

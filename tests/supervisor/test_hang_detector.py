@@ -1,4 +1,4 @@
-"""The watcher on real processes: it ends those that hang, shows their stacks, and no others."""
+"""The hang detector: processes that exceed their phase's limit are killed."""
 
 import asyncio
 import json
@@ -84,7 +84,7 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
     assert told[stopped.process.pid]["in_phase"] == "waiting_for_batch"
 
 
-async def test_a_watcher_that_was_held_up_itself_accuses_nobody(run):
+async def test_a_stalled_detector_kills_nobody(run):
     folder, (works,) = run("works")
     events = EventList()
     watcher = HangDetector(folder, events, LIMITS, interval_s=0.2)

@@ -1,4 +1,4 @@
-"""Borrowed slots of standby trainers, and what `check` says of standby keys."""
+"""Engine slots that standby trainers borrow, and the configuration checks for standbys."""
 
 import asyncio
 import os

@@ -60,13 +60,13 @@ def inherited_roles(
     found = {p.slot: p.role for p in plans}
     movable = [p for p in plans if p.role in (EngineRole.ACTIVE, EngineRole.STANDBY)]
 
-    def last_to_stand_by(plan: SlotPlan) -> tuple[int, bool, int]:
+    def standby_order(plan: SlotPlan) -> tuple[int, bool, int]:
         record = adopted.get(plan.slot)
-        had = 1 if record is None else 0 if record.duty in STANDS_BY else 2
-        return had, plan.role is not EngineRole.STANDBY, plan.slot
+        priority = 1 if record is None else 0 if record.duty in STANDS_BY else 2
+        return priority, plan.role is not EngineRole.STANDBY, plan.slot
 
     for group in {p.group.name for p in movable}:
-        own = sorted((p for p in movable if p.group.name == group), key=last_to_stand_by)
+        own = sorted((p for p in movable if p.group.name == group), key=standby_order)
         standby = sum(p.role is EngineRole.STANDBY for p in own)
         found |= {
             p.slot: EngineRole.STANDBY if i < standby else EngineRole.ACTIVE

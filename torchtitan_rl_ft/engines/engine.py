@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -38,13 +37,12 @@ class Engine:
         client: EngineClient,
         events: EventSink,
         changes: Changes,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.slot, self.plan, self.group = plan.slot, plan, plan.group
         self.process, self.client = process, client
         self.name = client.name
         self._machine = StateMachine(self.name, events)
-        self._changes, self._clock = changes, clock
+        self._changes = changes
         self.role = EngineRole.ACTIVE
         self.joins: RefillGate | None = None
         """Decides when it may take a version. None means at once."""
@@ -73,7 +71,7 @@ class Engine:
         """Wakes the prober."""
         self.progressed = asyncio.Event()
         """Set by each token, and cleared at the start of a check."""
-        now = clock()
+        now = time.monotonic()
         self.history = HealthHistory(now, now, now)
 
     @property
@@ -98,7 +96,7 @@ class Engine:
 
     def move(self, new: EngineState, reason: str) -> None:
         self._machine.transition(new, reason, version=self.version)
-        now = self.history.moved_mono_s = self._clock()
+        now = self.history.moved_mono_s = time.monotonic()
         if new in (EngineState.SERVING, EngineState.STANDBY):
             self.history.progress_mono_s = self.history.watched_mono_s = now
         self.attention.set()
@@ -115,7 +113,7 @@ class Engine:
     def clear_suspicion(self, reason: str) -> None:
         """Return to the previous state. Unlike `move`, this does not restart `first_wait`."""
         self._machine.clear_suspicion(reason)
-        self.history.moved_mono_s = self._clock()
+        self.history.moved_mono_s = time.monotonic()
         self._changes.notify()
 
     def mark_dead(self, reason: str) -> bool:
@@ -128,11 +126,11 @@ class Engine:
 
     def made_progress(self) -> None:
         """A token, or a finished answer, of any request is proof of life."""
-        self.history.progress_mono_s = self._clock()
+        self.history.progress_mono_s = time.monotonic()
         self.progressed.set()
 
     def answered_probe(self) -> None:
-        self.history.progress_mono_s = self._clock()
+        self.history.progress_mono_s = time.monotonic()
 
     def begin(self, samples: int) -> None:
         self.in_flight += samples

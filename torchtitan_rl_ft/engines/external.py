@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -62,10 +63,10 @@ class ExternalProcess(EngineProcess):
         raise AssertionError("unreachable")
 
     async def end(self, timeout_s: float) -> list[ProcessId]:
-        raise AssertionError(f"{self.url} is not ours to end")
+        raise AssertionError(f"{self.url} is external, so it is never stopped")
 
     def record(self, slot: int, group: str, duty: str) -> EngineRecord:
-        raise AssertionError(f"{self.url} is not ours to keep or end")
+        raise AssertionError(f"{self.url} is external, so it has no record")
 
 
 class ExternalClient(EngineClient):
@@ -141,14 +142,14 @@ class ExternalSlot(Slot):
         super().__init__(plan, shared)
         assert plan.external_url is not None
         self._url = plan.external_url
-        self._missing_mono_s = shared.clock()  # when it last served
+        self._missing_mono_s = time.monotonic()  # when it last served
         self._client = EngineClient(shared.http, self._url, self.name)
 
     def to_json(self) -> dict[str, Any]:
         return {**super().to_json(), "url": self._url}
 
     async def _run(self, record: EngineRecord | None) -> None:
-        self._missing_mono_s = self._shared.clock()
+        self._missing_mono_s = time.monotonic()
         while True:
             await self._wait_for_answer()
             engine = self._engine()
@@ -156,7 +157,7 @@ class ExternalSlot(Slot):
             self.starts += 1
             self.last_failure = await self._run_incarnation(self._incarnation)
             if engine.version is not None:  # it has served, and may be back already
-                self._missing_mono_s = self._shared.clock()
+                self._missing_mono_s = time.monotonic()
                 continue
             self._park_if_overdue(f"does not serve: {self.last_failure}")
             await self.policy.pause(Retry(self._shared.rollout.health_check_interval))
@@ -173,7 +174,7 @@ class ExternalSlot(Slot):
 
     def _limit_left_s(self) -> float:
         limit_s = self._shared.rollout.engine_start_timeout_s
-        return self._missing_mono_s + limit_s - self._shared.clock()
+        return self._missing_mono_s + limit_s - time.monotonic()
 
     def _park_if_overdue(self, why: str) -> None:
         """Park a slot that has not served for too long, so that it does not count for the

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Coroutine
 from typing import Any
 
@@ -136,11 +137,11 @@ class Incarnation:
         await self._record()
         engine.process.resume()
         adopted = engine.process.adopted
-        began = shared.clock() if adopted else engine.process.main.started_mono_s
+        began = time.monotonic() if adopted else engine.process.main.started_mono_s
         observed = 0.0
         warned = False
         while True:
-            now = shared.clock()
+            now = time.monotonic()
             if now - observed >= OBSERVE_S:
                 observed = now
                 await engine.process.observe()
@@ -159,7 +160,7 @@ class Incarnation:
                 continue
             engine.up.set()
             await self._record()
-            start_s = round(shared.clock() - began, 3)
+            start_s = round(time.monotonic() - began, 3)
             self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
             return
 

@@ -6,6 +6,7 @@ import asyncio
 import bisect
 import contextlib
 import math
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -317,7 +318,7 @@ class EnginePool:
 
     def _check_floor(self) -> float:
         """Returns the seconds until the next check is due. Raises PoolFailed."""
-        minimum, now_s = self._minimum, self._shared.clock()
+        minimum, now_s = self._minimum, time.monotonic()
         minimum.timeout_s = self._shared.parking.below_minimum_timeout_s
         policies = [s.policy for s in self.members]
         if (missing := self._shortage({p for p in policies if not p.parked})) is None:

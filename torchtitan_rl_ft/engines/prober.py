@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any
 
@@ -40,13 +40,8 @@ a stopped server costs no extra time."""
 class Prober:
     """Runs at most one check per engine at a time, and marks failed engines as dead."""
 
-    def __init__(
-        self,
-        limits: Limits,
-        events: EventSink,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._limits, self._events, self._clock = limits, events, clock
+    def __init__(self, limits: Limits, events: EventSink) -> None:
+        self._limits, self._events = limits, events
 
     def judge_by(self, limits: Limits) -> None:
         """Use `limits` for all later checks."""
@@ -85,8 +80,8 @@ class Prober:
         async with engine.quiet:
             if engine.state not in PROBED or engine.dead_reason:
                 return Verdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
-            verdict = await _Check(engine, self._limits, self._clock).run()
-            engine.history.checked_mono_s = self._clock()
+            verdict = await _Check(engine, self._limits).run()
+            engine.history.checked_mono_s = time.monotonic()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
             elif verdict.health is Health.DEAD:
@@ -98,7 +93,7 @@ class Prober:
             self._events.emit(Kind.FAULT, cause=reason, subject=engine.name)
 
     def _observe(self, engine: Engine) -> Observation:
-        now, history = self._clock(), engine.history
+        now, history = time.monotonic(), engine.history
         return Observation(
             state=engine.state,
             in_state_s=now - history.moved_mono_s,
@@ -112,9 +107,9 @@ class Prober:
 class _Check:
     """Probes that start one after the other and share one deadline."""
 
-    def __init__(self, engine: Engine, limits: Limits, clock: Callable[[], float]) -> None:
-        self._engine, self._limits, self._clock = engine, limits, clock
-        self._began = clock()
+    def __init__(self, engine: Engine, limits: Limits) -> None:
+        self._engine, self._limits = engine, limits
+        self._began = time.monotonic()
         self._probes: list[asyncio.Task[str]] = []
         self._accepted = 0  # probes that the engine may be working on
         self._before: Figures | None = None
@@ -140,7 +135,7 @@ class _Check:
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
         """Send another probe, and return the first sign of life. Returns None at `until`, or sooner
         if all probes were refused."""
-        left_s = self._began + self._limits.timeout_s - self._clock()
+        left_s = self._began + self._limits.timeout_s - time.monotonic()
         self._accepted += 1
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
         refused_until = float("inf")
@@ -152,7 +147,7 @@ class _Check:
             if progress.done():
                 return "tokens came while it was probed"
             waiting = {p for p in self._probes if not p.done()}
-            now = self._clock()
+            now = time.monotonic()
             if not waiting and refused_until == float("inf"):
                 refused_until = now + REFUSED_DELAY_S
             left_s = min(until, refused_until) - now
@@ -179,7 +174,7 @@ class _Check:
         return [p.result() if p.done() else self._silent() for p in self._probes]
 
     def _silent(self) -> str:
-        return f"no answer in {self._clock() - self._began:.3g} s"
+        return f"no answer in {time.monotonic() - self._began:.3g} s"
 
     # Load figures -------------------------------------------------------------------------
 
@@ -188,13 +183,13 @@ class _Check:
         delay_s = min(FIRST_FIGURES_S, timeout_s / 4)
         await asyncio.sleep(delay_s)
         self._before = await self._figures(timeout_s - delay_s)
-        self._before_mono_s = self._clock()
+        self._before_mono_s = time.monotonic()
 
     async def _conclude(self) -> Verdict:
         after = None
         if self._before is not None:
             after = await self._figures(min(LONGEST_FIGURES_S, self._limits.timeout_s))
-        now = self._clock()
+        now = time.monotonic()
         elapsed_s = now - self._before_mono_s
         computing = computes(self._before, after, elapsed_s, probes=self._accepted)
         silent_s = now - self._engine.history.progress_mono_s

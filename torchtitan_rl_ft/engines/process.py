@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import shutil
 import signal
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ from urllib.parse import urlsplit
 import psutil
 
 from torchtitan_rl_ft.engines.launch import EngineCommand
-from torchtitan_rl_ft.engines.records import EngineRecord, ProcessRecord
+from torchtitan_rl_ft.engines.records import EngineRecord, ProcessRecord, remove_files
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import listens
 from torchtitan_rl_ft.host.tasks import race
@@ -241,19 +240,3 @@ def _title(member: ProcessId) -> str:
         return " ".join(psutil.Process(member.pid).cmdline())
     except psutil.NoSuchProcess:
         return ""
-
-
-async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int]:
-    """Kill an engine that an earlier serving role left, and remove its files. Returns the pids that
-    were alive. A process must match the recorded pid *and* start time."""
-    roots = [p.id for p in record.processes]
-    ended = [m.pid for m in {*roots, *record.members} if m.alive()]
-    await process.kill_sessions(roots, deadline_mono_s, record.members)
-    await asyncio.to_thread(remove_files, record.scratch, record.shared_memory)
-    return ended
-
-
-def remove_files(scratch: Path, shared_memory: Iterable[Path]) -> None:
-    shutil.rmtree(scratch, ignore_errors=True)
-    for path in shared_memory:
-        path.unlink(missing_ok=True)

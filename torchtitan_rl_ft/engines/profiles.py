@@ -46,14 +46,8 @@ class EngineProfiles:
     async def _all(
         self, folder: Path, act: Callable[[Engine, Path], Awaitable[None]], *, began: bool
     ) -> list[int]:
-        chosen = [
-            (e, trace_folder)
-            for e, trace_folder in self._trace_folders(folder)
-            if trace_folder.exists() == began
-        ]
-        done = await asyncio.gather(
-            *(self._call(act, e, trace_folder) for e, trace_folder in chosen)
-        )
+        chosen = [(e, path) for e, path in self._trace_folders(folder) if path.exists() == began]
+        done = await asyncio.gather(*(self._call(act, e, path) for e, path in chosen))
         return sorted(e.slot for (e, _), fine in zip(chosen, done, strict=True) if fine)
 
     def _trace_folders(self, folder: Path) -> Iterator[tuple[Engine, Path]]:

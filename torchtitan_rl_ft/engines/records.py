@@ -1,8 +1,13 @@
-"""Stores each engine's processes and files, so that a later serving role can adopt or kill it."""
+"""Stores each engine's processes and files, so that a later serving role can adopt or kill it.
+
+This module uses only the standard library, because the session's reaper imports it.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import shutil
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -10,6 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId, write_atomic
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
@@ -77,7 +83,7 @@ class EngineRecord:
                 {"pid": p.id.pid, "start_time": p.id.start_time, "log": str(p.log)}
                 for p in self.processes
             ],
-            "members": [[m.pid, m.start_time] for m in _sorted(self.members)],
+            "members": [[m.pid, m.start_time] for m in sorted(self.members, key=lambda p: p.pid)],
             "scratch": str(self.scratch),
             "shared_memory": sorted(map(str, self.shared_memory)),
             "bootstrap_port": self.bootstrap_port,
@@ -153,5 +159,17 @@ class EngineRecords:
         write_atomic(self.path, json.dumps(data, indent=1).encode())
 
 
-def _sorted(processes: Iterable[ProcessId]) -> list[ProcessId]:
-    return sorted(processes, key=lambda p: p.pid)
+async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int]:
+    """Kill an engine that an earlier serving role left, and remove its files. Returns the pids that
+    were alive. A process must match the recorded pid *and* start time."""
+    roots = [p.id for p in record.processes]
+    ended = [m.pid for m in {*roots, *record.members} if m.alive()]
+    await process.kill_sessions(roots, deadline_mono_s, record.members)
+    await asyncio.to_thread(remove_files, record.scratch, record.shared_memory)
+    return ended
+
+
+def remove_files(scratch: Path, shared_memory: Iterable[Path]) -> None:
+    shutil.rmtree(scratch, ignore_errors=True)
+    for path in shared_memory:
+        path.unlink(missing_ok=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -69,7 +68,6 @@ class Shared:
     parking: ParkingTimes = field(default_factory=ParkingTimes.of)
     process_launcher: ProcessLauncher = field(default_factory=LocalLauncher)
     units: dict[int, Unit] = field(default_factory=dict)
-    clock: Callable[[], float] = time.monotonic
 
     def unit(self, plan: SlotPlan) -> Unit:
         return self.units.setdefault(plan.unit, Unit())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import time
 from pathlib import Path
 from typing import Any
 
@@ -220,7 +221,7 @@ class Slot(SupervisedProcess):
     def park(self, cause: str, delay_s: float | None) -> None:
         first = self.parked_reason is None
         self.parked_reason = self.with_log(f"{self.name} {cause}", PARKED_LOG_LINES)
-        self.parked_mono_s = self._shared.clock()
+        self.parked_mono_s = time.monotonic()
         if first:
             self.emit(Kind.FAULT, cause=self.parked_reason)
         super().park(f"{cause}; log: {self.log}" if self.log else cause, delay_s)

@@ -224,7 +224,7 @@ def relay_setup(resolved: Resolved, session: SessionFolder) -> RelaySetup | None
 
 
 def _guardian(session: SessionFolder) -> ProcessId:
-    """With whom the memory of relays ends: the session's warden, which outlives this role."""
+    """The owner of the weights' shared memory: the reaper, because it outlives this role."""
     with contextlib.suppress(SessionUnreadable):
         record = session.read()
         if record is not None and record.warden is not None and record.warden.alive():

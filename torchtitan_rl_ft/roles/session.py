@@ -15,8 +15,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.session_identity import frozen, identify
 from torchtitan_rl_ft.engines.health_times import HealthTimes
-from torchtitan_rl_ft.engines.process import end_recorded
-from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
+from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt, end_recorded
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
@@ -217,7 +216,7 @@ class Session:
         record = self.folder.read()
         if record is None:
             return []
-        engines = len(self.folder.engine_holds())
+        engines = len(EngineRecords(self.folder.engines).read())
         unreplayed = (
             "rollout.journal = false: the batches and prompts of this run cannot be replayed, so "
             "the next job resumes from the newest checkpoint alone"
@@ -233,7 +232,7 @@ class Session:
 def living_processes(folder: SessionFolder) -> set[ProcessId]:
     """Raises SessionUnreadable."""
     record = _of_this_host(folder)
-    roots = {p for hold in folder.engine_holds() for p in hold.processes}
+    roots = folder.engine_processes()
     if record is not None:
         roots |= _own_roots(record)
     roots = {p for p in roots if p.alive()}

@@ -37,13 +37,12 @@ class GracefulExit:
         *,
         limit_s: float,
         hurry_limit_s: float,
-        mono_s: Callable[[], float] = time.monotonic,
     ) -> None:
         """`ask(reason, timeout_s)` blocks, and raises RoleUnreachable or RoleRefused. `limit_s`
         bounds the time to reach a step boundary and save. `hurry_limit_s` replaces it after a
         second SIGTERM."""
         self._ask = ask
-        self._limit_s, self._hurry_limit_s, self._mono_s = limit_s, hurry_limit_s, mono_s
+        self._limit_s, self._hurry_limit_s = limit_s, hurry_limit_s
         self._asked_mono_s: float | None = None
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -55,7 +54,7 @@ class GracefulExit:
     def on_sigterm(self, give_up: Callable[[str], None]) -> None:
         """The first SIGTERM starts the exit, and a second shortens its time limit. Calls
         `give_up(why)` at the limit."""
-        loop, now_s = asyncio.get_running_loop(), self._mono_s()
+        loop, now_s = asyncio.get_running_loop(), time.monotonic()
         if self._asked_mono_s is None:
             self._asked_mono_s = now_s
             self._task = loop.create_task(self._keep_asking())

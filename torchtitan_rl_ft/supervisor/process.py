@@ -155,7 +155,7 @@ class SupervisedProcess(ABC):
         elif self.last_failure:
             fields.setdefault("attempt", self.starts + 1)
             self.emit(Kind.RESTART, cause=self.last_failure, delay_s=retry.delay_s, **fields)
-        if retry.delay_s != 0:
+        if retry.parked or retry.delay_s:
             await self.policy.pause(retry)
 
     def park(self, cause: str, delay_s: float | None) -> None:

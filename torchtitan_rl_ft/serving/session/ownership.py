@@ -314,8 +314,7 @@ class Ownership:
 
     def dispose(self) -> None:
         """Remove the session if all its engines have exited. Otherwise leave that to the reaper."""
-        left = [p for hold in self.folder.engine_holds() for p in hold.processes if p.alive()]
-        if not left:
+        if not self.folder.engine_processes():
             if self.record.warden is not None:
                 process.kill(self.record.warden)
             self.folder.remove()

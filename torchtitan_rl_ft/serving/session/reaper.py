@@ -16,17 +16,15 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-import shutil
 import sys
 import time
-from collections.abc import Collection
 from pathlib import Path
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
+from torchtitan_rl_ft.engines.records import EngineRecords, end_recorded  # noqa: E402
 from torchtitan_rl_ft.host import process  # noqa: E402
-from torchtitan_rl_ft.run_folder import ProcessId  # noqa: E402
 from torchtitan_rl_ft.session_folder import (  # noqa: E402
     HostProcess,
     SessionBusy,
@@ -103,26 +101,18 @@ def end(folder: SessionFolder, record: SessionRecord) -> bool:
     """Kill the session's processes and remove it. Returns False if a new serving role has taken it
     over meanwhile. Raises SessionBusy, SessionUnreadable."""
     if record.serving.alive():  # it hangs
-        kill({record.serving.id}, KILL_TIMEOUT_S)
+        asyncio.run(process.kill_sessions([record.serving.id], time.monotonic() + KILL_TIMEOUT_S))
     with folder.serving_lock():
         if folder.read() != record:
             return False
-        holds = folder.engine_holds()
-        kill({p for hold in holds for p in hold.processes}, KILL_TIMEOUT_S)
-        for hold in holds:
-            shutil.rmtree(hold.scratch, ignore_errors=True)
-            for segment in hold.shared_memory:
-                segment.unlink(missing_ok=True)
+        for engine in EngineRecords(folder.engines).read():
+            asyncio.run(end_recorded(engine, time.monotonic() + KILL_TIMEOUT_S))
         memory = folder.memory()
         folder.remove()
         if memory is not None:
             remove_leftovers(memory.parent)
         print(f"session {folder.id}: ended after its retention", flush=True)
         return True
-
-
-def kill(targets: Collection[ProcessId], timeout_s: float) -> None:
-    asyncio.run(process.kill_sessions(targets, time.monotonic() + timeout_s))
 
 
 def main(argv: list[str]) -> None:
