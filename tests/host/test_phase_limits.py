@@ -64,7 +64,7 @@ def test_limit_of_a_phase(key, limit):
     ("phase", "still_s", "silent_s", "settled", "reason"),
     [
         ("reduce", 19.0, 0.0, True, None),
-        ("reduce", 21.0, 0.0, True, "21.0 s in phase reduce"),
+        ("reduce", 21.0, 0.0, True, "no progress for 21.0 s in phase reduce"),
         ("reduce", 21.0, 0.0, False, None),  # a first step has its own
         ("waiting_for_batch", 650.0, 1.0, True, None),  # waiting is a state, not a fault
         ("waiting_for_batch", 61.0, 61.0, True, "no sign of life for 61.0 s"),

@@ -36,13 +36,14 @@ async def drain(
     client: Drained,
     in_flight: Callable[[], int],
     limit_s: float,
+    clock: Callable[[], float] = time.monotonic,
 ) -> None:
     """Abort requests until the engine's queues are empty, including those between prefill and
     decode, and no answer is `in_flight`. Raises NotIdle."""
-    end = time.monotonic() + limit_s
+    end = clock() + limit_s
 
     def left_s() -> float:
-        return max(ANSWER_S, end - time.monotonic())
+        return max(ANSWER_S, end - clock())
 
     while True:
         busy = {queue: n for queue, n in (await client.queues(left_s())).items() if n}
@@ -50,7 +51,7 @@ async def drain(
             busy[IN_FLIGHT] = n
         if not busy:
             return
-        if time.monotonic() >= end:
+        if clock() >= end:
             queues = ", ".join(f"{queue} {n}" for queue, n in sorted(busy.items()))
             raise NotIdle(f"{name} is not idle after {limit_s:.3g} s: {queues}")
         await client.abort_all(left_s())
