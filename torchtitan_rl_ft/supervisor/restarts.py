@@ -15,6 +15,9 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.recovery import RecoverySection
 
+START_BACKOFF_S = 0.5
+"""The first pause between two restarts of an engine or sidecar."""
+
 MAX_PARKED_DOUBLINGS = 3
 """The pause of a parked process grows to eight times its first value."""
 
@@ -78,7 +81,7 @@ class ParkingTimes:
         return StartLimits(
             max(1, max_starts),
             window_s,
-            backoff_s=0.5,
+            backoff_s=START_BACKOFF_S,
             parked_retry_s=self.parked_retry_s,
             config_key=config_key,
         )
