@@ -55,7 +55,7 @@ async def serves_again(pool: Pool, slots: list[int], pids: dict[int, int]) -> No
 def nodes_of(pool: Pool, slot: int) -> list[int]:
     engine = pool.service.pool.slots[slot].engine
     assert engine is not None
-    return [p.pid for p in engine.process.processes]
+    return [p.id.pid for p in engine.process.processes]
 
 
 def gone(pid: int) -> bool:
