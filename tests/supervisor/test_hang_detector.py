@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -68,11 +69,11 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
     sleeps, holds, works, waits, stopped = ranks
     stopped.process.send_signal(signal.SIGSTOP)
     events = EventList()
-    watcher = asyncio.create_task(HangDetector(folder, events, LIMITS, interval_s=0.2).run())
+    detector = asyncio.create_task(HangDetector(folder, events, LIMITS, interval_s=0.2).run())
     try:
         codes = [await r.returncode(60) for r in (sleeps, holds, stopped)]
     finally:
-        watcher.cancel()
+        detector.cancel()
     assert codes == [-signal.SIGKILL] * 3
     assert works.process.poll() is None and waits.process.poll() is None
     assert "in main" in sleeps.log.read_text()
@@ -84,14 +85,26 @@ async def test_what_hangs_is_ended_with_its_stacks_and_what_works_or_waits_is_no
     assert told[stopped.process.pid]["in_phase"] == "waiting_for_batch"
 
 
+async def test_a_removed_phase_folder_is_reported_once(tmp_path):
+    folder, events = RunFolder(tmp_path), EventList()
+    detector = HangDetector(folder, events, LIMITS)
+    async with beating(folder.phases, "rollout"):
+        await detector.look(0.0)
+        shutil.rmtree(folder.phases)
+        for _ in range(2):
+            await detector.look(0.0)
+    (warning,) = events.events
+    assert warning["kind"] == Kind.WARN and "phases was removed" in warning["cause"]
+
+
 async def test_a_stalled_detector_kills_nobody(run):
     folder, (works,) = run("works")
     events = EventList()
-    watcher = HangDetector(folder, events, LIMITS, interval_s=0.2)
-    task = asyncio.create_task(watcher.run())
+    detector = HangDetector(folder, events, LIMITS, interval_s=0.2)
+    task = asyncio.create_task(detector.run())
     await asyncio.sleep(0.5)
     works.process.send_signal(signal.SIGSTOP)
-    time.sleep(LIMITS.silence_s + 1)  # the loop of the watcher stands still as well
+    time.sleep(LIMITS.silence_s + 1)  # the loop of the detector stands still as well
     works.process.send_signal(signal.SIGCONT)
     await asyncio.sleep(0.5)
     task.cancel()
@@ -101,9 +114,9 @@ async def test_a_stalled_detector_kills_nobody(run):
 async def test_only_the_group_that_it_is_told_to_is_looked_at(run):
     folder, (sleeps,) = run("sleeps")
     events = EventList()
-    watcher = HangDetector(folder, events, LIMITS, only="trainer-0")
+    detector = HangDetector(folder, events, LIMITS, only="trainer-0")
     for _ in range(5):
-        await watcher.look(10.0)
+        await detector.look(10.0)
     assert sleeps.process.poll() is None and not events.events
 
 

@@ -161,6 +161,9 @@ class HangDetector:
 
     async def look(self, passed_s: float) -> None:
         """Poll once, `passed_s` after the last poll."""
+        if self._seen and not self._folder.phases.is_dir():
+            cause = f"{self._folder.phases} was removed: hangs go undetected until a role restarts"
+            self._events.emit(Kind.WARN, cause=cause)
         seen: dict[ProcessId, Observed] = {}
         for record in records(self._folder.phases):
             if self._only not in (None, record.name):
