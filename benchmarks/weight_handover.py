@@ -3,7 +3,7 @@
     python benchmarks/weight_handover.py [--repeats 5] [--verify] [--out FILE]
 
 A real SGLang engine on the CPU, of 0.4 MB and of 200 MB, takes its weights by turns from a file in
-/dev/shm (`/update_weights_from_disk`, as relays have it done) and as tensors of another process
+/dev/shm (`/update_weights_from_disk`, as from a weight server) and as tensors of another process
 (`/update_weights_from_tensor` between `/begin_weight_update` and `/end_weight_update`), both
 between pause and continue. The tensors are mapped from the same file and shared by name: torch's
 default way, by descriptor, needs the receiver's authentication key, and without it ends the

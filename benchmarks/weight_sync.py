@@ -1,31 +1,29 @@
-"""How fast weights reach engines, all on one host (loopback figures): UCX against other ways.
+"""How fast weights move between weight servers over UCX, compared with other ways, on one host.
 
-    python benchmarks/weight_sync.py [--megabytes 64 256 512 1024 2048] [--receivers 1 2 4 8]
-        [--repeats 3] [--memory-folder /dev/shm] [--huge-folder DIR] [--quick] [--verify]
+    python benchmarks/weight_sync.py [--megabytes 1 16 64 256 1024] [--receivers 1 2 4 8]
+        [--repeats 7] [--memory-folder /dev/shm] [--huge-folder DIR] [--quick] [--verify]
         [--out FILE]
 
-One trainer rank offers a version to its source; 1 to 8 relays get it from there and from one
-another, and check every byte. Beside it, unchecked: a memcpy of one thread, the bare library (one
-agent that writes to another), a TCP socket, gloo's broadcast, a file on disk, torchft's HTTP
-transport. All on one host, so these are loopback figures: a network changes what is fastest.
-Seconds until the first receiver has all, and until all have; the trainer's stall for one publish,
-over holders and to disk. --quick: 64 MB, 1 and 2 receivers. A size is left out where memory is
-short; what is checked costs CPU, so with few cores many receivers are slower than the network makes
-them. The picture is beside FILE.
+One trainer rank writes a version into its weight server. 1 to 8 other servers get it from there
+and from each other, and verify every byte. A hop is the time to one receiver, including serving's
+request. The baselines verify nothing: memcpy, bare NIXL, a TCP socket, gloo's broadcast, a file on
+disk, and torchft's HTTP transport. The hops and the socket take turns, so that both see the same
+load. These are loopback figures: a network changes what is fastest, and with few cores many
+receivers compete for the CPU.
 
-A hop is from relay to relay. The first relay also makes the manifest: a sha256 of every tensor, on
-all cores, which takes longer than the transfer. A copy between processes goes page by page: over
-huge pages it is twice as fast. --huge-folder: a tmpfs that has them (`mount -t tmpfs -o
-huge=within_size`), for one more row of hops.
+--quick runs 64 MB with 1 and 2 receivers. Sizes that do not fit into memory are left out.
+--huge-folder names a tmpfs with huge pages (`mount -t tmpfs -o huge=within_size`) for one more row.
+The plot is saved beside FILE.
 
-Aims, each at the largest size that was measured: one hop at half the speed of memcpy (same-host
-copy) and of the bare library, no slower than a socket (at any size), N receivers in at most
-1 + log2(N) times the time of one, a stall of at most half of that of disk.
+Aims: a hop is no slower than a socket at any size. At the largest size, a hop has half the speed of
+memcpy and of bare NIXL, N receivers take at most 1 + log2(N) times as long as one, and the trainer
+stalls for at most half as long as with the disk.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import math
 import statistics
@@ -44,16 +42,14 @@ ROOT = Path(__file__).parents[1]
 sys.path[:0] = [str(ROOT)]
 
 from benchmarks.report import Aim, finish  # noqa: E402
-from benchmarks.weight_paths import bare, crew, holders, plot, references  # noqa: E402
+from benchmarks.weight_paths import bare, crew, plot, references, servers  # noqa: E402
 from benchmarks.weight_paths.crew import Sample  # noqa: E402
 from torchtitan_rl_ft.config.weights import WeightsSection  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
+from torchtitan_rl_ft.version import Version  # noqa: E402
 from torchtitan_rl_ft.weights.publisher import publish  # noqa: E402
 
-CMA, TCP = "holders", "holders, tcp"
-ALONE = "holders, relays give nothing"
-HOP, TCP_HOP = "relay to relay", "relay to relay, tcp"
-HUGE_HOP = "relay to relay, huge pages"
+HOP, TCP_HOP, HUGE_HOP = "weight servers", "weight servers, tcp", "weight servers, huge pages"
 BARE, TCP_BARE = "bare library", "bare library, tcp"
 RATIOS = {
     "hop_to_memcpy": (HOP, "memcpy", 0.5),
@@ -62,13 +58,12 @@ RATIOS = {
     "hop_to_socket": (HOP, "socket", 1.0),
     "tcp_hop_to_socket": (TCP_HOP, "socket", 1.0),
     "tcp_hop_to_bare_library": (TCP_HOP, TCP_BARE, 0.5),
-    "first_hop_to_sha256": (CMA, "sha256", 1.0),
 }
-"""What of which way, and how much of it is the aim."""
+"""Name -> a way, its baseline, and the aim for the ratio of their speeds."""
 
 TENSOR_BYTES = 4 << 20
 HELD = 2
-"""Versions that every holder has memory for."""
+"""Versions in each weight server."""
 
 Rows = dict[tuple[str, int, int], Sample]
 """Median by way, megabytes, receivers."""
@@ -82,28 +77,16 @@ def tensors_of(nbytes: int) -> dict[str, torch.Tensor]:
 
 
 def fits(nbytes: int, receivers: int) -> bool:
-    """Relays and source hold versions, the trainer has the weights; a quarter stays free."""
-    needed = nbytes * (HELD * (receivers + 1) + 2)
+    """Whether the servers, the socket's buffers and the trainer leave a quarter free."""
+    needed = nbytes * ((HELD + 1) * (receivers + 1) + 1)
     return needed < 0.75 * psutil.virtual_memory().available
 
 
 def other_ways(nbytes: int, receivers: int, folder: Path) -> dict[str, Callable[[], crew.Way]]:
     return {
-        "socket": lambda: references.Socket(nbytes, receivers),
         "gloo broadcast": lambda: references.Gloo(nbytes, receivers),
         "disk": lambda: references.Disk(nbytes, folder),
         "torchft HTTP": lambda: references.TorchftHttp(nbytes),
-    }
-
-
-def sites(folder: Path, nbytes: int, memory_folder: str) -> dict[str, holders.Site]:
-    """Ways over holders. One piece per 32 MB, as a job has it."""
-    usual, tensors = WeightsSection(memory_folder=memory_folder), tensors_of(nbytes)
-    tcp = WeightsSection(ucx_tls="tcp", memory_folder=memory_folder)
-    return {
-        CMA: holders.Site(folder, usual, tensors),
-        TCP: holders.Site(folder, tcp, tensors),
-        ALONE: holders.Site(folder, usual, tensors, relays_give=False),
     }
 
 
@@ -115,10 +98,9 @@ def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -
         began = time.monotonic()
         publish(
             tensors,
+            Version(step, ""),
             target=folder / f"policy-{step % 2}",
             assets=assets,
-            step=step,
-            token=f"{step:032x}",
             writer=True,
             buffer_bytes=1 << 28,
         )
@@ -126,19 +108,25 @@ def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -
     return statistics.median(took)
 
 
-def hops(
-    made: dict[str, holders.Site], nbytes: int, repeats: int, huge_folder: str | None
-) -> dict[str, Sample]:
-    """From relay to relay, and the library alone."""
-    found = {}
-    if huge_folder is not None:
-        weights = WeightsSection(memory_folder=huge_folder)
-        site = replace(made[CMA], weights=weights)
-        found[HUGE_HOP] = crew.median(holders.measure_hops(site, repeats))
-    for way, hop, alone in ((CMA, HOP, BARE), (TCP, TCP_HOP, TCP_BARE)):
-        found[hop] = crew.median(holders.measure_hops(made[way], repeats))
-        found[alone] = crew.median(bare.bare(nbytes, made[way].weights, repeats))
-    return found
+def against_socket(
+    folder: Path,
+    ways: dict[str, WeightsSection],
+    tensors: dict[str, torch.Tensor],
+    receivers: int,
+    repeats: int,
+) -> tuple[dict[str, Sample], float]:
+    """The medians of `ways` and of the socket, and the trainer's median stall."""
+    nbytes = sum(tensor.nbytes for tensor in tensors.values())
+    samples: dict[str, list[Sample]] = {name: [] for name in ("socket", *ways)}
+    stalls = []
+    with crew.running(references.Socket(nbytes, receivers), receivers) as send:
+        for name, weights in ways.items():
+            with servers.running(folder, weights, tensors, receivers) as publish_one:
+                for _ in range(repeats):
+                    samples[name].append((published := publish_one()).spread)
+                    samples["socket"].append(send())
+                    stalls.append(published.stall_s)
+    return {name: crew.median(found) for name, found in samples.items()}, statistics.median(stalls)
 
 
 def measure(
@@ -148,48 +136,40 @@ def measure(
     memory_folder: str,
     huge_folder: str | None,
 ) -> tuple[Rows, dict[str, float], list[str]]:
-    """Medians, stalls in seconds (of the largest size), and what was left out."""
+    """The medians, the stalls in seconds at the largest size, and what was left out."""
     rows: Rows = {}
     stalls: dict[str, float] = {}
     left_out = []
-    for size in megabytes:
-        nbytes = size << 20
-        rows["memcpy", size, 1] = crew.median(references.memcpy(nbytes, repeats))
-        rows["sha256", size, 1] = crew.median(references.sha256(nbytes, repeats))
-        for n in receivers:
-            if not fits(nbytes, n):
-                left_out.append(f"{size} MB to {n} receivers: not enough memory")
-                continue
-            with tempfile.TemporaryDirectory(dir=".") as temp:  # a disk, where /tmp may be none
-                folder = Path(temp).resolve()
-                for name, make in other_ways(nbytes, n, folder).items():
-                    rows[name, size, n] = crew.median(crew.measure(make(), n, repeats))
-                    show(name, size, n, rows[name, size, n])
-                made = sites(folder, nbytes, memory_folder)
-                if n == receivers[0] and not fits(nbytes, 2):
-                    left_out.append(f"{size} MB from relay to relay: not enough memory")
-                elif n == receivers[0]:
-                    for name, sample in hops(made, nbytes, repeats, huge_folder).items():
-                        rows[name, size, 1] = sample
-                        show(name, size, 1, sample)
-                for name, site in made.items():
-                    samples, offerings = holders.measure(site, n, repeats)
-                    rows[name, size, n] = crew.median(samples)
-                    show(name, size, n, rows[name, size, n])
-                    if name == CMA and n == receivers[0]:
-                        stalls = {
-                            "megabytes": size,
-                            "holders_s": statistics.median(o.stall_s for o in offerings),
-                            "hash_beside_s": statistics.median(o.hash_s for o in offerings),
-                            "disk_s": disk_stall_s(site.tensors, folder, repeats),
-                        }
+    usual = WeightsSection(memory_folder=memory_folder)
+    ways = {HOP: usual, TCP_HOP: replace(usual, ucx_tls="tcp")}
+    if huge_folder is not None:
+        ways[HUGE_HOP] = replace(usual, memory_folder=huge_folder)
+    for size, n in itertools.product(megabytes, receivers):
+        if not fits(nbytes := size << 20, n):
+            left_out.append(f"{size} MB to {n} receivers: not enough memory")
+            continue
+        with tempfile.TemporaryDirectory(dir=".") as temp:  # /tmp may not be a disk
+            folder, tensors = Path(temp).resolve(), tensors_of(nbytes)
+            found, stall_s = against_socket(folder, ways, tensors, n, repeats)
+            for name, make in other_ways(nbytes, n, folder).items():
+                with crew.running(make(), n) as send:
+                    found[name] = crew.median([send() for _ in range(min(repeats, 3))])
+            if n == receivers[0]:
+                rows["memcpy", size, 1] = crew.median(references.memcpy(nbytes, repeats))
+                for name, way in ((BARE, HOP), (TCP_BARE, TCP_HOP)):
+                    rows[name, size, 1] = crew.median(bare.bare(nbytes, ways[way], repeats))
+                disk_s = disk_stall_s(tensors, folder, min(repeats, 3))
+                stalls = {"megabytes": size, "memory_s": stall_s, "disk_s": disk_s}
+        for name, sample in found.items():
+            rows[name, size, n] = sample
+            show(name, size, n, sample)
     return rows, stalls, left_out
 
 
 def show(name: str, size: int, n: int, sample: Sample) -> None:
     speed = size * 2**20 / sample.all_s / 1e9
     print(
-        f"{name:30} {size:5} MB to {n}: first {sample.first_s:7.3f} s, all {sample.all_s:7.3f} s "
+        f"{name:30} {size:5} MB to {n}: first {sample.first_s:7.4f} s, all {sample.all_s:7.4f} s "
         f"({speed:.2f} GB/s to each)",
         flush=True,
     )
@@ -214,18 +194,18 @@ def ratios(rows: Rows) -> dict[str, Any]:
 
 
 def aims_of(rows: Rows, stalls: dict[str, float]) -> dict[str, Aim]:
-    found = {"stall_to_disk": Aim(stalls["holders_s"] / stalls["disk_s"], 0.5)}
+    found = {"stall_to_disk": Aim(stalls["memory_s"] / stalls["disk_s"], 0.5)}
     for name, (way, of, aim) in RATIOS.items():
         by_size = {s: ratio(rows, s, way, of) for w, s, _ in rows if w == way}
         told = {s: value for s, value in by_size.items() if value is not None}
         if told:
             found[name] = Aim(told[max(told)], aim, at_most=False)
-        if told and of == "socket":  # never slower, at no size
+        if told and of == "socket":  # at any size
             found[f"{name}_at_worst_size"] = Aim(min(told.values()), aim, at_most=False)
-    both = {(n, s) for name, s, n in rows if name == CMA and (CMA, s, 1) in rows}
+    both = {(n, s) for name, s, n in rows if name == HOP and (HOP, s, 1) in rows}
     most, of = max(both, default=(1, 0))
     if most > 1:
-        growth = rows[CMA, of, most].all_s / rows[CMA, of, 1].all_s
+        growth = rows[HOP, of, most].all_s / rows[HOP, of, 1].all_s
         found[f"{most}_receivers_to_one"] = Aim(growth, 1 + math.log2(most))
     return found
 
@@ -236,8 +216,8 @@ def table(rows: Rows) -> dict[str, Any]:
             name,
             str(size),
             str(n),
-            f"{s.first_s:.3f}",
-            f"{s.all_s:.3f}",
+            f"{s.first_s:.4f}",
+            f"{s.all_s:.4f}",
             f"{size * 2**20 / s.all_s / 1e9:.2f}",
             f"{rows['memcpy', size, 1].all_s / s.all_s:.2f}",
         ]
@@ -249,9 +229,9 @@ def table(rows: Rows) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--megabytes", type=int, nargs="+", default=[64, 256, 512, 1024, 2048])
+    parser.add_argument("--megabytes", type=int, nargs="+", default=[1, 16, 64, 256, 1024])
     parser.add_argument("--receivers", type=int, nargs="+", default=[1, 2, 4, 8])
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--repeats", type=int, default=7)
     parser.add_argument("--memory-folder", default=WeightsSection().memory_folder)
     parser.add_argument("--huge-folder")
     parser.add_argument("--quick", action="store_true")
@@ -260,7 +240,7 @@ def main() -> int:
     args = parser.parse_args()
     sizes, receivers, repeats = args.megabytes, args.receivers, args.repeats
     if args.quick:
-        sizes, receivers, repeats = sizes[:1], receivers[:2], min(repeats, 2)
+        sizes, receivers, repeats = [64], receivers[:2], min(repeats, 5)
     rows, stalls, left_out = measure(
         sorted(sizes), sorted(receivers), repeats, args.memory_folder, args.huge_folder
     )

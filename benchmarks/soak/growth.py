@@ -13,7 +13,7 @@ from benchmarks.soak import usage
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Watch
 from torchtitan_rl_ft.config.weights import WeightsSection
-from torchtitan_rl_ft.weights.holder.settings import user_memory
+from torchtitan_rl_ft.weights.server.leftovers import user_memory
 
 KEYS = (
     *("--rl.groups_per_step", "2"),

@@ -1,9 +1,9 @@
-"""What the library alone does: one agent writes into another's memory, which checks nothing.
+"""NIXL alone: one agent writes into another's memory, and nothing is verified.
 
     python -m benchmarks.weight_paths.bare NBYTES TLS FOLDER REPEATS
 
-prints the seconds of each repeat, as JSON. In processes of its own: what UCX may use is said before
-the library is loaded. Files in FOLDER are a holder's; pieces are as large as a job's.
+prints the seconds of each repeat, as JSON. It needs its own processes because UCX reads its
+settings when it is loaded. The files are in FOLDER.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from pathlib import Path
 
 from benchmarks.weight_paths.crew import LIMIT_S, Sample
 from torchtitan_rl_ft.config.weights import WeightsSection
-from torchtitan_rl_ft.weights.holder.agent import Agent, load
-from torchtitan_rl_ft.weights.holder.mapping import Mapping
+from torchtitan_rl_ft.weights.server.agent import Agent, load
+from torchtitan_rl_ft.weights.server.memory import MappedFile
 
 POLL_S = 0.0001
 
@@ -35,11 +35,9 @@ def bare(nbytes: int, weights: WeightsSection, repeats: int) -> list[Sample]:
     return [Sample(seconds, seconds) for seconds in took[1:]]
 
 
-def _memory(folder: Path, name: str, nbytes: int) -> Mapping:
-    fd = os.open(folder / name, os.O_RDWR | os.O_CREAT, 0o600)
-    os.posix_fallocate(fd, 0, nbytes)
-    os.close(fd)
-    return Mapping(folder / name, nbytes)
+def _memory(folder: Path, name: str, nbytes: int) -> MappedFile:
+    (folder / name).write_bytes(bytes(nbytes))
+    return MappedFile(folder / name)
 
 
 def _receive(pipe: Connection, folder: Path, nbytes: int, weights: WeightsSection) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import multiprocessing
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any, Protocol
@@ -31,7 +32,7 @@ class Way(Protocol):
     """How bytes get from the sender, in this process, to receivers, each a fork of it."""
 
     def receiver(self, index: int) -> Callable[[], None]:
-        """In the receiver, once: make ready. What is returned gets all bytes, once a call."""
+        """Set up a receiver. Each call of the result receives all bytes once."""
         ...
 
     def ready(self) -> None:
@@ -45,8 +46,9 @@ class Way(Protocol):
     def close(self) -> None: ...
 
 
-def measure(way: Way, receivers: int, repeats: int) -> list[Sample]:
-    """The first one, which finds new memory, is left out."""
+@contextmanager
+def running(way: Way, receivers: int) -> Iterator[Callable[[], Sample]]:
+    """Yields a function that sends once more. The first send, which allocates, is already done."""
     context = multiprocessing.get_context("fork")
     pipes, processes = [], []
     for index in range(receivers):
@@ -59,15 +61,17 @@ def measure(way: Way, receivers: int, repeats: int) -> list[Sample]:
         way.ready()
         for pipe in pipes:
             _answer(pipe)
-        samples = []
-        for _ in range(repeats + 1):
+
+        def once() -> Sample:
             began = time.monotonic()
             for pipe in pipes:
                 pipe.send("go")
             way.send()
             done = [_answer(pipe) for pipe in pipes]
-            samples.append(Sample(min(done) - began, max(done) - began))
-        return samples[1:]
+            return Sample(min(done) - began, max(done) - began)
+
+        once()
+        yield once
     finally:
         for process in processes:
             process.kill()

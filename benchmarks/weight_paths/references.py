@@ -1,8 +1,7 @@
-"""What weights over holders are compared with: bytes are moved and nothing is checked."""
+"""The baselines for the weight servers. They move the bytes without verifying them."""
 
 from __future__ import annotations
 
-import hashlib
 import mmap
 import os
 import socket
@@ -31,18 +30,6 @@ def memcpy(nbytes: int, repeats: int) -> list[Sample]:
     for _ in range(repeats):
         began = time.monotonic()
         np.copyto(target, source)
-        took = time.monotonic() - began
-        samples.append(Sample(took, took))
-    return samples
-
-
-def sha256(nbytes: int, repeats: int) -> list[Sample]:
-    """One thread. The first relay makes it of every tensor, for the manifest."""
-    data = np.ones(nbytes, np.uint8)
-    samples = []
-    for _ in range(repeats):
-        began = time.monotonic()
-        hashlib.sha256(data).digest()
         took = time.monotonic() - began
         samples.append(Sample(took, took))
     return samples

@@ -5,7 +5,7 @@ import pytest
 from benchmarks import weight_sync
 from benchmarks.weight_paths import plot
 from benchmarks.weight_paths.crew import Sample, median
-from benchmarks.weight_sync import BARE, CMA, HOP, TCP, TCP_BARE, TCP_HOP, aims_of, ratios, table
+from benchmarks.weight_sync import BARE, HOP, TCP_BARE, TCP_HOP, aims_of, ratios, table
 
 
 def sample(all_s):
@@ -15,22 +15,17 @@ def sample(all_s):
 ROWS = {
     ("memcpy", 64, 1): sample(0.01),
     ("socket", 64, 1): sample(0.04),
-    (CMA, 64, 1): sample(0.02),
-    (TCP, 64, 1): sample(0.08),
+    (HOP, 64, 1): sample(0.02),
     ("socket", 64, 8): sample(0.5),
-    (CMA, 64, 8): sample(0.06),
-    (TCP, 64, 8): sample(0.3),
+    (HOP, 64, 8): sample(0.06),
     ("memcpy", 2048, 1): sample(0.3),
     ("socket", 2048, 1): sample(1.0),
-    ("sha256", 2048, 1): sample(1.5),
-    (CMA, 2048, 1): sample(1.0),
-    (TCP, 2048, 1): sample(1.2),
     (HOP, 2048, 1): sample(0.5),
     (TCP_HOP, 2048, 1): sample(0.8),
     (BARE, 2048, 1): sample(0.4),
     (TCP_BARE, 2048, 1): sample(0.6),
 }
-STALLS = {"holders_s": 0.1, "disk_s": 1.0}
+STALLS = {"memory_s": 0.1, "disk_s": 1.0}
 
 
 def test_aims_are_ratios_of_one_run():
@@ -44,7 +39,6 @@ def test_aims_are_ratios_of_one_run():
         "tcp_hop_to_socket_at_worst_size": 1.25,
         "hop_to_bare_library": 0.8,
         "tcp_hop_to_bare_library": 0.75,
-        "first_hop_to_sha256": 1.5,
         "8_receivers_to_one": 3.0,  # of the largest size that went to so many
     }
     assert all(a.met for a in aims.values())
@@ -62,10 +56,11 @@ def test_a_hop_is_slower_than_a_socket_at_no_size():
 def test_what_was_not_measured_is_left_empty_and_is_no_aim():
     told = ratios(ROWS)
     assert told["rows"] == [
-        ["2048", "0.60", "", "0.80", "2.00", "1.25", "0.75", "1.50"],
+        ["64", "0.50", "", "", "2.00", "", ""],
+        ["2048", "0.60", "", "0.80", "2.00", "1.25", "0.75"],
     ]
-    assert len(told["head"]) == 8
-    some = {key: x for key, x in ROWS.items() if key[1] == 64 and key[2] == 1}
+    assert len(told["head"]) == 7
+    some = {key: x for key, x in ROWS.items() if key[0] != HOP and key[1] == 64}
     assert set(aims_of(some, STALLS)) == {"stall_to_disk"}
 
 

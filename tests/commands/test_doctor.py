@@ -1,4 +1,4 @@
-"""`torchtitan doctor` on machines of all kinds; the trial push is told, not made."""
+"""`torchtitan doctor` on machines of all kinds; the trial transfer is faked."""
 
 from __future__ import annotations
 
@@ -66,11 +66,14 @@ def test_nixl_that_does_not_work_is_a_fault_only_where_it_is_asked_for(
     tried: list[Probe], capsys: pytest.CaptureFixture[str]
 ) -> None:
     tried.append(FAILS)
-    assert cli.main(["doctor"]) == ExitCode.DONE
+    assert cli.main(["doctor", "--rollout.weight_transport", "nixl"]) == ExitCode.DONE
+    assert "is nixl: through shared memory" in capsys.readouterr().out
+    nodes = ["doctor", "--weights.holders", "2"]
+    assert cli.main(nodes) == ExitCode.DONE
     out = capsys.readouterr().out
     assert "rollout.weight_transport = 'auto' (default) is disk: see nixl" in out
     assert "not usable: no device is found" in out
-    assert cli.main(["doctor", "--rollout.weight_transport", "nixl"]) == ExitCode.FAILED
+    assert cli.main([*nodes, "--rollout.weight_transport", "nixl"]) == ExitCode.FAILED
     assert "FAULT  transport" in capsys.readouterr().out
 
 
@@ -112,22 +115,22 @@ def test_networks_and_ports() -> None:
     absent = doctor.network(WeightsSection(ucx_devices="lo,nope0"))
     assert absent.ok is False
     assert "there is no nope0" in absent.text
-    assert doctor.ports(WeightsSection(ucx_port_range=""), 1).ok is None
+    assert doctor.ports(WeightsSection(ucx_port_range="")).ok is None
     with socket.socket() as s:
         s.bind(("127.0.0.1", 0))
         s.listen()
         port = s.getsockname()[1]
-        taken = doctor.ports(WeightsSection(ucx_port_range=f"{port}-{port}"), 1)
+        taken = doctor.ports(WeightsSection(ucx_port_range=f"{port}-{port}"))
     assert taken.ok is False
-    assert "has 0 free ports, 6 are needed" in taken.text
+    assert "has 0 free ports, 5 are needed" in taken.text
 
 
-def test_the_address_of_holders(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_address_of_the_weight_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     assert doctor.address(WeightsSection()).ok
     assert doctor.address(WeightsSection(host="localhost")).ok
     elsewhere = doctor.address(WeightsSection(host="192.0.2.1"))  # of nobody (RFC 5737)
     assert elsewhere.ok is False
-    assert "weights.host = '192.0.2.1' is no address of this machine" in elsewhere.text
+    assert "weights.host = '192.0.2.1' is not an address of this machine" in elsewhere.text
     assert doctor.address(WeightsSection(host="no.such.invalid")).ok is False
     monkeypatch.setattr(doctor, "address_problem", lambda host: None)
     assert doctor.address(WeightsSection(host="192.0.2.1")).ok is None
@@ -172,7 +175,9 @@ def test_whether_memory_has_huge_pages(
 
 def test_only_a_tmpfs_is_asked_for_its_pages(tmp_path: Path) -> None:
     for folder in (tmp_path / "no", Path("/proc")):
-        assert doctor.pages(WeightsSection(memory_folder=str(folder))).text.endswith("is no tmpfs")
+        assert doctor.pages(WeightsSection(memory_folder=str(folder))).text.endswith(
+            "is not a tmpfs"
+        )
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import numpy as np
 from safetensors.numpy import load_file, save_file
 
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest, tensor_entry, write_manifest
 
 ASSETS = ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json")
@@ -48,4 +49,4 @@ def write_policy(
         n: tensor_entry("F32", a.shape, np.ascontiguousarray(a).tobytes(), "model.safetensors")
         for n, a in tensors.items()
     }
-    return path, write_manifest(path, Manifest.build(step=step, token=token, tensors=entries))
+    return path, write_manifest(path, Manifest(Version(step, token), entries))

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,24 +26,19 @@ from torchtitan_rl_ft.engines.launch import (
 )
 from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.gateway.gateway import GatewayProgram, smg_program
-from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
-from torchtitan_rl_ft.serving.policy.relays import RelaySetup
+from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
-from torchtitan_rl_ft.weights.holder.launch import Start
-from torchtitan_rl_ft.weights.holder.settings import HolderSettings
+from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout
-from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 FAKE = Path(__file__).with_name("fake_sglang.py")
-FAKE_HOLDER = Path(__file__).with_name("fake_holder.py")
 TOKEN = "secret"
 
 
@@ -108,6 +103,29 @@ class FakeLauncher:
         return [*command, *stream_arguments(self.rollout)]
 
 
+async def publish_folder(
+    service: ServingService,
+    step: int,
+    token: str,
+    path: Path,
+    digest: str,
+    wait: Any,
+    deadline_s: float,
+    permit: Callable[[], None] = lambda: None,
+) -> tuple[int, list[int]]:
+    """The version's number and the slots that serve it."""
+    request = PublishRequest(
+        step=step,
+        token=token,
+        path=str(path),
+        manifest_digest=digest,
+        wait=wait,
+        deadline_s=deadline_s,
+    )
+    published = await service.releases.publish(request, permit)
+    return published.version, published.installed
+
+
 @dataclass
 class Pool:
     service: ServingService
@@ -134,9 +152,12 @@ class Pool:
         self, step: int, wait: str, deadline_s: float, policy: dict[str, Any]
     ) -> tuple[int, list[int]]:
         path, digest = write_policy(self.folder.weights, self.model, step, **policy)
-        return await self.service.publish(
+        return await self.announce(
             step, policy.get("token") or token_of(step), path, digest, wait, deadline_s
         )
+
+    async def announce(self, *arguments: Any) -> tuple[int, list[int]]:
+        return await publish_folder(self.service, *arguments)
 
     async def generate(self, name: str = "r", **fields: Any) -> list[Any]:
         request = {
@@ -203,12 +224,11 @@ async def open_pool(
     seeded: bool = True,
     gateway_program: GatewayProgram = smg_program,
     weights: dict[str, Any] | None = None,
-    start_holder: Start | None = None,
     parking: ParkingTimes | None = None,
     **rollout: Any,
 ) -> AsyncIterator[Pool]:
-    """A service over `engines` fake engines, open. `weights`: [weights], with relays that are fakes
-    unless `start_holder` starts others; its routes are served then."""
+    """A service over `engines` fake engines, open. With `weights`, the keys of [weights], it has
+    real weight servers and its routes are served."""
     folder = RunFolder(run)
     settings = RolloutSection(
         **{
@@ -223,7 +243,11 @@ async def open_pool(
     )
     events = EventList()
     launcher = FakeLauncher(settings, model, folder, faults or {}, is_seeded=seeded)
-    relays = None if weights is None else relay_setup(run, weights, start_holder)
+    servers = None
+    if weights is not None:
+        section = WeightsSection(**{"memory_folder": str(run / "memory"), **weights})
+        Path(section.memory_folder).mkdir(exist_ok=True)
+        servers = ServerSetup(section, "session", TOKEN, model, ProcessId.current)
     async with aiohttp.ClientSession() as http:
         service = ServingService(
             settings,
@@ -231,39 +255,22 @@ async def open_pool(
             events,
             launcher,
             http,
-            DiskTransport(),
-            relays=relays,
+            servers=servers,
             gateway_program=gateway_program,
             parking=parking,
         )
         pool = Pool(service, events, folder, model, http, launcher)
         await service.open()
         try:
-            if service.relays is None:
+            if servers is None:
                 yield pool
                 return
-            routes = [*Routes(service, lambda: None).table()]
-            routes += HolderRoutes(service.relays.book).table()
+            routes = Routes(service, lambda: None).table()
             pool.url, runner = await server.start(server.make_app(TOKEN, routes), grace_s=0.1)
             try:
-                service.open_relays(pool.url)
                 yield pool
             finally:
                 await service.close()
                 await runner.cleanup()
         finally:
             await service.close()
-
-
-def relay_setup(run: Path, weights: dict[str, Any], start: Start | None) -> RelaySetup:
-    section = WeightsSection(**{"memory_folder": str(run / "memory"), **weights})
-    Path(section.memory_folder).mkdir(exist_ok=True)
-    start = start or start_fake_holder
-    return RelaySetup(section, "session", TOKEN, ProcessId.current, start)
-
-
-def start_fake_holder(
-    settings: HolderSettings, *, token: str, log: Path, env: Mapping[str, str]
-) -> process.Child:
-    argv = [sys.executable, str(FAKE_HOLDER), settings.to_json()]
-    return process.spawn(argv, log=log, env={**env, TOKEN_ENV: token})

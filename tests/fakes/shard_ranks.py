@@ -2,8 +2,8 @@
 
     python tests/fakes/shard_ranks.py FOLDER
 
-FOLDER/<layout>-<step>.<rank> is what a rank has written, FOLDER/<layout>.whole what it should come
-to; FOLDER/told.<rank> is JSON: by layout the ranges, and what a NaN on the last rank came to.
+FOLDER/<layout>/ has the uploads, the body of the publish, and in `whole` the tensors' bytes.
+FOLDER/told.<rank> is JSON: by layout, the version and the error for a NaN on the last rank.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from torch.distributed.tensor.parallel import (
     parallelize_module,
 )
 
+from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.publishing.offers import Offers
-from torchtitan_rl_ft.trainer.publishing.publisher import Announcer, DiskPublisher, HolderPublisher
+from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.shards import local_tensor
 
@@ -62,30 +62,6 @@ def layouts() -> dict[str, nn.Module]:
     return found
 
 
-class Memory:
-    """A source as this process sees it; files instead of a process."""
-
-    starts, runs = 1, True
-
-    def __init__(self, folder: Path, rank: int) -> None:
-        self._folder, self._rank = folder, rank
-        self.layout, self.nbytes = "", 0
-        self.ranges: dict[str, list] = {}
-
-    def reserve(self, key: object, header: bytes) -> Path:
-        step = key.step  # type: ignore[attr-defined]
-        path = self._folder / f"{self.layout}-{step}.{self._rank}"
-        path.touch()
-        os.truncate(path, self.nbytes)
-        return path
-
-    def post(self, path: str, body: dict, deadline_s: float) -> None:
-        self.ranges[self.layout] = body["ranges"]
-
-    def close(self) -> None:
-        pass
-
-
 class Live:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -95,49 +71,55 @@ class Live:
 
 
 class Serving:
-    def post(self, path: str, body: dict, deadline_s: float) -> dict:
-        return {"version": body.get("nbytes", 0)}
+    """Gives the ranks uploads on two nodes, and keeps each publish in a file."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def post(self, route: str, body: dict, deadline_s: float) -> object:
+        if route == "/v1/publish":
+            (self._folder / f"publish-{body['step']}.json").write_text(json.dumps(body))
+            return {"version": 7, "installed": []}
+        uploads = []
+        for node in body["nodes"]:
+            file = self._folder / f"node-{node % 2}" / f"image-{body['step']}"
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.touch()
+            os.truncate(file, body["nbytes"])
+            uploads.append({"server": file.parent.name, "id": file.name, "file": str(file)})
+        return uploads
 
 
 def rank_main(folder: Path, rank: int) -> None:
     torch.manual_seed(0)
     store = dist.FileStore(str(folder / "store"), RANKS)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS)
-    link, memory = GroupLink(), Memory(folder, rank)
-    told: dict[str, object] = {"ranges": memory.ranges}
+    told: dict[str, object] = {}
     for name, model in layouts().items():
-        live = Live(model)
-        offers = Offers(memory, link, folder, buffer_bytes=1 << 20)  # type: ignore[arg-type]
-        made = HolderPublisher(
-            live,  # type: ignore[arg-type]
-            Announcer(Serving(), link),  # type: ignore[arg-type]
-            link,
-            offers,
-            wait_relays="all",
-        )
-        memory.layout, memory.nbytes = name, offers.image(live.tensors()).nbytes
-        told[f"version {name}"] = made.publish(1, "ab" * 16)
-        image = offers.image(live.tensors())
+        live, run = Live(model), RunFolder(folder / name)
+        publishers = {
+            transport: PolicyPublisher(
+                PublishSettings(transport, folder, 1 << 20, 0, True),
+                live,  # type: ignore[arg-type]
+                Serving(run.path),  # type: ignore[arg-type]
+                GroupLink(),
+                run,
+            )
+            for transport in ("nixl", "disk")
+        }
+        told[f"version {name}"] = publishers["nixl"].publish(1, "ab" * 16)
         wholes = {n: getattr(t, "full_tensor", lambda t=t: t)() for n, t in live.tensors().items()}
         if rank == 0:
-            body = [wholes[n].detach().contiguous().numpy().tobytes() for n in image.tensors]
-            (folder / f"{name}.whole").write_bytes(image.header + b"".join(body))
+            body = [wholes[n].detach().contiguous().numpy().tobytes() for n in sorted(wholes)]
+            (run.path / "whole").write_bytes(b"".join(body))
         if rank == RANKS - 1:
             shard = local_tensor(live.tensors()["model.up.weight"])
             shard.reshape(-1)[-1:] = math.nan
-        disk = DiskPublisher(
-            live,  # type: ignore[arg-type]
-            Announcer(Serving(), link),  # type: ignore[arg-type]
-            link,
-            assets=folder,
-            folder=folder / "weights",
-            buffer_bytes=1 << 20,
-        )
-        for over, publisher in (("holders", made), ("disk", disk)):
+        for transport, publisher in publishers.items():
             try:
                 publisher.publish(2, "cd" * 16)
             except NonFiniteWeights as e:
-                told[f"NaN {name} {over}"] = str(e)
+                told[f"NaN {name} {transport}"] = str(e)
     (folder / f"told.{rank}").write_text(json.dumps(told))
     dist.destroy_process_group()
 

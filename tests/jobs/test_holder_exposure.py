@@ -1,42 +1,35 @@
-"""What of a holder strangers could reach: real processes, real NIXL, everything at its default."""
+"""What strangers could reach of a weight server with the default settings."""
 
 from __future__ import annotations
 
-import asyncio
-import time
-from urllib.parse import urlsplit
-
 import psutil
 import pytest
-from holder_site import Holder, Policy, holder_site
+from images import Policy
+from server_site import Server, server_site
 
 from torchtitan_rl_ft.config.weights import WeightsSection
-
-pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 
 pytestmark = pytest.mark.timeout(180)
 
 
-def listening(holder: Holder) -> set[tuple[str, int]]:
-    found = psutil.Process(holder.child.pid).net_connections("inet")
+def listening(server: Server) -> set[tuple[str, int]]:
+    found = psutil.Process(server.child.pid).net_connections("inet")
     return {tuple(c.laddr) for c in found if c.status == psutil.CONN_LISTEN}
 
 
-async def test_holders_listen_on_loopback_alone_and_ucx_on_the_ports_that_are_pinned(tmp_path):
-    policy, ports = Policy.make(9), WeightsSection().ucx_ports
-    assert ports
-    async with holder_site(tmp_path) as site:
-        source = await site.start("trainer-0.0", "source")
-        relay = await site.start("relay-0", "relay")
-        await site.offer(source, policy)
-        site.want(policy)
-        await site.fetch(relay, policy)
-        for holder in (source, relay):
-            http = (urlsplit(holder.client.url).hostname, urlsplit(holder.client.url).port)
-            end_s = time.monotonic() + 60.0
-            while len(found := listening(holder)) < 2:  # its agents come and go
-                assert time.monotonic() < end_s, found
-                await asyncio.sleep(0.05)
-            assert http in found
-            assert {host for host, _ in found} == {"127.0.0.1"}
-            assert all(port in ports for _, port in found - {http}), found
+async def test_a_single_server_has_one_loopback_port(tmp_path):
+    async with server_site(tmp_path, holders=1) as site:
+        [server] = await site.nodes(1)
+        assert listening(server) == {("127.0.0.1", server.settings.port)}
+
+
+async def test_ucx_listens_on_loopback_and_on_the_pinned_ports(tmp_path):
+    pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
+    policy, ports = Policy.random(9), WeightsSection().ucx_ports
+    async with server_site(tmp_path) as site:
+        sender, receiver = await site.nodes(2)
+        await sender.upload(policy)
+        await receiver.receive(policy, sender)
+        for server in (sender, receiver):
+            ucx = listening(server) - {("127.0.0.1", server.settings.port)}
+            assert ucx and all(host == "127.0.0.1" and port in ports for host, port in ucx), ucx

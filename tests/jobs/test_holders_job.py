@@ -1,8 +1,5 @@
-"""Weights over holders in a whole job: real engines, real trainers, and whatever dies or freezes
-while a policy is on its way. All is done to one job, since most of a job's time is its start.
-
-What is to happen in the middle of a transfer is done by stopping a process first and looking then
-whether it was in the middle of one: nothing here is a matter of luck or of time.
+"""Three weight servers in a whole job with real engines and trainers, and whatever dies or freezes
+while a version is on its way. All tests share one job, because most of a job's time is its start.
 """
 
 from __future__ import annotations
@@ -19,17 +16,10 @@ from job_run import Job
 from phase_strike import EventTail
 
 from torchtitan_rl_ft.chaos import faults
-from torchtitan_rl_ft.chaos.targets import source
-from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.trainer.publishing.source import sources_run_id
-from torchtitan_rl_ft.weights.holder.files import noted_pieces
-from torchtitan_rl_ft.weights.holder.settings import run_memory
-from torchtitan_rl_ft.weights.holder.versions import read_image
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
+from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 pytestmark = pytest.mark.timeout(400)
@@ -39,10 +29,6 @@ START_LIMIT_S = 240.0
 RELAYS = ("relay-0", "relay-1", "relay-2")
 TRAINERS = ("trainer-0", "trainer-1")
 ENGINES = ("engine-0", "engine-1")
-SOURCES = tuple(f"{name}.0" for name in TRAINERS)
-TENSOR = "model.layers.1.mlp.up_proj.weight"
-MEMORY = WeightsSection().memory_folder
-STALL_S = WeightsSection().stall_timeout_s
 KEYS = (
     *("--training.steps", "100000", "--checkpoint.interval", "5"),
     *("--recovery.role_max_restarts", "10", "--weights.holders", str(len(RELAYS))),
@@ -51,7 +37,7 @@ KEYS = (
 
 
 class HeldJob(Job):
-    """A job, and what serving tells of its holders."""
+    """A job, and what serving reports about its weight servers."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -70,35 +56,9 @@ class HeldJob(Job):
         answer.raise_for_status()
         return answer.json()
 
-    def leases(self) -> dict[str, str]:
-        """Who is given weights now, and by whom."""
-        holders = self.ask("/v1/holders")["holders"]
-        return {h["gives_to"]: h["name"] for h in holders if h["gives_to"] is not None}
-
-    def newest_wanted(self) -> int:
-        return self.ask("/v1/holders")["wanted"][-1]["step"]
-
-    def held_by(self, name: str) -> set[int]:
-        found = self.ask("/v1/holders")["holders"]
-        return {v["step"] for h in found if h["name"] == name for v in h["held"]}
-
-    def find_source(self, name: str) -> ProcessId | None:
-        """The living source of a rank, `trainer-1.0`."""
-        return source(process.descendants(self.process_of(name.partition(".")[0])), name)
-
-    def source(self, name: str) -> ProcessId:
-        self.wait_for(lambda: self.find_source(name), f"a source of {name}")
-        found = self.find_source(name)
-        assert found is not None
-        return found
-
-    def source_folder(self, name: str, step: int) -> Path | None:
-        """Where a source keeps a version, once it has hashed all of it."""
-        memory = run_memory(MEMORY, sources_run_id(self.folder)) / name
-        for folder in memory.glob(f"step-{step}-*"):
-            if noted_pieces(folder):
-                return folder
-        return None
+    def open_uploads(self) -> set[Path]:
+        assert self.session is not None and (memory := self.session.memory()) is not None
+        return {f for f in memory.glob("*/step-*") if not (f / MANIFEST_FILE).exists()}
 
     def whole(self) -> None:
         """Wait until both groups train, both engines serve and all relays hold a version."""
@@ -181,176 +141,37 @@ def frozen(*victims: ProcessId) -> Iterator[None]:
         faults.resume(stopped)
 
 
-def stopped_giver(job: HeldJob, sources: dict[str, ProcessId]) -> str:
-    """A source that was stopped while it gave a relay its part: its name."""
-    end = time.monotonic() + LIMIT_S
-    while time.monotonic() < end:
-        given = {g: r for r, g in job.leases().items() if g in SOURCES}
-        if not given:
-            time.sleep(0.002)
-            continue
-        giver = next(iter(given))
-        stopped = faults.stop(sources[giver], whole_tree=False)
-        time.sleep(0.3)  # what was over already has been told by now
-        if job.leases().get(given[giver]) == giver:
-            return giver
-        faults.resume(stopped)
-    raise AssertionError(f"no source was caught in a push in {LIMIT_S} s\n{job.story()}")
-
-
-@contextlib.contextmanager
-def relays_stopped(job: HeldJob) -> Iterator[int]:
-    """All relays are stopped, and the sources of both groups hold a version that no relay has:
-    its step."""
-    for _ in range(10):
-        relays = [job.process_of(name) for name in RELAYS]
-        wait_phase(job, "forward_backward")  # they have what there is by then
-        with frozen(*relays):
-            before, end = job.newest_wanted(), time.monotonic() + 8.0
-            while time.monotonic() < end:  # before serving takes them for dead
-                step = job.newest_wanted()
-                if step > before and all(step in job.held_by(name) for name in SOURCES):
-                    yield step
-                    return
-                time.sleep(0.02)
-        job.go_on(1)
-    raise AssertionError(f"the groups never offered the same version\n{job.story()}")
-
-
-def wait_phase(job: HeldJob, phase: str) -> int:
-    """Until a trainer enters it; returns the step that it is at."""
-    end = time.monotonic() + LIMIT_S
-    with EventTail(job.folder.events) as tail:
-        while not (seen := [e for e in tail.read() if e.get("phase") == phase]):
-            assert time.monotonic() < end, job.story()
-            time.sleep(0.0005)
-    return seen[-1]["step"]
-
-
-def test_a_relay_killed_in_a_fetch_costs_the_others_nothing(job: HeldJob) -> None:
-    before = job.lives()
-    with relays_in_a_fetch(job) as (victim, step):
-        killed_s = time.monotonic()
-        faults.kill(before[victim], whole_tree=False)
-    others = tuple(name for name in RELAYS if name != victim)
-    late_s = max(e.mono_s for e in job.wait_fetched(step, others).values()) - killed_s
-    print(
-        f"{victim} was killed in the fetch of step {step}: the others held it after {late_s:.2f} s"
-    )
-    assert 0 < late_s < STALL_S - 1.0, "nobody waited for a timeout"
-    job.wait_for(lambda: job.process_of(victim) != before[victim], f"another {victim}")
-    again_s = job.events(Kind.SPAWN, subject=victim)[-1].mono_s
-    job.wait_for(lambda: job.since(again_s, Kind.FETCH, subject=victim), "the new one to hold one")
-    job.go_on()
-    assert job.changed(before) == {victim}
-    job.check()
-
-
-@contextlib.contextmanager
-def relays_in_a_fetch(job: HeldJob) -> Iterator[tuple[str, int]]:
-    """All relays are stopped, none has the newest version, and the one that is named is given it
-    by a source now. The version's step."""
-    relays = [job.process_of(name) for name in RELAYS]
-    end = time.monotonic() + LIMIT_S
-    while time.monotonic() < end:
-        given = {r: g for r, g in job.leases().items() if g in SOURCES}
-        if not given:
-            time.sleep(0.002)
-            continue
-        with frozen(*relays):
-            time.sleep(0.3)  # what was over already has been told by now
-            found, now = job.ask("/v1/holders"), job.leases()
-            still = [r for r, g in given.items() if now.get(r) == g]
-            if still and not found["wanted"][-1]["relays"]:
-                yield still[0], found["wanted"][-1]["step"]
-                return
-    raise AssertionError(f"no relay was caught in a fetch in {LIMIT_S} s\n{job.story()}")
-
-
-def test_a_flipped_byte_names_its_tensor_and_the_engines_keep_what_they_have(job: HeldJob) -> None:
-    before, began_s = job.lives(), time.monotonic()
-    with relays_stopped(job) as step:
-        version = job.ask("/v1/status")["version"]
-        for name in ENGINES:
-            job.wait_for(lambda n=name: installed(job, n) == version, f"{name} at {version}")
-        for name in SOURCES:
-            flip(job, name, step)
-    for name in SOURCES:
-        job.wait_for(lambda n=name: job.since(began_s, Kind.WARN, subject=n), f"refusal of {name}")
-        cause = job.since(began_s, Kind.WARN, subject=name)[0].cause
-        assert "differ from their digest; they are of tensor" in cause and TENSOR in cause
-    assert job.ask("/v1/status")["version"] == version
-    for engine in job.ask("/v1/status")["engines"]:
-        assert (engine["state"], engine["version"]) == ("serving", version)
-    assert job.generate_status() == 200
-    assert not [e for e in job.events(Kind.FETCH) if e.step == step]
-    for name in SOURCES:
-        flip(job, name, step)  # back
-    job.wait_fetched(step)
-    job.go_on()
-    assert job.changed(before) == set()
-    job.check()
-
-
 def installed(job: HeldJob, engine: str) -> int:
     return job.events(Kind.INSTALL, subject=engine)[-1].version
 
 
-def flip(job: HeldJob, name: str, step: int) -> None:
-    """A bit of what a source holds, after it was hashed."""
-    folder = job.source_folder(name, step)
-    assert folder is not None
-    path = folder / WEIGHTS_FILE
-    with open(path, "r+b") as f:
-        f.seek(read_image(path).tensors[TENSOR].start + 17)
-        byte = f.read(1)[0]
-        f.seek(-1, 1)
-        f.write(bytes([byte ^ 1]))
+def test_a_version_is_written_by_one_group_and_sent_to_each_other_node_once(job: HeldJob) -> None:
+    step = job.step() + 1
+    origins = [name for e in job.wait_fetched(step).values() for name in e.data["bytes_from"]]
+    assert len(origins) == len(RELAYS) and sum(name in TRAINERS for name in origins) == 1
 
 
-def test_when_the_source_of_one_group_is_dead_the_other_groups_is_used(job: HeldJob) -> None:
+def test_a_frozen_server_does_not_stop_training_and_catches_up(job: HeldJob) -> None:
+    """No group writes to relay-2, and no engine loads from it."""
     before = job.lives()
-    dead = job.source("trainer-0.0")
-    with relays_stopped(job) as step:
-        dead = job.source("trainer-0.0")
-        faults.kill(dead, whole_tree=False)
-    fetched = job.wait_fetched(step)
-    for event in fetched.values():
-        assert set(event.data["bytes_from"]) <= {"trainer-1.0", *RELAYS}, event
-    assert any("trainer-1.0" in e.data["bytes_from"] for e in fetched.values())
-    job.go_on()
-    assert job.source("trainer-0.0") != dead
-    assert job.changed(before) == set()
+    with frozen(before["relay-2"]):
+        job.go_on(2)
+    job.wait_fetched(job.step() + 2)
+    assert job.changed(before) <= {"relay-2"}
     job.check()
 
 
-def test_a_source_frozen_in_a_push_is_left_and_its_rank_gets_another(job: HeldJob) -> None:
-    before = job.lives()
-    sources = {name: job.source(name) for name in SOURCES}
-
-    victim = stopped_giver(job, sources)
-    step, frozen_s = job.newest_wanted(), time.monotonic()
-    fetched = job.wait_fetched(step)
-    late_s = max(e.mono_s for e in fetched.values()) - frozen_s
-    print(f"{victim} froze in a push: all relays held the version {late_s:.2f} s later")
-    assert late_s < 2 * STALL_S + 2.0
-    job.go_on(3)
-    job.wait_for(lambda: job.source(victim) != sources[victim], f"another source of {victim}")
-    assert not sources[victim].alive()
-    assert job.changed(before) == set()
-    job.check()
-
-
-def test_the_command_hits_holders(job: HeldJob) -> None:
-    before, old = job.lives(), job.source("trainer-1.0")
-    done = job.command("chaos", str(job.folder.path), "kill source of trainer-1", "kill relay-2")
+def test_killed_servers_are_restarted_and_nothing_else_is(job: HeldJob) -> None:
+    before, began_s = job.lives(), time.monotonic()
+    plan = ("kill source of trainer-1", "kill relay-0", "kill relay-2")
+    done = job.command("chaos", str(job.folder.path), *plan)
     assert done.returncode == 0, done.stderr
-    assert f"source of trainer-1 (pid {old.pid})" in done.stdout
-    job.wait_for(lambda: job.process_of("relay-2") != before["relay-2"], "another relay")
+    assert f"source of trainer-1 (pid {before['relay-1'].pid})" in done.stdout
+    job.wait_for(lambda: job.changed(before) >= set(RELAYS), "new weight servers")
     job.whole()
     job.go_on()
-    assert job.source("trainer-1.0") != old
-    assert job.changed(before) == {"relay-2"}
+    assert job.changed(before) == set(RELAYS)
+    assert not job.since(began_s, Kind.FAULT)
     job.check()
 
 
@@ -436,66 +257,47 @@ def test_a_killed_serving_goes_on_with_what_its_relays_had_in_memory(job: HeldJo
     job.check()
 
 
-def test_a_version_that_no_holder_has_any_more_is_offered_by_the_group_that_lives(
-    job: HeldJob,
-) -> None:
-    """Serving is stopped from before the commit on: the group with the duty has offered, and cannot
-    announce. It is killed, and the other group's source: what that group trains with is left."""
-    attempts = {name: job.attempts(name) for name in TRAINERS}
-    found = None
-    for _ in range(10):
-        if (found := killed_before_it_announces(job)) is not None:
-            break
-        job.whole()
-    assert found is not None, job.story()
-    victim, step, killed_s = found
+def test_a_version_whose_writer_dies_is_written_by_the_other_group(job: HeldJob) -> None:
+    before = job.lives()
+    victim, upload = stopped_with_an_open_upload(job)
+    step, killed_s = int(upload.name.split("-")[1]), time.monotonic()
+    faults.kill(before[victim])
     (survivor,) = set(TRAINERS) - {victim}
-    job.wait_for(
-        lambda: [e for e in job.published(killed_s) if e.step == step],
-        f"step {step} to be published",
-        LIMIT_S,
-    )
-    for event in job.wait_fetched(step).values():
-        assert set(event.data["bytes_from"]) <= {f"{survivor}.0", *RELAYS}
-    job.wait_for(lambda: job.attempts(victim) > attempts[victim], f"{victim} to be started again")
-    assert job.attempts(survivor) == attempts[survivor]
+    origins = {name for e in job.wait_fetched(step).values() for name in e.data["bytes_from"]}
+    assert origins - set(RELAYS) == {survivor}
+    job.wait_for(lambda: step in [e.step for e in job.published(killed_s)], f"step {step}")
+    job.wait_for(lambda: not upload.exists(), "the abandoned upload to be deleted")
+    job.wait_for(lambda: job.changed(before) == {victim}, f"{victim} to be restarted")
     job.check()
 
 
-def killed_before_it_announces(job: HeldJob) -> tuple[str, int, float] | None:
-    """The group, the step and when; None when serving was stopped too late."""
-    serving = job.process_of("serving")
-    trainers = {name: job.process_of(name) for name in TRAINERS}
-    sources = {name: job.source(f"{name}.0") for name in TRAINERS}
-    step = wait_phase(job, "forward_backward")
-    with frozen(serving):
-        frozen_s = time.monotonic()
-        while time.monotonic() < frozen_s + 4.0:  # before the supervisor takes it for dead
-            last = {e.name: e for e in job.since(frozen_s, Kind.PHASE)}
-            # A phase belongs to the step after the last commit.
-            at = {last[n].phase: n for n in TRAINERS if n in last and last[n].step == step + 1}
-            victim = at.get("publish")
-            offered = victim is not None and job.source_folder(f"{victim}.0", step) is not None
-            if victim is not None and offered and "waiting_for_batch" in at:
-                faults.kill(trainers[victim])
-                for found in sources.values():
-                    faults.kill(found)
-                return victim, step, time.monotonic()
-            time.sleep(0.02)
-    return None
+def stopped_with_an_open_upload(job: HeldJob) -> tuple[str, Path]:
+    """A trainer that is stopped between its reservation and its publish, and its upload."""
+    end = time.monotonic() + LIMIT_S
+    while time.monotonic() < end:
+        with EventTail(job.folder.events) as tail:
+            while not (seen := [e for e in tail.read() if e.get("phase") == "publish"]):
+                assert time.monotonic() < end, job.story()
+                time.sleep(0.0005)
+        while not job.open_uploads() and time.monotonic() < seen[0]["mono_s"] + 0.5:
+            time.sleep(0.0002)
+        trainer = ProcessId.of(seen[0]["pid"])
+        stopped = faults.stop(trainer, whole_tree=False)
+        time.sleep(0.3)
+        if uploads := job.open_uploads():
+            return seen[0]["name"], uploads.pop()
+        faults.resume(stopped)
+    raise AssertionError(f"no trainer was caught in an upload\n{job.story()}")
 
 
-def test_a_job_that_was_killed_goes_on_over_holders_and_leaves_nothing_in_memory(
+def test_a_killed_job_resumes_with_the_same_servers_and_leaves_nothing_in_memory(
     held: HeldJob,
 ) -> None:
     """One of its groups may be starting."""
     job = held
-    sources = [found for name in SOURCES if (found := job.find_source(name)) is not None]
-    assert sources
     relays = {name: job.process_of(name) for name in RELAYS}
     job.kill()
     job.wait_for_session_alone(within_s=20)
-    assert not any(found.alive() for found in sources)
     assert all(found.alive() for found in relays.values()), "they are the session's"
     assert job.session is not None
     relay_memory = job.session.memory()
@@ -507,10 +309,7 @@ def test_a_job_that_was_killed_goes_on_over_holders_and_leaves_nothing_in_memory
     assert job.end(timeout_s=120) == ExitCode.DONE, job.story()
     assert {e.data["transport"] for e in job.published(resumed_s)} == {"nixl"}
     assert {name: job.process_of(name) for name in RELAYS} == relays
-    used = [e.data["bytes_from"] for e in job.since(resumed_s, Kind.FETCH)]
-    assert {name for each in used for name in each} & set(SOURCES)
     assert job.left() == []
-    assert not run_memory(MEMORY, sources_run_id(job.folder)).exists()
     assert not relay_memory.exists()
     versions = [e.version for e in job.published()]
     assert versions == sorted(versions)

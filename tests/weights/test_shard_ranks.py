@@ -5,7 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
+
+from torchtitan_rl_ft.weights.messages import PublishRequest
 
 SCRIPT = Path(__file__).parents[1] / "fakes" / "shard_ranks.py"
 RANKS = 4
@@ -29,24 +32,26 @@ def told(folder):
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_ranks_write_the_whole_image_each_byte_once(folder, layout):
-    whole = (folder / f"{layout}.whole").read_bytes()
-    image, times = bytearray(len(whole)), bytearray(len(whole))
-    shares = []
-    for rank, said in enumerate(told(folder)):
-        written = (folder / f"{layout}-1.{rank}").read_bytes()
-        shares.append(sum(end - start for start, end in said["ranges"][layout]))
-        for start, end in said["ranges"][layout]:
+    body = (folder / layout / "publish-1.json").read_bytes()
+    request = msgspec.json.decode(body, type=PublishRequest)
+    manifest, shares = request.manifest, []
+    image = bytearray(manifest.image.nbytes)
+    for upload, indices in request.uploads:
+        written = memoryview(Path(upload.file).read_bytes())
+        chunks = [manifest.chunks[index] for index in indices]
+        assert all(chunk.matches(written) for chunk in chunks)
+        shares.append(sum(chunk.end - chunk.start for chunk in chunks))
+        for start, end, *_ in chunks:
             image[start:end] = written[start:end]
-            times[start:end] = bytes(n + 1 for n in times[start:end])
-        assert said[f"version {layout}"] == len(whole)
-    assert image == whole
-    assert set(times) == {1}
-    # The norm and the header are somebody's; the rest is shared evenly.
+    whole = (folder / layout / "whole").read_bytes()
+    assert image[len(manifest.image.header) :] == whole
+    assert len(shares) == 2 and sum(shares) == len(whole)
     assert max(shares) - min(shares) < 0.02 * len(whole)
+    assert [said[f"version {layout}"] for said in told(folder)] == [7] * RANKS
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("over", ["holders", "disk"])
+@pytest.mark.parametrize("over", ["nixl", "disk"])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_nan_on_one_rank_is_refused_by_all(folder, layout, over):
     refused = {said.get(f"NaN {layout} {over}") for said in told(folder)}

@@ -1,68 +1,96 @@
-"""The transport of a job: chosen once, with its reason."""
+"""The transport of a job is chosen once, with a reason."""
 
-from dataclasses import replace
+import os
+import socket
+from contextlib import ExitStack
 
 import pytest
 
 from torchtitan_rl_ft.config.command_line import Override
-from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.weights.transports.choice import (
-    Choice,
-    Facts,
-    TransportUnavailable,
-    choose,
-    copies_held,
-)
+from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
+from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.host.ports import free_of, free_port
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.weights.transports import choice
+from torchtitan_rl_ft.weights.transports.choice import Choice, TransportUnavailable, choose
+from torchtitan_rl_ft.weights.transports.probe import Probe
 
-WORKS = Facts(
-    nixl_problem=None, image_bytes=1000, copies=6, free_bytes=6000, memory_folder="/dev/shm"
-)
 CANNOT = {
-    "not installed": replace(WORKS, nixl_problem="nixl-cu13 is not installed"),
-    "external_urls": replace(WORKS, external_engines=True),
-    "/dev/shm has room for": replace(WORKS, free_bytes=5999),
+    "external_urls": {"rollout__external_urls": ["http://127.0.0.1:1"]},
+    "there is no /nowhere": {"weights__memory_folder": "/nowhere"},
+    "weights.host = '192.0.2.1' is not an address": {"weights__host": "192.0.2.1"},
+    "free ports, 10 are needed": {"weights__holders": 2, "weights__ucx_port_range": "46000-46002"},
 }
 
 
-def test_where_nixl_works_auto_is_nixl():
-    assert choose("auto", WORKS) == Choice("nixl", "NIXL works here")
-    assert choose("nixl", WORKS).transport == "nixl"
-    assert choose("disk", WORKS) == Choice("disk", "as configured")
+def job(transport="auto", **values):
+    values["rollout__weight_transport"] = transport
+    return resolve_overrides([Override(k.replace("__", "."), v) for k, v in values.items()])
+
+
+@pytest.fixture(autouse=True)
+def nixl_is_not_tried(monkeypatch):
+    monkeypatch.setattr(choice, "probe", lambda weights: pytest.fail("NIXL was tried"))
+
+
+def test_one_node_needs_no_nixl():
+    assert choose(job()) == choose(job("nixl")) == Choice("nixl", "through shared memory")
+    assert choose(job(), Probe("not installed")).transport == "nixl"
+    assert choose(job("disk")) == Choice("disk", "as configured")
+
+
+def test_several_nodes_need_nixl():
+    assert choose(job(weights__holders=2), Probe(None)) == Choice("nixl", "NIXL works here")
+    assert choose(job(weights__holders=2), Probe("broken")) == Choice("disk", "broken")
+    with pytest.raises(TransportUnavailable, match="broken"):
+        choose(job("nixl", weights__holders=2), Probe("broken"))
 
 
 @pytest.mark.parametrize("why", CANNOT)
-def test_where_it_does_not_auto_falls_back_and_says_why_and_nixl_is_an_error(why):
-    found = choose("auto", CANNOT[why])
+def test_auto_falls_back_with_a_reason_where_nixl_is_an_error(why):
+    found = choose(job(**CANNOT[why]))
     assert found.transport == "disk" and why in found.reason
     with pytest.raises(TransportUnavailable, match=why):
-        choose("nixl", CANNOT[why])
-    assert choose("disk", CANNOT[why]).transport == "disk"
+        choose(job("nixl", **CANNOT[why]))
+    idle = job("nixl", rollout__debug_mode="rollout_only", **CANNOT[why])
+    assert choose(idle).transport == "disk", "a debug mode transfers nothing"
 
 
-def test_a_debug_mode_moves_nothing_and_so_refuses_nothing():
-    for found in (WORKS, *CANNOT.values()):
-        idle = replace(found, policies_travel=False)
-        assert choose("nixl", idle).transport == choose("auto", idle).transport == "disk"
+def test_a_server_needs_room_for_two_versions(tmp_path, monkeypatch):
+    model = make_tiny_model(tmp_path / "model", seed=0)
+    size = choice.image_bytes(model, "float32")
+    for free, transport in ((2 * size, "nixl"), (2 * size - 1, "disk")):
+        monkeypatch.setattr(choice, "free_bytes", lambda folder, free=free: free)
+        found = choose(job(model__hf_assets_path=str(model)))
+        assert found.transport == transport
+    assert "/dev/shm has room for" in found.reason
+    assert choice.image_bytes(tmp_path / "none", "float32") == 0
 
 
-def test_every_relay_and_every_group_holds_two_versions():
-    assert copies_held(holders=1, groups=2) == 6
+def test_every_server_needs_ports():
+    first = next(n for n in iter(free_port, None) if free_of(range(n, n + 10)) == 10)
+    weights = WeightsSection(holders=2, ucx_port_range=f"{first}-{first + 9}")
+    assert choice.port_problem(weights) is None
+    assert choice.port_problem(WeightsSection(holders=100, ucx_port_range="")) is None
+    with ExitStack() as taken:
+        for port in (first, first + 5):
+            taken.enter_context(socket.create_server(("127.0.0.1", port)))
+        assert "has 8 free ports, 10 are needed" in choice.port_problem(weights)
 
 
-def test_a_model_of_unknown_size_is_no_reason_against_it():
-    assert choose("auto", replace(WORKS, image_bytes=0, free_bytes=0)).transport == "nixl"
-
-
-# Of a job --------------------------------------------------------------------------------------
+def test_the_memory_folder_must_be_writable(tmp_path, monkeypatch):
+    assert choice.memory_problem(str(tmp_path)) is None
+    monkeypatch.setattr(os, "access", lambda path, mode: False)  # root may write nearly anywhere
+    assert f"cannot write to {tmp_path}" in choice.memory_problem(str(tmp_path))
 
 
 def test_the_choice_is_part_of_the_jobs_configuration_and_survives_overrides(tmp_path):
     """Roles read it from the run folder, and have arguments of their own."""
     key = "rollout.weight_transport"
-    job = resolve(["--job.dump_folder", str(tmp_path)])
-    chosen = job.with_choice(key, "nixl", "NIXL works here")
+    resolved = resolve(["--job.dump_folder", str(tmp_path)])
+    chosen = resolved.with_choice(key, "nixl", "NIXL works here")
     assert chosen.get(key) == chosen.sections.rollout.weight_transport == "nixl"
-    assert not chosen.given(key) and job.get(key) == "auto"
+    assert not chosen.given(key) and resolved.get(key) == "auto"
     assert any("NIXL works here" in note for note in chosen.notes)
     chosen.write()
     read = Resolved.read(tmp_path)

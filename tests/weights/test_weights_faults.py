@@ -81,7 +81,7 @@ async def test_the_others_wait_for_no_limit_when_one_is_lost(
             start = time.monotonic()
             path, digest = write_policy(pool.folder.weights, model, step, scale=1 + step / 10)
             publishing = asyncio.create_task(
-                pool.service.publish(step, token_of(step), path, digest, "all", 30.0)
+                pool.announce(step, token_of(step), path, digest, "all", 30.0)
             )
             await pool.until(lambda v=step + 1: {0, 2} <= slots_at(pool, v))
             assert time.monotonic() - start < 5.0
@@ -184,7 +184,7 @@ async def test_a_flipped_byte_is_refused_and_engines_keep_what_they_hold(
         weights = path / "model.safetensors"
         flip_a_byte(weights)
         with pytest.raises(PublishRefused, match=f"tensor {last_tensor(weights)} differs from its"):
-            await pool.service.publish(1, token_of(1), path, digest, "all", 10.0)
+            await pool.announce(1, token_of(1), path, digest, "all", 10.0)
         assert serving(pool, 1)
         assert [life(pool, slot) for slot in (0, 1)] == before
         assert (await pool.generate())[0].versions == [1] * 8
@@ -239,9 +239,9 @@ async def test_a_damaged_version_that_nobody_holds_is_asked_for_again(
         assert found["awaits_publish"] == "damaged version 1" and found["serving"] == 0
         path, digest = write_policy(pool.folder.weights, model, 0)
         again = (0, token_of(0), path, digest, "all", 20.0)
-        assert await pool.service.publish(*again) == (2, [0])
+        assert await pool.announce(*again) == (2, [0])
         assert pool.service.pool.damaged is None and "awaits_publish" not in await awaited()
-        assert await pool.service.publish(*again) == (2, [0])
+        assert await pool.announce(*again) == (2, [0])
 
 
 async def test_damage_that_left_no_trace_is_told_from_a_bad_engine(
@@ -316,7 +316,7 @@ async def test_a_file_system_that_hangs_holds_up_no_caller(tmp_path: Path, model
     """The publish goes on meanwhile, and is found when the same state is announced again."""
     prove = Releases._prove
 
-    def hang(self: Releases, path: Path) -> tuple[Manifest, dict]:
+    def hang(self: Releases, path: Path) -> tuple[Manifest, list]:
         time.sleep(1.5)
         return prove(self, path)
 
@@ -326,11 +326,11 @@ async def test_a_file_system_that_hangs_holds_up_no_caller(tmp_path: Path, model
         announce = (1, token_of(1), path, digest, "all")
         with patch.object(Releases, "_prove", hang):
             start = time.monotonic()
-            with pytest.raises(PublishLate, match=r"step 1 is not announced after 0\.3 s"):
-                await pool.service.publish(*announce, 0.3)
+            with pytest.raises(PublishLate, match=r"step 1 is not published after 0\.3 s"):
+                await pool.announce(*announce, 0.3)
             assert time.monotonic() - start < 1.0
             assert (await pool.generate())[0].versions == [1] * 8  # nobody else was held up
-            assert await pool.service.publish(*announce, 10.0) == (2, [0, 1])
+            assert await pool.announce(*announce, 10.0) == (2, [0, 1])
         assert pool.seen("publish", version=2) and not pool.seen("publish", version=3)
 
 
@@ -340,7 +340,7 @@ async def test_another_job_waits_for_no_file_system_of_its_predecessor(
     """What the former job was publishing gets no version, and no number is given out twice."""
     prove, hang = Releases._prove, threading.Event()
 
-    def hanging(self: Releases, path: Path) -> tuple[Manifest, dict]:
+    def hanging(self: Releases, path: Path) -> tuple[Manifest, list]:
         if path.parent.parent == tmp_path:
             hang.wait(20)
         return prove(self, path)
@@ -349,13 +349,11 @@ async def test_another_job_waits_for_no_file_system_of_its_predecessor(
         await pool.publish(0)
         path, digest = write_policy(tmp_path / "weights", model, 1, scale=1.1)
         with patch.object(Releases, "_prove", hanging):
-            late = asyncio.create_task(
-                pool.service.publish(1, token_of(1), path, digest, "none", 20.0)
-            )
+            late = asyncio.create_task(pool.announce(1, token_of(1), path, digest, "none", 20.0))
             await asyncio.sleep(0.1)
             pool.folder = RunFolder(tmp_path / "b")
             start = time.monotonic()
-            await pool.service.move(pool.folder)
+            await pool.service.releases.move(pool.folder)
             assert (await pool.publish(1, scale=1.2)) == (2, [0])
             assert time.monotonic() - start < 5.0
             hang.set()
@@ -377,7 +375,7 @@ async def test_who_lost_the_session_while_its_weights_were_read_gets_no_version(
         await pool.publish(0)
         path, digest = write_policy(pool.folder.weights, model, 1, scale=1.1)
         with pytest.raises(NotOwner, match="not yours"):
-            await pool.service.publish(1, token_of(1), path, digest, "none", 10.0, permit)
+            await pool.announce(1, token_of(1), path, digest, "none", 10.0, permit)
         assert asked and pool.service.version == 1 and pool.states() == ["serving"]
 
 
@@ -388,13 +386,13 @@ async def test_a_trainer_that_died_while_it_published_holds_its_successor_up_for
     async with open_pool(tmp_path, model) as pool:
         await pool.publish(0)
         path, digest = write_policy(pool.folder.weights, model, 1, scale=1.1)
-        old = asyncio.create_task(pool.service.publish(1, token_of(1), path, digest, "all", 10.0))
+        old = asyncio.create_task(pool.announce(1, token_of(1), path, digest, "all", 10.0))
         await asyncio.sleep(0)  # it has begun
         old.cancel()
         half, _ = write_policy(pool.folder.weights, model, 2, scale=1.2)
         (half / "manifest.json").unlink()
         with pytest.raises(PublishRefused, match="never completed"):
-            await pool.service.publish(2, token_of(2), half, "", "none", 10.0)
+            await pool.announce(2, token_of(2), half, "", "none", 10.0)
         start = time.monotonic()
         version, installed = await pool.publish(2, scale=1.2)
         assert time.monotonic() - start < 5.0
@@ -445,7 +443,7 @@ async def test_an_engine_that_hangs_is_given_up_however_often_versions_come(
         while "retired" not in pool.moves(1):
             step += 1
             path, digest = write_policy(pool.folder.weights, model, step, scale=1 + step / 100)
-            await pool.service.publish(step, token_of(step), path, digest, "none", 1.0)
+            await pool.announce(step, token_of(step), path, digest, "none", 1.0)
             await asyncio.sleep(0.3)
             assert time.monotonic() - start < 1.0 + 5.0
         await pool.until(lambda: serving(pool, pool.service.version))

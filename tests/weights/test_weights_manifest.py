@@ -1,4 +1,4 @@
-"""The manifest is the only thing that makes a weights folder one."""
+"""A policy folder is valid only if it matches its manifest."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import (
     MANIFEST_FILE,
     Manifest,
@@ -37,7 +38,7 @@ def make_folder(path: Path, *, step: int = 3, finite: bool = True) -> Manifest:
         file = f"model-{i}.safetensors"
         save_file({name: array}, path / file)
         entries[name] = tensor_entry("F32", array.shape, array.tobytes(), file)
-    manifest = Manifest.build(step=step, token="t" * 32, tensors=entries)
+    manifest = Manifest(Version(step, "t" * 32), entries)
     write_manifest(path, manifest)
     return manifest
 
@@ -47,7 +48,6 @@ def test_round_trip_and_digest(tmp_path: Path) -> None:
     again = read_and_verify(tmp_path / "w", finite=True)
     assert again == manifest
     assert again.digest == hashlib.sha256((tmp_path / "w" / MANIFEST_FILE).read_bytes()).hexdigest()
-    assert again.nbytes == 20 * 4
 
 
 def test_sha256_is_over_the_raw_bytes(tmp_path: Path) -> None:
@@ -59,12 +59,8 @@ def test_sha256_is_over_the_raw_bytes(tmp_path: Path) -> None:
 
 
 def test_model_digest_does_not_depend_on_step_or_file() -> None:
-    one = Manifest.build(
-        step=1, token="x", tensors={"a": TensorEntry("F32", [1], "0", "m.safetensors")}
-    )
-    two = Manifest.build(
-        step=2, token="y", tensors={"a": TensorEntry("F32", [1], "0", "n.safetensors")}
-    )
+    one = Manifest(Version(1, "x"), {"a": TensorEntry("F32", [1], "0", "m.safetensors")})
+    two = Manifest(Version(2, "y"), {"a": TensorEntry("F32", [1], "0", "n.safetensors")})
     assert one.model_digest == two.model_digest
     assert one.digest != two.digest
 
@@ -84,7 +80,6 @@ def test_a_flipped_byte_names_the_tensor(tmp_path: Path) -> None:
     file.write_bytes(data)
     with pytest.raises(WeightsInvalid, match=r"b\.weight differs from its sha256"):
         read_and_verify(tmp_path / "w")
-    assert read_and_verify(tmp_path / "w", contents=False).step == 3
 
 
 @pytest.mark.parametrize("keep", [0, 4, 60, -1])
@@ -93,7 +88,7 @@ def test_a_cut_file_is_refused(tmp_path: Path, keep: int) -> None:
     file = tmp_path / "w" / "model-0.safetensors"
     file.write_bytes(file.read_bytes()[:keep])
     with pytest.raises(WeightsInvalid, match=r"cut short|not all there|header"):
-        read_and_verify(tmp_path / "w", contents=False)
+        read_and_verify(tmp_path / "w")
 
 
 def test_missing_file_shape_and_extra_tensor(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from safetensors.numpy import load_file
 
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.platform.sglang_cpu import seed_hash
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
@@ -45,7 +46,7 @@ def published(path: Path, spec: TinySpec | None = None) -> Path:
         n: tensor_entry("F32", a.shape, a.tobytes(), "model.safetensors")
         for n, a in tensors.items()
     }
-    write_manifest(path, Manifest.build(step=0, token="t", tensors=entries))
+    write_manifest(path, Manifest(Version(0, "t"), entries))
     return path
 
 
@@ -124,7 +125,7 @@ def test_exact_proof(tmp_path: Path, tied: bool) -> None:
     missing = {n: s for n, s in shown.items() if n != name}
     assert "None" in (proof.problem([missing], [], None) or "")
     extra = proof.problem([{**shown, "draft.weight": "0"}], [], None)
-    assert extra == "the engine has a parameter that nothing accounts for: draft.weight"
+    assert extra == "the engine has a parameter that was not published: draft.weight"
 
 
 def test_the_engines_dtype_is_taken_into_account(tmp_path: Path) -> None:
@@ -132,8 +133,8 @@ def test_the_engines_dtype_is_taken_into_account(tmp_path: Path) -> None:
     proof = proof_of(path, EngineLayout("bfloat16", 1, cpu_hash))
     raw = load_file(path / "model.safetensors")["model.norm.weight"]
     half = torch.from_numpy(raw).to(torch.bfloat16).view(torch.uint8).numpy()
-    assert proof._exact is not None
-    assert proof._exact["model.norm.weight"] == sha(half)
+    assert proof.exact is not None
+    assert proof.exact["model.norm.weight"] == sha(half)
     assert proof_of(path, EngineLayout("auto", 1, cpu_hash)).kind == "witness"
 
 
@@ -145,9 +146,9 @@ def test_a_checkpoint_that_nobody_published_is_proved_from_its_files(tmp_path: P
     shutil.copy(path / "model.safetensors", path / "consolidated.safetensors")
     manifest = checkpoint_manifest(path)
     proof = derive_proof(path, manifest, CPU)
-    assert (manifest.step, manifest.token) == (0, "")
+    assert manifest.version == Version(0, "")
     assert proof.model_digest == expected.model_digest
-    assert proof._exact == expected._exact
+    assert proof.exact == expected.exact
     index = path / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": {"x": "missing.safetensors"}}))
     with pytest.raises(WeightsInvalid, match="missing.safetensors"):

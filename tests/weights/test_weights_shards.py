@@ -10,10 +10,11 @@ from hypothesis import strategies as st
 from torch.distributed.tensor import Partial, Replicate, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights import shards
 from torchtitan_rl_ft.weights.image import Image
-from torchtitan_rl_ft.weights.pieces import total
-from torchtitan_rl_ft.weights.shard_writer import ShardWriter, finite_copy
+from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.shard_writer import finite_copy, write_shards
 from torchtitan_rl_ft.weights.shards import (
     Placed,
     ShardsUnclear,
@@ -63,7 +64,16 @@ def plans_of(held, ranks):
             Survey(s.digest, s.meshes, s.on, specs_of(held[r]))
             for r, s in zip(ranks, surveys, strict=True)
         ]
-    return [make_plan(held[r], surveys, r) for r in ranks]
+    return [make_plan(held[r], surveys) for r in ranks]
+
+
+def empty(image):
+    header = image.header.ljust(image.nbytes, b"\0")
+    return torch.frombuffer(bytearray(header), dtype=torch.uint8)
+
+
+def write(plan, tensors, data):
+    return write_shards(plan, tensors, data.numpy().data, 1 << 20)
 
 
 def written(tensors, layout, ranks):
@@ -83,7 +93,7 @@ def written(tensors, layout, ranks):
             )
     plans = plans_of(held, ranks)
     image = plans[0].image
-    data = torch.zeros(image.nbytes, dtype=torch.uint8)
+    data, chunks = empty(image), []
     times = torch.zeros(image.nbytes, dtype=torch.int32)
     for r, plan in zip(ranks, plans, strict=True):
         mine = {}
@@ -91,11 +101,15 @@ def written(tensors, layout, ranks):
             at = layout(name, r)
             gathered = held[r][name].run is None
             mine[name] = tensor if at is None or gathered else local(tensor, *at, r)
-        assert ShardWriter(plan, 1 << 20).write(mine, data) is None
+        done = write(plan, mine, data)
+        assert not done.non_finite
+        chunks += done.chunks
         for start, end in plan.ranges:
             times[start:end] += 1
     check_cover(image, [p.nbytes for p in plans])
-    return data, times, plans
+    manifest = Manifest.of_image(Version(1, "t"), image, chunks)
+    assert all(chunk.matches(data.numpy().data) for chunk in manifest.chunks)
+    return data, times[len(image.header) :], plans
 
 
 def expected(tensors):
@@ -180,9 +194,9 @@ def test_ranks_that_hold_different_tensors_write_one_image():
     }
     plans = plans_of(held, (0, 1))
     assert plans[0].image.header == plans[1].image.header
-    data = torch.zeros(plans[0].image.nbytes, dtype=torch.uint8)
+    data = empty(plans[0].image)
     for plan in plans:
-        ShardWriter(plan, 1 << 20).write(tensors, data)
+        write(plan, tensors, data)
     assert torch.equal(data, expected(tensors))
     check_cover(plans[0].image, [p.nbytes for p in plans])
 
@@ -207,7 +221,7 @@ def test_equal_shards_are_spread_evenly():
     big, many = [(512, 1024)], [(64,)] * 40
     tensors = some_tensors(enumerate([*big, *many]))
     plans = assert_once(tensors, lambda name, rank: (mesh, [Replicate()]), mesh.ranks)
-    sizes = [p.nbytes - (len(p.image.header) if p.writes_header else 0) for p in plans]
+    sizes = [p.nbytes for p in plans]
     assert max(sizes) - min(sizes) <= 64 * 4
 
 
@@ -233,7 +247,6 @@ def test_shares_are_a_partition(begin, n, copies, turn, least):
     filled = [p for p in parts if p[0] < p[1]]
     assert sum(e - b for b, e in filled) == n
     assert all(a[1] == b[0] for a, b in itertools.pairwise(filled))
-    assert total(filled) == n
 
 
 @pytest.mark.parametrize("dtype", list(shards.DTYPES))
@@ -266,9 +279,9 @@ def test_the_tensor_is_named():
     plans = plans_of(held, mesh.ranks)
     image = torch.zeros(plans[0].image.nbytes, dtype=torch.uint8)
     found = [
-        ShardWriter(plan, 1 << 20).write(
-            {n: local(t, mesh, [Shard(0)], r) for n, t in tensors.items()}, image
-        )
+        write(
+            plan, {n: local(t, mesh, [Shard(0)], r) for n, t in tensors.items()}, image
+        ).non_finite
         for r, plan in zip(mesh.ranks, plans, strict=True)
     ]
-    assert found == [None, "t01"]
+    assert found == [[], ["t01"]]

@@ -1,9 +1,8 @@
-"""Who a fault hits: found at the instant of the injection, by pid and start time, the way any
-observer would find it. Nothing is unregistered."""
+"""Resolves the target of a fault to a process, at the moment of the injection. It uses only what
+any observer can see: events, serving's status and the run folder."""
 
 from __future__ import annotations
 
-import json
 import random
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,19 +17,16 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 WORKER_TITLES = {"scheduler": "sglang::scheduler", "detokenizer": "sglang::detokenizer"}
-"""What SGLang's own processes call themselves."""
-
-HOLDER = "torchtitan_rl_ft.weights.holder"
-"""The program of a trainer rank's source; its last argument says whose it is."""
+"""The process titles of SGLang's workers."""
 
 Status = Callable[[], Mapping[str, Any] | None]
-"""The answer of serving's /v1/status; None when it gives none."""
+"""Returns serving's `/v1/status`, or None if serving does not answer."""
 
 
 @dataclass(frozen=True)
 class Victim:
-    """A living process. `whole_tree`: what stands for all below it. `listed`: the state in which
-    serving lists the engine."""
+    """A living process. With `whole_tree` the fault also hits its descendants. `listed` is an
+    engine's state in serving's status."""
 
     name: str
     id: ProcessId
@@ -39,8 +35,7 @@ class Victim:
 
 
 class Targets:
-    """Resolves the names of a plan. `names`: what a job has of what is
-    numbered."""
+    """`names` lists the job's numbered processes, such as engine-0, for `any engine`."""
 
     def __init__(self, folder: RunFolder, names: Sequence[str], status: Status, seed: int) -> None:
         self._folder, self._names = folder, list(names)
@@ -48,7 +43,7 @@ class Targets:
         self._spawned: dict[str, ProcessId] = {}
 
     def see(self, line: Mapping[str, Any]) -> None:
-        """The next line of events.jsonl: processes are known by the events of their starts."""
+        """Feed the next line of events.jsonl. Spawn events identify the processes."""
         data = line.get("data", {})
         if line.get("kind") == Kind.SPAWN and "pid" in data and "start_time" in data:
             name = str(data.get("subject", line.get("name")))
@@ -58,8 +53,8 @@ class Targets:
             self._spawned[name] = found
 
     def resolve(self, target: str, key: str) -> Victim | None:
-        """The process that `target` means now; None when there is none. What is left open is
-        drawn from the seed and `key`, so equal plans hit equal names."""
+        """The process that `target` means now, or None. `any` is drawn from the seed and `key`, so
+        equal plans hit equal names."""
         if target.startswith(SOURCE_OF):
             trainer = self.resolve(target.removeprefix(SOURCE_OF), key)
             return self._source(trainer) if trainer is not None else None
@@ -84,15 +79,17 @@ class Targets:
         whole_tree = not part and base.startswith(("engine-", "trainer-", "standby-"))
         return Victim(name, found, whole_tree, listed)
 
-    @staticmethod
-    def _source(trainer: Victim) -> Victim | None:
-        """Of a rank, the first one where none is named."""
-        rank = trainer.name if "." in trainer.name else f"{trainer.name}.0"
-        found = source(process.descendants(trainer.id), rank)
+    def _source(self, trainer: Victim) -> Victim | None:
+        """The weight server that a rank writes to: number (group + rank) mod their count."""
+        group, _, rank = trainer.name.removeprefix("trainer-").partition(".")
+        status = self._status() or {}
+        known = {*self._spawned, *(server["name"] for server in status.get("relays", []))}
+        count = sum(name.startswith("relay-") for name in known)
+        found = self._role(f"relay-{(int(group) + int(rank or 0)) % count}") if count else None
         return Victim(f"{SOURCE_OF}{trainer.name}", found, False) if found is not None else None
 
     def _engine(self, name: str) -> tuple[ProcessId | None, str | None]:
-        """From serving, which knows engines of earlier jobs too; else from the events."""
+        """Ask serving first: it also knows the engines that it kept from earlier jobs."""
         for engine in (self._status() or {}).get("engines", []):
             if engine.get("name", f"engine-{engine['slot']}") == name and engine.get("pid"):
                 found = ProcessId(engine["pid"], engine["start_time"])
@@ -119,25 +116,9 @@ def titled(processes: Iterable[ProcessId], title: str) -> ProcessId | None:
     return None
 
 
-def source(processes: Iterable[ProcessId], rank: str) -> ProcessId | None:
-    """That of a trainer's rank, like `trainer-1.0`."""
-    for found in sorted(processes, key=lambda p: p.pid):
-        command = command_of(found)
-        if HOLDER in command and _name_of_holder(command[-1]) == rank:
-            return found
-    return None
-
-
 def command_of(found: ProcessId) -> list[str]:
-    """The words that it was started with; none when it is gone."""
+    """The command line of a process, or [] if it is gone."""
     try:
         return psutil.Process(found.pid).cmdline()
     except psutil.NoSuchProcess:
         return []
-
-
-def _name_of_holder(settings: str) -> str | None:
-    try:
-        return json.loads(settings).get("name")
-    except ValueError:
-        return None

@@ -1,5 +1,5 @@
-"""`torchtitan doctor`: what of this package works on this machine, and what to do where it does
-not. Starts nothing but the two processes of a trial push."""
+"""`torchtitan doctor`: checks what works on this machine, and says how to fix the rest. It starts
+only two weight servers, for a trial transfer."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.engines.launch import has_accelerator
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.ports import free_of
-from torchtitan_rl_ft.weights.holder.agent import NixlUnavailable, nixl_version
-from torchtitan_rl_ft.weights.transports.choice import TransportUnavailable, choose
-from torchtitan_rl_ft.weights.transports.facts import (
+from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
+from torchtitan_rl_ft.weights.server.memory import free_bytes
+from torchtitan_rl_ft.weights.transports.choice import (
+    TransportUnavailable,
     address_problem,
-    gather,
+    choose,
     port_problem,
-    room,
 )
 from torchtitan_rl_ft.weights.transports.pages import has_huge_pages, mount_of
 from torchtitan_rl_ft.weights.transports.probe import Probe, probe
@@ -41,7 +41,7 @@ _PINNED = re.compile(r"([A-Za-z0-9_.-]+)==([^\s;]+)")
 
 @dataclass(frozen=True)
 class Finding:
-    """`ok`: None where it is no fault, and to be known. `mend`: what to do."""
+    """`ok` is None for a note that is not a fault. `mend` is the remedy."""
 
     name: str
     ok: bool | None
@@ -54,7 +54,7 @@ class Finding:
 
 
 def main(resolved: Resolved, as_json: bool) -> int:
-    """Tell all findings; FAILED when one is a fault."""
+    """Print all findings. The exit code is FAILED if one is a fault."""
     findings = list(examine(resolved))
     good = all(f.ok is not False for f in findings)
     if as_json:
@@ -73,7 +73,7 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     yield from transports(resolved, tried)
     yield address(weights)
     yield network(weights)
-    yield ports(weights, resolved.sections.fault_tolerance.ranks_per_group)
+    yield ports(weights)
     yield memory(weights)
     yield pages(weights)
     yield copies_between_processes(weights, tried)
@@ -83,7 +83,7 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
 
 
 def libraries() -> Iterator[Finding]:
-    """Versions that are there, against those that this package was made for."""
+    """Compare the installed versions with the pinned ones."""
     wanted = {}
     for line in metadata.requires(PACKAGE) or ():
         if (found := _PINNED.match(line)) is not None:
@@ -97,7 +97,9 @@ def libraries() -> Iterator[Finding]:
             continue
         pinned = wanted.get(name)
         fits = pinned is None or version.partition("+")[0] == pinned
-        yield Finding(name, fits, version, "" if fits else f"made for {pinned}: {_install(name)}")
+        yield Finding(
+            name, fits, version, "" if fits else f"this package needs {pinned}: {_install(name)}"
+        )
 
 
 def _install(name: str) -> str:
@@ -110,12 +112,13 @@ def transports(resolved: Resolved, tried: Probe) -> Iterator[Finding]:
         versions = f"{nixl_version()}, UCX {tried.ucx or 'unknown'}"
     except NixlUnavailable:
         versions = "not installed"
-    wanted = resolved.sections.rollout.weight_transport
+    sections = resolved.sections
+    needed = sections.rollout.weight_transport == "nixl" and sections.weights.holders > 1
     if tried.problem is None:
-        text = f"{versions}: a push between two processes came through ({tried.seconds:.1f} s)"
+        text = f"{versions}: a transfer between two weight servers worked ({tried.seconds:.1f} s)"
         yield Finding("nixl", True, text)
     else:
-        fault = False if wanted == "nixl" else None
+        fault = False if needed else None
         yield Finding("nixl", fault, f"{versions}: not usable", tried.problem)
     yield _chosen(resolved, tried)
 
@@ -123,8 +126,7 @@ def transports(resolved: Resolved, tried: Probe) -> Iterator[Finding]:
 def _chosen(resolved: Resolved, tried: Probe) -> Finding:
     where = resolved.where("rollout.weight_transport")
     try:
-        facts = gather(resolved, tried)
-        choice = choose(resolved.sections.rollout.weight_transport, facts)
+        choice = choose(resolved, tried)
     except TransportUnavailable as e:
         return Finding("transport", False, where, str(e))
     reason = "see nixl" if choice.reason == tried.problem else choice.reason
@@ -135,10 +137,10 @@ def address(weights: WeightsSection) -> Finding:
     host = weights.host
     if (problem := address_problem(host)) is not None:
         return Finding("address", False, problem, "set weights.host")
-    told = f"holders answer at {host} (weights.host)"
+    told = f"weight servers listen at {host} (weights.host)"
     if socket.gethostbyname(host).startswith("127."):
         return Finding("address", True, told)
-    return Finding("address", None, f"{told}, to all who reach it and have the run's token")
+    return Finding("address", None, f"{told}; other hosts can reach them with the run's token")
 
 
 def network(weights: WeightsSection) -> Finding:
@@ -147,7 +149,7 @@ def network(weights: WeightsSection) -> Finding:
     listed = f"this machine has {', '.join([*sorted(there), *infiniband])}"
     pinned = weights.ucx_devices
     if pinned == "all":
-        mend = "UCX has no authentication: pin weights.ucx_devices to a network of yours"
+        mend = "UCX has no authentication: pin weights.ucx_devices to a private network"
         return Finding("network", None, f"not pinned, {listed}", mend)
     names = {name.partition(":")[0] for name in pinned.split(",")}
     if absent := sorted(names - {*there, *infiniband}):
@@ -156,12 +158,12 @@ def network(weights: WeightsSection) -> Finding:
     return Finding("network", True, f"pinned to {pinned} (weights.ucx_devices), {listed}")
 
 
-def ports(weights: WeightsSection, ranks: int) -> Finding:
+def ports(weights: WeightsSection) -> Finding:
     text = weights.ucx_port_range
     if not text:
-        mend = "set weights.ucx_port_range where a firewall is between holders"
+        mend = "set weights.ucx_port_range if there is a firewall between the nodes"
         return Finding("ports", None, "not pinned", mend)
-    if (problem := port_problem(weights, ranks)) is not None:
+    if (problem := port_problem(weights)) is not None:
         return Finding("ports", False, problem)
     free = free_of(weights.ucx_ports)
     return Finding("ports", True, f"pinned to {text} (weights.ucx_port_range), {free} of them free")
@@ -172,10 +174,10 @@ def memory(weights: WeightsSection) -> Finding:
     if not folder.is_dir():
         return Finding("memory", False, f"there is no {folder}", "set weights.memory_folder")
     kind, size = mount_of(folder).kind, psutil.disk_usage(str(folder)).total
-    free = room(str(folder))
+    free = free_bytes(folder)
     told = f"{folder} ({kind}): {free / 1e9:.1f} of {size / 1e9:.1f} GB free"
     if kind not in IN_MEMORY:
-        mend = "no file system in memory: weights go over a disk (weights.memory_folder)"
+        mend = "this is not a memory file system; set weights.memory_folder to a tmpfs"
         return Finding("memory", None, told, mend)
     return Finding("memory", True, told)
 
@@ -183,30 +185,30 @@ def memory(weights: WeightsSection) -> Finding:
 def pages(weights: WeightsSection) -> Finding:
     folder = Path(weights.memory_folder)
     if not folder.is_dir() or (mount := mount_of(folder)).kind != "tmpfs":
-        return Finding("pages", None, f"{folder} is no tmpfs")
+        return Finding("pages", None, f"{folder} is not a tmpfs")
     if has_huge_pages(mount):
         return Finding("pages", True, f"{folder} has huge pages")
     return Finding(
         "pages",
         None,
-        f"{folder} has small pages: one host's processes copy slower than they could",
+        f"{folder} has small pages: copies between processes are slower than with huge pages",
         "as root: mkdir -p /mnt/weights && mount -t tmpfs -o huge=within_size,mode=1777 tmpfs "
         '/mnt/weights, and weights.memory_folder = "/mnt/weights"',
     )
 
 
 def copies_between_processes(weights: WeightsSection, tried: Probe) -> Finding:
-    """UCX's fast way on one host is process_vm_writev (CMA), for which the kernel asks for the
-    permission to trace the other process (ptrace(2), PTRACE_MODE_ATTACH_REALCREDS)."""
+    """On one host UCX copies with process_vm_writev (CMA), which needs the permission to trace the
+    other process (ptrace(2), PTRACE_MODE_ATTACH_REALCREDS)."""
     try:
         scope = int(YAMA.read_text())
     except (OSError, ValueError):
         scope = 0
-    told = "the kernel's Yama restricts nothing" if scope == 0 else f"{YAMA} is {scope}"
+    told = "Yama does not restrict them" if scope == 0 else f"{YAMA} is {scope}"
     if scope == 0:
         return Finding("ptrace", True, f"copies between processes are allowed: {told}")
     if tried.problem is None:
-        return Finding("ptrace", None, f"{told}, and a push came through all the same")
+        return Finding("ptrace", None, f"{told}, but the trial transfer worked")
     return Finding(
         "ptrace",
         None,

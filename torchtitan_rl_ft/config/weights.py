@@ -1,4 +1,4 @@
-"""`[weights]`: how policies travel from trainers to engines over UCX."""
+"""`[weights]`: the weight servers, which bring policy versions from trainers to engines."""
 
 from __future__ import annotations
 
@@ -8,39 +8,40 @@ from dataclasses import dataclass
 @dataclass(kw_only=True, slots=True)
 class WeightsSection:
     holders: int = 1
-    """Processes beside the engines that hold policy versions in memory and hand them on. One per
-    node is right; more on one node are for tests and benchmarks. Engine n takes its weights from
-    number n mod holders."""
+    """Number of weight servers, which keep policy versions in shared memory. A node needs one;
+    more on one host are for tests and benchmarks, and need NIXL. Engine n loads from server n mod
+    holders."""
 
     host: str = "127.0.0.1"
-    """Address of this machine on which holders answer other holders' requests (HTTP)."""
+    """Address on which the weight servers listen for HTTP requests."""
 
     ucx_devices: str = "lo"
-    """Network devices that UCX may use (UCX_NET_DEVICES), like "eth0" or "mlx5_0:1". UCX has no
-    authentication: name none that strangers reach. "all": any."""
+    """Network devices that UCX may use between weight servers (UCX_NET_DEVICES), such as "eth0" or
+    "mlx5_0:1", or "all". UCX has no authentication, so name only private networks."""
 
     ucx_tls: str = ""
-    """Transports that UCX may use (UCX_TLS), like "tcp". Empty: its own choice, which on one host
-    copies between processes without a network."""
+    """Transports that UCX may use (UCX_TLS), such as "tcp". If empty UCX chooses, and on one host
+    copies directly between processes."""
 
     ucx_port_range: str = "46000-46999"
-    """TCP ports on which UCX listens (UCX_TCP_PORT_RANGE). Empty: any."""
+    """TCP ports on which UCX listens (UCX_TCP_PORT_RANGE). Empty means any."""
 
     memory_folder: str = "/dev/shm"
-    """A file system in memory (tmpfs) in which versions are held: two for each holder. With huge
-    pages it is faster (`torchtitan doctor` says whether it has them, and how to)."""
+    """A tmpfs in which each weight server keeps two versions. Huge pages make it faster; see
+    `torchtitan doctor`."""
 
     piece_mb: int = 32
-    """What is pushed and checked at a time; pieces that came whole stay when a later one fails."""
+    """Largest single write between weight servers. It is never less than one checksummed chunk of
+    up to 4 MB. Chunks that arrived intact are kept when a transfer fails."""
 
     stall_timeout_s: float = 5.0
-    """Longest wait for the next piece of a push before another holder is asked."""
+    """A transfer fails if no piece arrives for this long. Another weight server is then asked."""
 
     fetch_timeout_s: float = 60.0
-    """Longest time in which a holder gets one version, from whomever."""
+    """Time limit of one transfer between two weight servers."""
 
     @property
     def ucx_ports(self) -> range:
-        """The numbers of `ucx_port_range`; none when it is empty."""
+        """The ports of `ucx_port_range`."""
         first, _, last = self.ucx_port_range.partition("-")
         return range(int(first), int(last) + 1) if first else range(0)

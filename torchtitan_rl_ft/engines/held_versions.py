@@ -1,4 +1,4 @@
-"""What adopted engines say they hold: numbers go on above it, whatever was lost on disk."""
+"""Asks adopted engines for their version, so that no number is reused if the file was lost."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ ASK_TIMEOUT_S = 2.0
 
 
 async def highest_held(http: aiohttp.ClientSession, records: Iterable[EngineRecord]) -> int:
-    """The highest version number among engines that tell one, 0 when none does. A start version
-    ("default") is no number, and an engine that does not answer is found out about later."""
+    """The highest version number that an engine reports, or 0. Engines with their start weights
+    ("default") and engines that do not answer are ignored."""
     return max(await asyncio.gather(*(_held(http, r) for r in records)), default=0)
 
 

@@ -1,4 +1,4 @@
-"""Brings one engine to the version that is required, and says so only when it is proved."""
+"""Updates one engine to the required version, and lets it serve once that is proved."""
 
 from __future__ import annotations
 
@@ -14,59 +14,59 @@ from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.weights.installer import Installed, InstallFailed
+from torchtitan_rl_ft.weights.installer import Installed, Installer, InstallFailed
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.proof import Proof
 from torchtitan_rl_ft.weights.transports.base import (
+    Release,
     ReleaseSuperseded,
     TransportFailed,
     WeightsLost,
 )
 
 INSTALL_TRIES = 2
-"""Failures in a row that mean that the engine has to go."""
+"""An engine is replaced after so many failed installs in a row."""
 
 INSTALL_RETRY_DELAY_S = 0.2
 
 SUPERSEDED_RECHECK_S = 2.0
-"""How long the target that supersedes a release is waited for before that is tried again. It is no
-failure of the engine: where trainers are faster than a relay, each target may be superseded."""
+"""How long to wait for the newer target before a superseded release is tried again. This is not a
+failure of the engine: if trainers are faster than a transfer, every target may be superseded."""
 
 DAMAGED_RECHECK_S = 30.0
-"""How often a release that is damaged is looked at again, until there is another."""
+"""How often a damaged release is tried again, until another one is published."""
 
 ENGINE_ERRORS = (InstallFailed, EngineRefused, EngineUnreachable, AnswerInvalid, TransportFailed)
 
 
 class Retire(Exception):
-    """This engine has to go; the message says why."""
+    """The engine has to be replaced. The message says why."""
 
 
 async def update(engine: Engine, target: Target, shared: Shared) -> None:
-    """Have `engine` serve `target`, or leave it STALE when another target was set meanwhile.
-    Raises Retire when it cannot be brought there. A damaged release is no engine's fault: they
-    wait for another one."""
+    """Have `engine` serve `target`, or leave it STALE if another target was set meanwhile. If the
+    release is damaged, the engine waits for another one. Raises Retire."""
     frozen = not engine.plan.takes_versions
     if engine.client.released:
-        # Durable first: a serving role that dies meanwhile leaves it to be tried, not awaited.
+        # Record this first: if serving dies now, its successor must not wait for the memory.
         await asyncio.to_thread(shared.records.put, engine.record(Memory.HELD))
     if engine.state is not EngineState.STALE:
         wanted = "its checkpoint" if frozen else f"version {target.release.version}"
         engine.move(EngineState.STALE, f"{wanted} is required")
     if frozen:
-        await _show(engine, target, shared)
+        await _prove_checkpoint(engine, target, shared)
         return
     try:
         await _prove_or_install(engine, target, shared)
     except WeightsInvalid as e:
-        _tell_damage(engine, target, shared, e)
+        _report_damage(engine, target, shared, e)
         await shared.changes.wait_until(
             lambda: shared.target_for(engine.plan) is not target, DAMAGED_RECHECK_S
         )
 
 
-def _tell_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
-    """Once for each engine: it looks again and again."""
+def _report_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
+    """Emits one event per engine and version, although the engine keeps retrying."""
     version = target.release.version
     if engine.damage_told != version:
         engine.damage_told = version
@@ -86,13 +86,13 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         work = installer.prove(engine.client, release, proof)
         if (problem := await _attempt(engine, target, shared, work)) is None:
             return
-        if isinstance(problem, EngineTimeout):  # an install would wait for as long, in vain
+        if isinstance(problem, EngineTimeout):  # an install would time out as well
             raise Retire(f"the adopted engine cannot show what it holds: {problem}")
         cause = f"the adopted engine has to install version {release.version}: {problem}"
         shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
     while True:
         digest_before, engine.digest = engine.digest, None
-        work = installer.install(engine.client, release, proof, digest_before)
+        work = _install(installer, engine, release, proof, digest_before)
         if (problem := await _attempt(engine, target, shared, work)) is None:
             return
         if isinstance(problem, ReleaseSuperseded):  # the newer one is about to be the target
@@ -109,9 +109,8 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
             subject=engine.name,
             attempt=engine.install_failures,
         )
-        # Counted over versions: when they come faster than an install may take, each failure finds
-        # another version required, and a hanging engine would never be given up. One that has
-        # hung for the whole limit is not waited for again.
+        # Failures are counted across versions. Otherwise a hanging engine would never be replaced
+        # when versions arrive faster than the timeout. After a timeout there is no second try.
         if engine.install_failures >= INSTALL_TRIES or isinstance(problem, EngineTimeout):
             raise Retire(reason)
         if shared.target_for(engine.plan) is not target:
@@ -119,9 +118,18 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         await asyncio.sleep(INSTALL_RETRY_DELAY_S)
 
 
-async def _show(engine: Engine, target: Target, shared: Shared) -> None:
-    """Have an engine of a frozen group show that it holds its own checkpoint. Raises Retire: its
-    successor loads it anew."""
+async def _install(
+    installer: Installer, engine: Engine, release: Release, proof: Proof, before: str | None
+) -> Installed:
+    try:
+        return await installer.install(engine.client, release, proof, before)
+    except EngineRefused:
+        await installer.verify(release)  # the engine may have refused a damaged folder
+        raise
+
+
+async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> None:
+    """Check that an engine of a frozen group holds its own checkpoint. Raises Retire."""
     engine.unproved = False
     async with quiet(engine, shared.rollout.install_timeout_s):
         engine.move(EngineState.INSTALLING, "shows what it has loaded")
@@ -137,7 +145,7 @@ async def _show(engine: Engine, target: Target, shared: Shared) -> None:
 async def _attempt(
     engine: Engine, target: Target, shared: Shared, work: Coroutine[Any, Any, Installed]
 ) -> Exception | None:
-    """Why the engine does not serve `target` after `work`, or None. Raises Retire,
+    """Run `work` and return its error, or None if the engine now serves `target`. Raises Retire,
     WeightsInvalid."""
     version = target.release.version
     with contextlib.closing(work):
@@ -151,13 +159,13 @@ async def _attempt(
                 if isinstance(e, WeightsInvalid):
                     raise
                 return e
-            _announce(engine, target, took, shared)
+            _mark_serving(engine, target, took, shared)
             return None
 
 
 @contextlib.asynccontextmanager
 async def quiet(engine: Engine, limit_s: float) -> AsyncIterator[None]:
-    """No probe beside an install. Raises Retire when a probe holds on for too long."""
+    """Keep health probes out of the block. Raises Retire if a running probe takes too long."""
     try:
         async with asyncio.timeout(limit_s):
             await engine.quiet.acquire()
@@ -169,7 +177,7 @@ async def quiet(engine: Engine, limit_s: float) -> AsyncIterator[None]:
         engine.quiet.release()
 
 
-def _announce(engine: Engine, target: Target, took: Installed, shared: Shared) -> None:
+def _mark_serving(engine: Engine, target: Target, took: Installed, shared: Shared) -> None:
     release = target.release
     if shared.damaged == release.version:
         shared.damaged = None  # repaired in place
@@ -178,7 +186,7 @@ def _announce(engine: Engine, target: Target, took: Installed, shared: Shared) -
     shared.events.emit(
         Kind.INSTALL,
         version=release.version,
-        step=release.step,
+        step=release.weights.step,
         slot=engine.slot,
         subject=engine.name,
         proof=target.proof.kind if engine.same_layout else "witness",

@@ -1,43 +1,41 @@
-"""The transport of a job's policies: decided before anything is started, for all roles alike."""
+"""Decides a job's weight transport before any role is started."""
 
 from __future__ import annotations
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.roles.session import Session
-from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers
-from torchtitan_rl_ft.weights.holder.settings import user_memory
-from torchtitan_rl_ft.weights.transports.choice import Choice, Facts, TransportUnavailable, choose
-from torchtitan_rl_ft.weights.transports.facts import gather
+from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
+from torchtitan_rl_ft.weights.transports.choice import Choice, TransportUnavailable, choose
 
 KEY = "rollout.weight_transport"
 
 
 def decide(resolved: Resolved, session: Session) -> tuple[Resolved, Choice]:
-    """The job with the transport in use in place of "auto", and why it is that one. Raises
-    ConfigError: "nixl" was asked for and cannot be."""
+    """The job with "auto" replaced by a transport, and the reason for it. Raises ConfigError if
+    "nixl" is configured and cannot be used."""
     wanted = resolved.sections.rollout.weight_transport
     in_use = session.transport_in_use() if wanted != "disk" else None
     if in_use == "disk":
-        reason = f"serving of session {session.folder.id}, which goes on, has no relays"
+        reason = f"the kept session {session.folder.id} has no weight servers"
         if wanted == "nixl":
-            raise ConfigError(f"{resolved.where(KEY)}: {reason}: end it first, or use auto")
+            raise ConfigError(f"{resolved.where(KEY)}: {reason}: stop it first, or use auto")
         choice = Choice("disk", reason)
-    elif in_use == "nixl":  # its relays have the memory and the ports that a job needs free
-        choice = Choice("nixl", f"serving of session {session.folder.id} goes on")
+    elif in_use == "nixl":  # no checks: its servers already occupy the memory and the ports
+        choice = Choice("nixl", f"the kept session {session.folder.id} has weight servers")
     else:
-        if wanted != "disk":  # runs that were killed as a whole keep no memory from this one
+        if wanted != "disk":  # reclaim the memory of sessions that were killed as a whole
             remove_leftovers(user_memory(resolved.sections.weights.memory_folder))
         try:
-            choice = choose(wanted, gather(resolved) if wanted != "disk" else Facts(None))
+            choice = choose(resolved)
         except TransportUnavailable as e:
             raise ConfigError(f"{resolved.where(KEY)}: {e}") from None
     return resolved.with_choice(KEY, choice.transport, choice.reason), choice
 
 
 def as_written(resolved: Resolved) -> Resolved:
-    """For a role that is started by hand: with what the first role of the run folder has found,
-    where its own configuration leaves that open. Raises ConfigError."""
+    """For a role that is started by hand: replace "auto" by the transport that the first role of
+    the run folder chose. Raises ConfigError."""
     folder = resolved.run_folder
     if resolved.get(KEY) != "auto":
         return resolved

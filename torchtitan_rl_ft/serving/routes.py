@@ -1,30 +1,48 @@
-"""The serving role's HTTP interface (docs/architecture.md)."""
+"""The serving role's HTTP routes for versions, status and scaling."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
+import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.engines.memory import ReleaseFailed
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
-from torchtitan_rl_ft.rpc.server import RequestError, json_body
-from torchtitan_rl_ft.serving.policy.releases import Announcement, PublishLate, PublishRefused
+from torchtitan_rl_ft.rpc.server import RequestError
+from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Seconds
+from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0
 CLOSED_POLL_S = 1.0
 
+T = TypeVar("T")
+
+
+class VersionQuery(msgspec.Struct):
+    after: int = 0
+    timeout_s: float = 0.0
+
+
+class TimedRequest(msgspec.Struct):
+    timeout_s: Seconds
+
+
+class ScaleRequest(msgspec.Struct):
+    engines: int | None = None
+
 
 class Routes:
-    """`stop` is called by /v1/shutdown once the engines are gone. Without `ownership` nobody owns
-    the session: nothing is fenced."""
+    """`/v1/shutdown` calls `stop` once the engines are gone. Without `ownership`, any job may
+    publish."""
 
     def __init__(
         self,
@@ -36,7 +54,9 @@ class Routes:
         self._generate = GenerateRoute(service.sampler, service.admission, lambda: service.version)
 
     def table(self) -> list[web.RouteDef]:
+        in_memory = [web.post("/v1/reserve", self.reserve), web.get("/v1/holders", self.holders)]
         return [
+            *(in_memory if self._service.weight_servers is not None else []),
             web.post("/v1/publish", self.publish),
             web.get("/v1/version", self.version),
             web.get("/v1/weights", self.weights),
@@ -48,104 +68,86 @@ class Routes:
             web.post("/v1/shutdown", self.shutdown),
         ]
 
-    async def publish(self, request: web.Request) -> web.Response:
-        body = await json_body(request)
-        wait = body.get("wait", "none")
-        if wait not in ("first", "all", "none"):
-            raise RequestError(400, f"wait is {wait!r}: first, all or none")
-        attempt, ownership = body.get("attempt"), self._ownership
-
-        def permit() -> None:
-            if ownership is not None:
-                ownership.check_publisher(attempt)
-
+    async def reserve(self, request: web.Request) -> web.Response:
+        """See `ReserveRequest`."""
+        body, servers = await _read(request, ReserveRequest), self._service.weight_servers
+        assert servers is not None
+        self._check_publisher(body.attempt)
         try:
-            permit()
-            answer = await self._publish(body, wait, permit)
-        except (PublishRefused, NotOwner) as e:
+            uploads = await asyncio.wait_for(servers.reserve(body), body.deadline_s)
+        except (ServerError, TimeoutError) as e:
+            why = str(e) or f"a weight server did not answer within {body.deadline_s:g} s"
+            raise RequestError(503, f"no memory is reserved for step {body.step}: {why}") from e
+        return web.json_response(msgspec.to_builtins(uploads))
+
+    async def publish(self, request: web.Request) -> web.Response:
+        """See `PublishRequest`."""
+        body = await _read(request, PublishRequest)
+        self._check_publisher(body.attempt)
+        try:
+            published = await self._service.releases.publish(
+                body, lambda: self._check_publisher(body.attempt)
+            )
+        except PublishRefused as e:
             raise RequestError(409, str(e)) from e
         except PublishLate as e:
             raise RequestError(503, str(e)) from e
-        if ownership is not None:
-            await ownership.published(attempt)
-        return web.json_response(answer)
+        if self._ownership is not None:
+            await self._ownership.published(body.attempt)
+        return web.json_response(msgspec.to_builtins(published))
 
-    async def _publish(
-        self, body: dict[str, Any], wait: str, permit: Callable[[], None]
-    ) -> dict[str, Any]:
-        step, token = _field(body, "step", int), _field(body, "token", str)
-        deadline_s = _number(body, "deadline_s")
-        if "path" in body:
-            version, installed = await self._service.publish(
-                step,
-                token,
-                Path(_field(body, "path", str)),
-                _field(body, "manifest_digest", str),
-                wait,
-                deadline_s,
-                permit,
-            )
-            return {"version": version, "installed": installed}
-        asked = Announcement(
-            step,
-            token,
-            None,
-            "",
-            permit,
-            _field(body, "layout_digest", str),
-            _positive(body, "nbytes"),
-        )
-        wait_relays = body.get("wait_relays", "first")
-        if wait_relays not in ("first", "all"):
-            raise RequestError(400, f"wait_relays is {wait_relays!r}: first or all")
-        version, installed, relays = await self._service.publish_image(
-            asked, wait, wait_relays, deadline_s
-        )
-        return {"version": version, "installed": installed, "relays": relays}
+    def _check_publisher(self, attempt: str | None) -> None:
+        try:
+            if self._ownership is not None:
+                self._ownership.check_publisher(attempt)
+        except NotOwner as e:
+            raise RequestError(409, str(e)) from e
 
     async def version(self, request: web.Request) -> web.Response:
-        try:
-            after = int(request.query.get("after", "0"))
-            timeout_s = float(request.query.get("timeout_s", "0"))
-        except ValueError as e:
-            raise RequestError(400, f"after and timeout_s are numbers: {e}") from e
-        timeout_s = min(timeout_s, MAX_LONG_POLL_S)
-        if not await self._service.admission.opened(min(timeout_s, CLOSED_POLL_S)):
-            # To the owner's rollouts nothing is served before its trainer has published.
-            answer = await self._service.wait_version(after, 0.0)
+        """Long poll for a served version above `after`. `awaits_publish` in the answer says why
+        the trainer has to publish its current weights."""
+        query, service = _read_query(request, VersionQuery), self._service
+        timeout_s = min(query.timeout_s, MAX_LONG_POLL_S)
+        if not await service.admission.opened(min(timeout_s, CLOSED_POLL_S)):
+            # A job that has attached gets no samples before its own trainer has published.
+            answer = await service.wait_version(query.after, 0.0)
             awaits = self._ownership.awaits_publish if self._ownership is not None else None
             return web.json_response({**answer, "serving": 0, "awaits_publish": awaits})
-        if (awaits := self._service.awaits_publish) is not None:
-            # Its trainer writes the same state once more.
-            answer = await self._service.wait_version(after, min(timeout_s, CLOSED_POLL_S))
+        if (awaits := service.releases.awaits_publish) is not None:
+            answer = await service.wait_version(query.after, min(timeout_s, CLOSED_POLL_S))
             return web.json_response({**answer, "awaits_publish": awaits})
-        return web.json_response(await self._service.wait_version(after, timeout_s))
+        return web.json_response(await service.wait_version(query.after, timeout_s))
 
     async def weights(self, request: web.Request) -> web.Response:
+        """The folder of version (`step`, `token`). 410 if it is gone, 503 if it may come back."""
+        version = _read_query(request, Version)
         try:
-            step, token = int(request.query["step"]), request.query["token"]
-        except (KeyError, ValueError) as e:
-            raise RequestError(400, "an integer step and a token are required") from e
-        try:
-            path = self._service.weights_folder(step, token)
+            path = self._service.releases.folder_of(version)
         except WeightsLost as e:
             raise RequestError(410, str(e)) from e
         if path is None:
-            raise RequestError(503, f"no relay holds step {step} at the moment")
+            raise RequestError(503, f"no weight server holds step {version.step} at the moment")
         return web.json_response({"path": str(path)})
+
+    async def holders(self, request: web.Request) -> web.Response:
+        """The wanted versions, and what each weight server holds and sends."""
+        assert self._service.weight_servers is not None
+        return web.json_response(self._service.weight_servers.directory())
 
     async def status(self, request: web.Request) -> web.Response:
         owned = self._ownership.status() if self._ownership is not None else {}
         return web.json_response({**self._service.status(), **owned})
 
     async def check(self, request: web.Request) -> web.Response:
-        timeout_s = _number(await json_body(request), "timeout_s")
-        return web.json_response(await self._service.check(timeout_s))
+        """Probe all serving engines now, and retire those that fail."""
+        body = await _read(request, TimedRequest)
+        return web.json_response(await self._service.check(body.timeout_s))
 
     async def release(self, request: web.Request) -> web.Response:
-        timeout_s = _number(await json_body(request), "timeout_s")
+        """Have colocated engines free their device memory for the trainer."""
+        body = await _read(request, TimedRequest)
         try:
-            released = await self._service.release(timeout_s)
+            released = await self._service.release(body.timeout_s)
         except NotColocated as e:
             raise RequestError(409, str(e)) from e
         except ReleaseFailed as e:
@@ -153,11 +155,10 @@ class Routes:
         return web.json_response({"released": released})
 
     async def scale(self, request: web.Request) -> web.Response:
-        engines = (await json_body(request)).get("engines")
-        if engines is not None and type(engines) is not int:
-            raise RequestError(400, f"engines is {engines!r}: expected an integer or null")
+        """Set the number of policy engines (null keeps it) and retry all parked processes."""
+        body = await _read(request, ScaleRequest)
         try:
-            return web.json_response(await self._service.scale(engines))
+            return web.json_response(await self._service.scale(body.engines))
         except ScaleRefused as e:
             raise RequestError(409, str(e)) from e
 
@@ -167,24 +168,15 @@ class Routes:
         return web.json_response({})
 
 
-# Bodies ---------------------------------------------------------------------------------------
+async def _read(request: web.Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(await request.read(), type=kind)
+    except (msgspec.DecodeError, RecursionError) as e:
+        raise RequestError(400, f"invalid request: {e}") from e
 
 
-def _field(body: dict[str, Any], name: str, kind: type) -> Any:
-    value = body.get(name)
-    if not isinstance(value, kind) or isinstance(value, bool):
-        raise RequestError(400, f"{name} is missing or no {kind.__name__}")
-    return value
-
-
-def _number(body: dict[str, Any], name: str) -> float:
-    value = body.get(name)
-    if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
-        raise RequestError(400, f"{name} is missing or no positive number")
-    return float(value)
-
-
-def _positive(body: dict[str, Any], name: str) -> int:
-    if (value := _field(body, name, int)) <= 0:
-        raise RequestError(400, f"{name} is {value}: a positive number")
-    return value
+def _read_query(request: web.Request, kind: type[T]) -> T:
+    try:
+        return msgspec.convert(dict(request.query), kind, strict=False)
+    except msgspec.ValidationError as e:
+        raise RequestError(400, f"invalid query: {e}") from e

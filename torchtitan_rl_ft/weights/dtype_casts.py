@@ -11,7 +11,7 @@ ENGINE_DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16", "half":
 
 
 class CastUnknown(Exception):
-    """No cast between these formats is known here."""
+    """There is no cast between these formats."""
 
 
 def cast(raw: Any, source: str, target: str) -> Any:

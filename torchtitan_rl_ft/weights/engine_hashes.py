@@ -1,8 +1,8 @@
 """The checksums that SGLang 0.5.23 gives to its parameters, computed from raw bytes.
 
-Two functions, by where the engine holds its weights (sglang/srt/managers/mm_utils.py:
-tensor_hash): on a CPU the first 8 bytes of sha256; on a GPU a hash of 32-bit words
-(sglang/kernels/ops/memory/gpu_tensor_hash.py), here in numpy.
+The function depends on the engine's device (sglang/srt/managers/mm_utils.py: tensor_hash). On a
+CPU it is the first 8 bytes of sha256. On a GPU it is a hash of 32-bit words
+(sglang/kernels/ops/memory/gpu_tensor_hash.py), reimplemented here in numpy.
 """
 
 from __future__ import annotations
@@ -39,6 +39,9 @@ def gpu_hash(chunks: Iterable[Any]) -> str:
     for start in range(0, len(words), _TILE_WORDS):
         total += _tile(words[start : start + _TILE_WORDS], start, len(words))
     return f"{_splitmix64(total & _MASK_64):016x}"
+
+
+ENGINE_HASHES: dict[str, EngineHash] = {f.__name__: f for f in (cpu_hash, gpu_hash)}
 
 
 def _words(chunks: Iterable[Any]) -> np.ndarray:

@@ -1,21 +1,29 @@
-"""The manifest of a published policy: what a weights folder holds, tensor by tensor.
+"""The manifest of a policy folder: its tensors and their checksums.
 
-A folder of weights is complete when `manifest.json` is in it: the publisher writes the files,
-makes them durable, and writes the manifest last. A reader trusts nothing that it has not
-compared with the manifest.
+A folder is complete once it contains `manifest.json`, which is written last. On disk each tensor
+has a sha256. In a weight server each tensor is split into chunks with an XXH3-128 checksum, which
+is about 13 times as fast and lets every rank hash its own shard. Checksums guard against
+accidents, not against an attacker who has the run's secret.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import msgspec
+from xxhash import xxh3_128_hexdigest
 
 from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
 from torchtitan_rl_ft.weights.tensor_files import (
     ITEM_BYTES,
     TensorFile,
@@ -26,182 +34,221 @@ from torchtitan_rl_ft.weights.tensor_files import (
 MANIFEST_FORMAT = 1
 MANIFEST_FILE = "manifest.json"
 
+CHUNK_BYTES = 4 << 20
+HASH_THREADS = 8
+
 
 class WeightsInvalid(Exception):
-    """A weights folder is incomplete, or does not hold what its manifest says."""
+    """A policy folder is incomplete, or does not match its manifest."""
 
 
-class WeightsNotFinite(WeightsInvalid):
-    """They are what was published, and no engine can use them."""
+class Chunk(NamedTuple):
+    """The bytes [start, end) of a buffer, which belong to `tensor`, and their checksum."""
+
+    start: int
+    end: int
+    tensor: str
+    checksum: str
+
+    @classmethod
+    def of(cls, data: memoryview, start: int, end: int, tensor: str) -> Chunk:
+        return cls(start, end, tensor, xxh3_128_hexdigest(data[start:end]))
+
+    def matches(self, data: memoryview) -> bool:
+        """Other threads run while this hashes."""
+        raw = data[self.start : self.end]
+        if len(self.checksum) == 32:
+            return xxh3_128_hexdigest(raw) == self.checksum
+        return hashlib.sha256(raw).hexdigest() == self.checksum
 
 
-@dataclass(frozen=True)
-class TensorEntry:
-    """One tensor of a policy. `dtype` is safetensors' name ("F32", "BF16", ...), `sha256` is over
-    the raw little-endian bytes in row-major order, `file` is relative to the folder."""
+class TensorEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One tensor. `dtype` is safetensors' name ("F32", "BF16", ...) and `file` is relative to the
+    folder. Its raw little-endian bytes in row-major order are covered either by `sha256`, or by
+    `xxh3`: the size and checksum of each chunk."""
 
     dtype: str
     shape: list[int]
     sha256: str
     file: str
+    xxh3: tuple[tuple[int, str], ...] = ()
+
+    def __post_init__(self) -> None:
+        if Path(self.file).name != self.file or not self.file.endswith(".safetensors"):
+            raise ValueError(f"{self.file!r} is not a file of the folder")
+        if self.dtype not in ITEM_BYTES:
+            raise ValueError(f"unknown dtype {self.dtype!r}")
+        if not self.sha256 and sum(size for size, _ in self.xxh3) != self.nbytes:
+            raise ValueError(f"the checksums do not cover the tensor's {self.nbytes} bytes")
 
     @property
     def nbytes(self) -> int:
-        count = 1
-        for size in self.shape:
-            count *= size
-        return count * ITEM_BYTES[self.dtype]
+        return math.prod(self.shape) * ITEM_BYTES[self.dtype]
+
+    def chunks(self, name: str = "", start: int = 0) -> list[Chunk]:
+        """The tensor's chunks in a buffer in which it begins at `start`."""
+        chunks = []
+        for size, checksum in self.xxh3 or [(self.nbytes, self.sha256)]:
+            if checksum:
+                chunks.append(Chunk(start, start + size, name, checksum))
+            start += size
+        return chunks
+
+    def matches(self, raw: Any) -> bool:
+        """Whether `raw`, any buffer of bytes, is this tensor."""
+        return all(chunk.matches(memoryview(raw)) for chunk in self.chunks())
 
 
 def tensor_entry(dtype: str, shape: Iterable[int], raw: Any, file: str) -> TensorEntry:
-    """Entry of a tensor whose bytes are `raw` (anything with the buffer protocol)."""
+    """The entry of a tensor on disk whose bytes are `raw`."""
     return TensorEntry(dtype, list(shape), hashlib.sha256(raw).hexdigest(), file)
 
 
-def model_digest(tensors: Mapping[str, TensorEntry]) -> str:
-    """Digest of a model's content: independent of files, shards and of the step."""
-    lines = (f"{n}|{t.dtype}|{t.shape}|{t.sha256}" for n, t in sorted(tensors.items()))
-    return hashlib.sha256("\n".join(lines).encode()).hexdigest()
-
-
-@dataclass(frozen=True)
-class Manifest:
-    """Names a policy by its history (`step`, `token`) and by its content (`model_digest`)."""
-
+class _StoredManifest(msgspec.Struct):
+    format: int
     step: int
     token: str
-    tensors: dict[str, TensorEntry]
     model_digest: str
-    format: int = MANIFEST_FORMAT
+    tensors: dict[str, TensorEntry]
+
+
+class Manifest(msgspec.Struct, frozen=True, dict=True):
+    """Identifies weights by their history (`version`) and by their content (`model_digest`)."""
+
+    version: Version
+    tensors: dict[str, TensorEntry]
 
     @classmethod
-    def build(cls, *, step: int, token: str, tensors: dict[str, TensorEntry]) -> Manifest:
-        return cls(step, token, tensors, model_digest(tensors))
+    def of_image(cls, version: Version, image: Image, chunks: Iterable[Chunk]) -> Manifest:
+        """Raises ValueError unless `chunks` cover every tensor of `image`."""
+        sums: dict[str, list[tuple[int, str]]] = {name: [] for name in image.tensors}
+        for chunk in sorted(chunks):
+            sums[chunk.tensor].append((chunk.end - chunk.start, chunk.checksum))
+        tensors = {
+            name: TensorEntry(span.dtype, span.shape, "", WEIGHTS_FILE, tuple(sums[name]))
+            for name, span in image.tensors.items()
+        }
+        return cls(version, tensors)
+
+    @cached_property
+    def model_digest(self) -> str:
+        """Independent of the version and of the files that the tensors are in."""
+        lines = (
+            f"{name}|{t.dtype}|{t.shape}|{''.join(chunk.checksum for chunk in t.chunks())}"
+            for name, t in sorted(self.tensors.items())
+        )
+        return hashlib.sha256("\n".join(lines).encode()).hexdigest()
+
+    @cached_property
+    def digest(self) -> str:
+        """The sha256 of `manifest.json`. `/v1/publish` calls it `manifest_digest`."""
+        return hashlib.sha256(self.to_bytes()).hexdigest()
+
+    @cached_property
+    def image(self) -> Image:
+        return Image({name: (t.dtype, t.shape) for name, t in self.tensors.items()})
+
+    @cached_property
+    def chunks(self) -> list[Chunk]:
+        """All chunks of `image`, in order. Messages refer to a chunk by its index here."""
+        spans = self.image.tensors.items()
+        return [c for name, span in spans for c in self.tensors[name].chunks(name, span.start)]
 
     def to_bytes(self) -> bytes:
         """Canonical JSON: equal manifests have equal bytes."""
-        return json.dumps(asdict(self), sort_keys=True, separators=(",", ":")).encode()
-
-    @property
-    def digest(self) -> str:
-        """What `/v1/publish` calls manifest_digest."""
-        return hashlib.sha256(self.to_bytes()).hexdigest()
-
-    @property
-    def nbytes(self) -> int:
-        return sum(t.nbytes for t in self.tensors.values())
-
-    @classmethod
-    def from_bytes(cls, data: bytes) -> Manifest:
-        """Raises WeightsInvalid."""
-        try:
-            fields = json.loads(data)
-            if fields["format"] != MANIFEST_FORMAT:
-                raise WeightsInvalid(f"manifest format {fields['format']} is not supported")
-            tensors = {
-                str(n): TensorEntry(
-                    str(t["dtype"]), [int(s) for s in t["shape"]], str(t["sha256"]), str(t["file"])
-                )
-                for n, t in fields["tensors"].items()
-            }
-            manifest = cls(
-                int(fields["step"]), str(fields["token"]), tensors, str(fields["model_digest"])
-            )
-        except (ValueError, KeyError, TypeError, AttributeError) as e:
-            raise WeightsInvalid(f"not a manifest: {type(e).__name__}: {e}") from e
-        for name, entry in tensors.items():
-            _check_entry(name, entry)
-        if manifest.model_digest != model_digest(tensors):
-            raise WeightsInvalid("manifest is altered: its model_digest does not fit its tensors")
-        return manifest
-
-
-def _check_entry(name: str, entry: TensorEntry) -> None:
-    """A name from a manifest becomes a path: it must stay inside the folder."""
-    if Path(entry.file).name != entry.file or not entry.file.endswith(".safetensors"):
-        raise WeightsInvalid(f"tensor {name}: {entry.file!r} is not a file of the folder")
-    if entry.dtype not in ITEM_BYTES:
-        raise WeightsInvalid(f"tensor {name}: unknown dtype {entry.dtype!r}")
+        step, history_id = self.version.step, self.version.history_id
+        stored = _StoredManifest(MANIFEST_FORMAT, step, history_id, self.model_digest, self.tensors)
+        fields = msgspec.to_builtins(stored)
+        return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> str:
-    """Complete a weights folder, in which everything else must be durable. Returns the
-    manifest's digest."""
+    """Complete a folder whose other files are already durable. Returns the manifest's digest."""
     write_atomic(directory / MANIFEST_FILE, manifest.to_bytes())
     return manifest.digest
 
 
 def read_manifest(directory: Path) -> Manifest:
-    """Raises WeightsInvalid, also when the folder is incomplete."""
+    """Raises WeightsInvalid, also if the folder is incomplete."""
+    path = directory / MANIFEST_FILE
     try:
-        return Manifest.from_bytes((directory / MANIFEST_FILE).read_bytes())
+        stored = msgspec.json.decode(path.read_bytes(), type=_StoredManifest)
     except FileNotFoundError:
         raise WeightsInvalid(
             f"{directory} has no {MANIFEST_FILE}: it was never completed, or was removed"
         ) from None
-    except WeightsInvalid as e:
-        raise WeightsInvalid(f"{directory}: {e}") from None
-
-
-def read_and_verify(directory: Path, *, contents: bool = True, finite: bool = False) -> Manifest:
-    """Read a weights folder and compare it with its manifest.
-
-    Names, dtypes, shapes and sizes always; bytes by sha256 with `contents`; NaN and infinity
-    with `finite`. Raises WeightsInvalid naming the first tensor that differs, WeightsNotFinite.
-    """
-    manifest = read_manifest(directory)
-    with open_tensors(directory, manifest) as tensors:
-        for name, entry in manifest.tensors.items():
-            raw = tensors.raw(name)
-            if contents and hashlib.sha256(raw).hexdigest() != entry.sha256:
-                raise WeightsInvalid(f"{directory}: tensor {name} differs from its sha256")
-            if finite and has_non_finite(raw, entry.dtype):
-                raise WeightsNotFinite(f"{directory}: tensor {name} has NaN or infinite values")
+    except msgspec.DecodeError as e:
+        raise WeightsInvalid(f"{path} is not a manifest: {e}") from None
+    if stored.format != MANIFEST_FORMAT:
+        raise WeightsInvalid(f"{path}: manifest format {stored.format} is not supported")
+    manifest = Manifest(Version(stored.step, stored.token), stored.tensors)
+    if manifest.model_digest != stored.model_digest:
+        raise WeightsInvalid(f"{path} was altered: its model_digest does not match its tensors")
     return manifest
 
 
-def checkpoint_manifest(directory: Path) -> Manifest:
-    """The manifest of a Hugging Face checkpoint that nobody published, made from its files; those
-    of its index, `model.safetensors`, or all. Step 0, no token.
+def read_and_verify(directory: Path, *, finite: bool = False) -> Manifest:
+    """Compare every tensor of a folder with its manifest. With `finite`, also reject NaN and
+    infinity. Raises WeightsInvalid, which names the first bad tensor."""
+    manifest = read_manifest(directory)
 
-    Reads all weights. Raises WeightsInvalid.
-    """
-    tensors: dict[str, TensorEntry] = {}
-    for path in _checkpoint_files(directory):
+    def verify(name: str) -> None:
+        entry, raw = manifest.tensors[name], tensors.raw(name)
+        if not entry.matches(raw):
+            kind = "sha256" if entry.sha256 else "checksum"
+            raise WeightsInvalid(f"{directory}: tensor {name} differs from its {kind}")
+        if finite and has_non_finite(raw, entry.dtype):
+            raise WeightsInvalid(f"{directory}: tensor {name} has NaN or infinite values")
+
+    with open_tensors(directory, manifest) as tensors, ThreadPoolExecutor(HASH_THREADS) as threads:
+        list(threads.map(verify, manifest.tensors))
+    return manifest
+
+
+def hash_files(paths: Iterable[Path]) -> dict[str, TensorEntry]:
+    """The entries of all tensors in these safetensors files. Raises WeightsInvalid."""
+    tensors = {}
+    for path in paths:
         try:
             with closing(TensorFile(path)) as file:
-                for name, found in file.tensors.items():
+                for name, span in file.tensors.items():
                     with file.raw(name) as raw:
-                        tensors[name] = tensor_entry(found.dtype, found.shape, raw, path.name)
+                        tensors[name] = tensor_entry(span.dtype, span.shape, raw, path.name)
         except (OSError, TensorFileError) as e:
-            raise WeightsInvalid(f"{directory}: {e}") from e
-    if not tensors:
+            raise WeightsInvalid(f"{path}: {e}") from e
+    return tensors
+
+
+def checkpoint_manifest(directory: Path) -> Manifest:
+    """Compute the manifest of a Hugging Face checkpoint that was never published, as step 0 with
+    an empty history id. Reads all weights. Raises WeightsInvalid."""
+    if not (tensors := hash_files(checkpoint_files(directory))):
         raise WeightsInvalid(f"{directory} holds no weights (*.safetensors)")
-    return Manifest.build(step=0, token="", tensors=tensors)
+    return Manifest(Version(0, ""), tensors)
 
 
-def _checkpoint_files(directory: Path) -> list[Path]:
-    """Raises WeightsInvalid."""
+def checkpoint_files(directory: Path) -> list[Path]:
+    """The files in the index, else `model.safetensors`, else all. Raises WeightsInvalid."""
     index = directory / "model.safetensors.index.json"
     try:
         names = set(json.loads(index.read_bytes())["weight_map"].values())
         return [directory / name for name in sorted(names)]
     except FileNotFoundError:
-        whole = directory / "model.safetensors"
+        whole = directory / WEIGHTS_FILE
         return [whole] if whole.is_file() else sorted(directory.glob("*.safetensors"))
     except (ValueError, KeyError, TypeError, AttributeError, OSError) as e:
         raise WeightsInvalid(f"{index}: not an index of weights: {e}") from e
 
 
 class FolderTensors:
-    """The tensors of a weights folder, mapped, by name. Close it, or use it in `with`."""
+    """The memory-mapped tensors of a policy folder. Use it in `with`."""
 
     def __init__(self, files: dict[str, TensorFile], manifest: Manifest) -> None:
         self._files = files
         self._manifest = manifest
 
     def raw(self, name: str) -> memoryview:
-        """Bytes of a tensor, mapped from its file. Valid until `close`."""
+        """The bytes of a tensor, valid until `close`."""
         return self._files[self._manifest.tensors[name].file].raw(name)
 
     def close(self) -> None:
@@ -216,10 +263,8 @@ class FolderTensors:
 
 
 def open_tensors(directory: Path, manifest: Manifest) -> FolderTensors:
-    """Map the tensors of `directory`, whose names, dtypes and shapes must be the manifest's.
-
-    Raises WeightsInvalid.
-    """
+    """Map the tensors of `directory`. Raises WeightsInvalid unless their names, dtypes and shapes
+    are those of the manifest."""
     files: dict[str, TensorFile] = {}
     opened = FolderTensors(files, manifest)
     try:
@@ -228,19 +273,15 @@ def open_tensors(directory: Path, manifest: Manifest) -> FolderTensors:
         for name, entry in manifest.tensors.items():
             found = files[entry.file].tensors.get(name)
             if found is None:
-                raise WeightsInvalid(f"{directory}: tensor {name} is not in {entry.file}")
+                raise TensorFileError(f"tensor {name} is not in {entry.file}")
             if (found.dtype, found.shape) != (entry.dtype, entry.shape):
-                raise WeightsInvalid(
-                    f"{directory}: tensor {name} is {found.dtype} {found.shape}, "
+                raise TensorFileError(
+                    f"tensor {name} is {found.dtype} {found.shape}, "
                     f"the manifest says {entry.dtype} {entry.shape}"
                 )
-        extra = {n for f in files.values() for n in f.tensors} - set(manifest.tensors)
-        if extra:
-            raise WeightsInvalid(f"{directory}: tensor {min(extra)} is not in the manifest")
+        if extra := {n for f in files.values() for n in f.tensors} - set(manifest.tensors):
+            raise TensorFileError(f"tensor {min(extra)} is not in the manifest")
     except (OSError, TensorFileError) as e:
         opened.close()
         raise WeightsInvalid(f"{directory}: {e}") from e
-    except WeightsInvalid:
-        opened.close()
-        raise
     return opened

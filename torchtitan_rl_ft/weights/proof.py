@@ -1,14 +1,16 @@
-"""What an engine has to show before it may serve a version: the checksums of its parameters.
+"""The parameter checksums that an engine must report before it may serve a version.
 
-For known model families without tensor parallelism the checksums follow from the published
-bytes, and every parameter is compared (`exact`). Else they cannot be computed here: then all
-engines must agree on the release, and an engine must show other checksums than before the load
-when the release has another content (`witness`). That catches a lost, stale or torn update of
-one engine; it cannot catch one that all engines make alike.
+`exact`: for known model families without tensor parallelism, the checksums are derived from the
+published bytes and every parameter is compared.
+
+`witness`: otherwise all engines must report the same checksums, and those must change with the
+load if the content did. This catches a lost, stale or torn update of one engine, but not an error
+that all engines make alike.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +26,7 @@ from torchtitan_rl_ft.weights.engine_parameters import (
     known_family,
 )
 from torchtitan_rl_ft.weights.manifest import (
+    HASH_THREADS,
     FolderTensors,
     Manifest,
     WeightsInvalid,
@@ -31,8 +34,6 @@ from torchtitan_rl_ft.weights.manifest import (
     read_and_verify,
     read_manifest,
 )
-
-_THREADS = 8
 
 Checksums = Sequence[Mapping[str, str]]
 """Parameter -> checksum, for each rank of an engine."""
@@ -48,30 +49,30 @@ class EngineLayout:
 
 
 class Proof:
-    """Judges the checksums of engines that claim to hold one release."""
+    """Checks the checksums of the engines that claim to hold one release."""
 
     def __init__(self, model_digest: str, exact: dict[str, str] | None) -> None:
         self.model_digest = model_digest
-        self._exact = exact
+        self.exact = exact
         self._witness: Checksums | None = None
 
     @property
     def kind(self) -> str:
-        return "exact" if self._exact is not None else "witness"
+        return "exact" if self.exact is not None else "witness"
 
     @property
     def settled(self) -> bool:
-        """Whether it is known what an engine has to show."""
-        return self._exact is not None or self._witness is not None
+        """Whether the expected checksums are known."""
+        return self.exact is not None or self._witness is not None
 
     def problem(self, shown: Checksums, before: Checksums, digest_before: str | None) -> str | None:
         """Why the engine may not serve, or None.
 
-        `before` are the checksums that it showed before the load, `digest_before` the
-        model_digest of the release that it held then, None for weights of unknown content.
+        `before` is what it reported before the load. `digest_before` is the `model_digest` of the
+        release that it held then, or None if that is unknown.
         """
-        if self._exact is not None:
-            return _difference(self._exact, shown[0], "the published weights imply")
+        if self.exact is not None:
+            return _difference(self.exact, shown[0], "the published weights imply")
         if self._witness is not None:
             for rank, (known, found) in enumerate(zip(self._witness, shown, strict=True)):
                 if found != known:
@@ -85,12 +86,10 @@ class Proof:
 def make_proofs(
     path: Path, layouts: Iterable[EngineLayout]
 ) -> tuple[Manifest, dict[EngineLayout, Proof]]:
-    """Verify a published folder byte by byte and derive what engines of each layout have to show.
+    """Derive the proof for each layout from a policy folder on disk, and verify the folder.
 
-    Verified last: bytes that are damaged before or meanwhile are found, so no proof is of them,
-    which would have every engine refused that loads the right ones.
-
-    Reads all weights: run it in a thread. Raises WeightsInvalid, OSError.
+    It is verified last: a proof of bytes that were damaged meanwhile would reject every engine
+    that loads the right ones. Reads all weights. Raises WeightsInvalid, OSError.
     """
     manifest = read_manifest(path)
     proofs = {layout: derive_proof(path, manifest, layout) for layout in set(layouts)}
@@ -100,15 +99,12 @@ def make_proofs(
 
 
 def derive_proof(path: Path, manifest: Manifest, layout: EngineLayout) -> Proof:
-    """The proof of a folder that holds what its manifest says. Reads all weights. Raises
-    WeightsInvalid, OSError."""
+    """Reads all weights if the proof is exact. Raises WeightsInvalid, OSError."""
     config = json.loads((path / "config.json").read_bytes())
     exact = None
     if known_family(config) and layout.ranks == 1:
-        try:
+        with contextlib.suppress(CastUnknown):
             exact = _exact(path, manifest, config, layout)
-        except CastUnknown:
-            exact = None
     return Proof(manifest.model_digest, exact)
 
 
@@ -117,7 +113,7 @@ def _exact(
 ) -> dict[str, str]:
     shapes = {name: t.shape for name, t in manifest.tensors.items()}
     parameters = engine_parameters(shapes, config)
-    with open_tensors(path, manifest) as tensors, ThreadPoolExecutor(_THREADS) as threads:
+    with open_tensors(path, manifest) as tensors, ThreadPoolExecutor(HASH_THREADS) as threads:
         hashes = threads.map(lambda p: _hash(p, manifest, tensors, layout), parameters.values())
         return dict(zip(parameters, hashes, strict=True))
 
@@ -146,5 +142,5 @@ def _difference(expected: Mapping[str, str], found: Mapping[str, str], source: s
         )
     extra = sorted(set(found) - set(expected))
     if extra:
-        return f"the engine has a parameter that nothing accounts for: {extra[0]}"
+        return f"the engine has a parameter that was not published: {extra[0]}"
     return None

@@ -1,7 +1,7 @@
-"""Threads for file systems that may hang.
+"""A thread pool for reading weights from file systems that may hang.
 
-A read that hangs holds its thread for good. Those of the event loop are few, and all bookkeeping
-needs them: engines could not even be ended any more. So weights are read by threads of their own.
+A read that hangs keeps its thread forever. It must not be one of the event loop's few default
+threads, which serving also needs to stop engines.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
 
 READERS = 8
-"""When all of them hang, every further read runs into its caller's limit."""
+"""If all of them hang, every further read runs into its caller's timeout."""
 
 _readers = ThreadPoolExecutor(READERS, thread_name_prefix="weights")
 
@@ -21,6 +21,6 @@ T = TypeVar("T")
 
 
 async def read_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `asyncio.to_thread`. The caller sets the limit; what has begun goes on after it."""
+    """Like `asyncio.to_thread`. A read continues after its caller's timeout."""
     loop = asyncio.get_running_loop()
     return await loop.run_in_executor(_readers, lambda: work(*args, **kwargs))

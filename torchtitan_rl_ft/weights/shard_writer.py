@@ -1,65 +1,83 @@
-"""Copies a rank's shards to their places in an image, and looks at every number on the way."""
+"""Copies a rank's shards into an image, checks them for NaN and infinity, and hashes them."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 
 import torch
 
+from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.publisher import gathered
 from torchtitan_rl_ft.weights.shards import Part, ShardPlan, local_tensor
 
-CPU_CHUNK_BYTES = 1 << 20
-"""What is copied is looked at while the cache still has it."""
+CPU_BLOCK_BYTES = 1 << 20
+"""Small enough that a block is still in the cache when it is checked."""
 
-DEVICE_CHUNK_BYTES = 1 << 28
+DEVICE_BLOCK_BYTES = 1 << 28
 
 
-class ShardWriter:
-    """At most `buffer_bytes` of gathered tensors exist at a time, or one if that is larger."""
+@dataclass
+class Written:
+    """The chunks that a rank wrote, and the tensors that contain NaN or infinity."""
 
-    def __init__(self, plan: ShardPlan, buffer_bytes: int) -> None:
-        self.plan, self._buffer_bytes = plan, buffer_bytes
+    chunks: list[Chunk] = field(default_factory=list)
+    non_finite: list[str] = field(default_factory=list)
 
-    def write(self, tensors: Mapping[str, torch.Tensor], image: torch.Tensor | None) -> str | None:
-        """Write this rank's parts of `tensors` into `image` (its bytes, uint8); collective over the
-        tensors' meshes. None: only take part. Returns a tensor that holds NaN or infinity."""
-        bad: list[str] = []
-        if image is not None:
-            for part in self.plan.own:
-                self._put(part, local_tensor(tensors[part.name]), image, bad)
-        parts = {part.name: part for part in self.plan.gathered}
-        wanted = {name: tensors[name] for name in parts}
-        for name, whole in gathered(wanted, self._buffer_bytes):
-            if image is not None:
-                self._put(parts[name], whole, image, bad)
-        if image is not None and self.plan.writes_header:
-            header = torch.frombuffer(bytearray(self.plan.image.header), dtype=torch.uint8)
-            image[: len(header)].copy_(header)
-        return min(bad, default=None)
 
-    @staticmethod
-    def _put(part: Part, source: torch.Tensor, image: torch.Tensor, bad: list[str]) -> None:
-        n_items = part.run[1] - part.run[0]
-        values = source.reshape(-1)[part.local : part.local + n_items]
-        target = image[part.start : part.start + n_items * values.element_size()]
-        if not finite_copy(values, target):
-            bad.append(part.name)
+def write_shards(
+    plan: ShardPlan,
+    tensors: Mapping[str, torch.Tensor],
+    image: memoryview | None,
+    buffer_bytes: int,
+) -> Written:
+    """Write this rank's parts into `image`. Other threads hash a part while the next is copied.
+
+    Collective over the tensors' meshes: without an image, the rank only joins the all-gathers. At
+    most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger.
+    """
+    written, hashing = Written(), []
+    with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash") as threads:
+        for part, source in _sources(plan, tensors, buffer_bytes):
+            values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
+            if image is None or not values.numel():
+                continue
+            end = part.start + values.nbytes
+            if not finite_copy(
+                values, torch.frombuffer(image[part.start : end], dtype=torch.uint8)
+            ):
+                written.non_finite.append(part.name)
+            for at in range(part.start, end, CHUNK_BYTES):
+                stop = min(at + CHUNK_BYTES, end)
+                hashing.append(threads.submit(Chunk.of, image, at, stop, part.name))
+    written.chunks = [future.result() for future in hashing]
+    return written
+
+
+def _sources(
+    plan: ShardPlan, tensors: Mapping[str, torch.Tensor], buffer_bytes: int
+) -> Iterator[tuple[Part, torch.Tensor]]:
+    for part in plan.own:
+        yield part, local_tensor(tensors[part.name])
+    parts = {part.name: part for part in plan.gathered}
+    for name, full in gathered({name: tensors[name] for name in parts}, buffer_bytes):
+        yield parts[name], full
 
 
 def finite_copy(values: torch.Tensor, target: torch.Tensor) -> bool:
-    """Copy contiguous floating-point `values` into the bytes of `target`. False: one of them is NaN
-    or infinite; all are copied all the same."""
+    """Copy contiguous floating-point `values` into the bytes of `target`. Returns whether all
+    of them are finite."""
     on_cpu = values.device.type == "cpu"
     item = values.element_size()
-    step = (CPU_CHUNK_BYTES if on_cpu else DEVICE_CHUNK_BYTES) // item
+    step = (CPU_BLOCK_BYTES if on_cpu else DEVICE_BLOCK_BYTES) // item
     extremes = []
     for start in range(0, values.numel(), step):
-        chunk = values[start : start + step]
-        target[start * item : (start + chunk.numel()) * item].copy_(chunk.view(torch.uint8))
+        block = values[start : start + step]
+        target[start * item : (start + block.numel()) * item].copy_(block.view(torch.uint8))
         # NaN propagates through both. A sum could overflow, isfinite costs ten times as much.
-        low, high = torch.aminmax(chunk)
+        low, high = torch.aminmax(block)
         extremes += [low, high]
     if on_cpu:
         return all(math.isfinite(e.item()) for e in extremes)

@@ -1,12 +1,9 @@
-"""Which bytes of a policy's image each rank of a replica group writes.
+"""Which bytes of a version's image each rank of a replica group writes.
 
-A rank has a shard of a tensor (of `adapter.to_hf(model.state_dict())`, plain or DTensor). Where the
-shards are runs of the tensor's elements in row-major order, each is written from where it is. Equal
-shards, which several ranks hold, are split among them. Where they are no runs (sharded by columns),
-the tensor is gathered by its ranks, and each writes an equal part. So a group writes every byte
-once, and no rank more than its share.
-
-Placement arithmetic is pure; `Survey` is what ranks have to tell one another, once.
+A rank holds a shard of each tensor (plain or DTensor). A shard that is a run of consecutive
+elements is written in place. A replicated shard is split among the ranks that hold it. Any other
+tensor (sharded by columns) is gathered, and each of its ranks writes an equal part. So the group
+writes every byte exactly once, and the work is balanced. The ranks exchange a `Survey` once.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import torch
@@ -29,8 +26,7 @@ from torch.distributed.tensor.placement_types import (
     _StridedShardOffsetMode,
 )
 
-from torchtitan_rl_ft.weights.image import Image
-from torchtitan_rl_ft.weights.pieces import Range, merge
+from torchtitan_rl_ft.weights.image import Image, Range, merge
 from torchtitan_rl_ft.weights.tensor_files import ITEM_BYTES
 
 DTYPES = {
@@ -42,7 +38,7 @@ DTYPES = {
 """As safetensors names them."""
 
 MIN_PART_BYTES = 1 << 18
-"""Smaller parts of a tensor are not worth a range of their own: one of its holders writes all."""
+"""A replicated shard is split among its ranks only if each part has at least this size."""
 
 T = TypeVar("T")
 
@@ -51,7 +47,7 @@ Run = tuple[int, int]
 
 
 class ShardsUnclear(Exception):
-    """The ranks of a group do not hold one whole model between them, as far as can be told."""
+    """The shards of a group's ranks do not add up to exactly one model."""
 
 
 # One tensor on one mesh -----------------------------------------------------------------------
@@ -61,8 +57,8 @@ class ShardsUnclear(Exception):
 def runs(
     shape: tuple[int, ...], mesh_shape: tuple[int, ...], placements: tuple[Placement, ...]
 ) -> tuple[Run, ...] | None:
-    """The run of elements that each rank of a mesh holds, in the mesh's order. None when the shards
-    are no runs, or not known: the same for all ranks, since they gather the tensor then."""
+    """The run of elements that each rank of a mesh holds, in mesh order. None on all ranks if
+    some shard is not a run or its placement is unknown: the tensor is then gathered."""
     found = []
     for coordinate in itertools.product(*map(range, mesh_shape)):
         run = _run(shape, _box(shape, mesh_shape, coordinate, placements))
@@ -122,9 +118,9 @@ def _replicas(mesh_shape: tuple[int, ...], placements: tuple[Placement, ...]) ->
 
 @dataclass(frozen=True)
 class Placed:
-    """A tensor as one rank holds it. `run`: the elements of its shard, None when it is to be
-    gathered. `replica` of `replicas`: which one of those of its mesh that hold the same. `ranks`:
-    of its mesh; a plain tensor has one of its own."""
+    """A tensor as one rank holds it. `run` is the elements of its shard, or None if the tensor
+    is gathered. `replicas` ranks of the mesh hold this shard, and this rank is number `replica` of
+    them. `ranks` is the mesh; for a plain tensor it is this rank alone."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -154,7 +150,7 @@ def placed_on(
     placements: tuple[Placement, ...],
     rank: int,
 ) -> Placed:
-    """`ranks`: of the mesh, in its order."""
+    """`ranks` lists the mesh in mesh order."""
     place = ranks.index(rank)
     found = runs(shape, mesh_shape, placements)
     if found is None:
@@ -180,8 +176,8 @@ def _coordinate(place: int, mesh_shape: tuple[int, ...]) -> list[int]:
 
 @dataclass(frozen=True)
 class Survey:
-    """What a rank tells the others of what it holds: names with dtype and shape (their digest,
-    when all hold the same), and for each name, sorted, which of `meshes` its tensor is on."""
+    """What a rank reports to the others: a `digest` of its names, dtypes and shapes, the `specs`
+    themselves if the digests differ, and for each sorted name the index into `meshes`."""
 
     digest: str
     meshes: tuple[tuple[int, ...], ...]
@@ -204,9 +200,8 @@ def specs_of(tensors: Mapping[str, Placed]) -> dict[str, tuple[str, tuple[int, .
 
 @dataclass(frozen=True)
 class Part:
-    """What this rank writes of a tensor: elements `run` of the whole, which begin at element
-    `local` of its own shard (of the whole tensor when that is gathered); `start` is the first byte
-    in the image."""
+    """The elements `run` of a tensor, which this rank writes at byte `start` of the image. They
+    begin at element `local` of its shard, or of the full tensor if that is gathered."""
 
     name: str
     run: Run
@@ -216,25 +211,21 @@ class Part:
 
 @dataclass(frozen=True)
 class ShardPlan:
-    """What one rank writes. `gathered`: a part, perhaps empty, of each tensor that its ranks have
-    to gather, in the order in which they do."""
+    """What one rank writes. `gathered` has a part, which may be empty, for every tensor that has
+    to be gathered."""
 
     image: Image
     own: list[Part]
     gathered: list[Part]
-    writes_header: bool
-    ranges: list[Range] = field(default_factory=list)
+    ranges: list[Range]
 
     @property
     def nbytes(self) -> int:
         return sum(end - start for start, end in self.ranges)
 
 
-def make_plan(mine: Mapping[str, Placed], surveys: Sequence[Survey], rank: int) -> ShardPlan:
-    """`surveys`: of all ranks of the group, by rank; with `specs` when their digests differ.
-
-    Raises ShardsUnclear.
-    """
+def make_plan(mine: Mapping[str, Placed], surveys: Sequence[Survey]) -> ShardPlan:
+    """`surveys` has one entry per rank of the group. Raises ShardsUnclear."""
     specs = specs_of(mine)
     for survey in surveys:
         for name, spec in (survey.specs or {}).items():
@@ -252,15 +243,13 @@ def make_plan(mine: Mapping[str, Placed], surveys: Sequence[Survey], rank: int) 
         elif part.run[0] < part.run[1]:
             own.append(part)
     ranges = [_range(part, image) for part in (*own, *gathered) if part.run[0] < part.run[1]]
-    if rank == 0:
-        ranges.append((0, len(image.header)))
-    return ShardPlan(image, own, gathered, rank == 0, merge(ranges))
+    return ShardPlan(image, own, gathered, merge(ranges))
 
 
 def _meshes_by_name(
     mine: Sequence[str], surveys: Sequence[Survey]
 ) -> dict[str, set[tuple[int, ...]]]:
-    """The meshes that have a whole copy each of the tensors that this rank holds."""
+    """For each tensor of this rank, the meshes that hold a full copy of it."""
     found: dict[str, set[tuple[int, ...]]] = {name: set() for name in mine}
     for survey in surveys:
         names = mine if survey.specs is None else sorted(survey.specs)
@@ -283,8 +272,8 @@ def _part(
 
 
 def share(run: Run, copies: int, copy: int, turn: int, min_items: int) -> Run:
-    """What holder `copy` of `copies` equal ones writes of `run`: an equal part, or all or nothing
-    where parts would be small; who has all is a matter of `turn`."""
+    """The part of `run` that rank `copy` of `copies` replicas writes. If equal parts would be too
+    small, the replica that `turn` selects writes everything."""
     begin, end = run
     if end - begin < copies * min_items:
         return run if turn % copies == copy else (begin, begin)
@@ -297,11 +286,11 @@ def _range(part: Part, image: Image) -> Range:
 
 
 def check_cover(image: Image, written: Sequence[int]) -> None:
-    """`written`: bytes by rank, of ranges that are not known to overlap. Raises ShardsUnclear."""
-    if sum(written) != image.nbytes:
+    """`written` is the number of bytes per rank. Raises ShardsUnclear."""
+    if sum(written) != (needed := image.nbytes - len(image.header)):
         raise ShardsUnclear(
-            f"the shards of this layout cannot be told apart: the ranks would write {sum(written)} "
-            f'bytes of {image.nbytes}; set rollout.weight_transport = "disk"'
+            f"this sharding is not supported: the ranks would write {sum(written)} bytes "
+            f'instead of {needed}; set rollout.weight_transport = "disk"'
         )
 
 
@@ -316,13 +305,13 @@ def plan_of(tensors: Mapping[str, torch.Tensor], rank: int, gather: Gather) -> S
     surveys = gather(survey)
     if len({s.digest for s in surveys}) > 1:
         surveys = gather(replace(survey, specs=specs_of(mine)))
-    plan = _agreed(gather, lambda: make_plan(mine, surveys, rank))
+    plan = _agreed(gather, lambda: make_plan(mine, surveys))
     check_cover(plan.image, gather(plan.nbytes))
     return plan
 
 
 def _agreed(gather: Gather, work: Callable[[], T]) -> T:
-    """`work()`, unless it raises ShardsUnclear on some rank: then all ranks do."""
+    """Return `work()`. If it raises ShardsUnclear on any rank, raise that on all ranks."""
     found, problem = None, ""
     try:
         found = work()

@@ -42,7 +42,7 @@ MAX_HEADER_BYTES = 100_000_000  # safetensors' own limit
 
 
 class TensorFileError(Exception):
-    """Not a whole safetensors file."""
+    """The file is not a complete safetensors file."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class TensorFile:
         try:
             self._map.close()
         except BufferError:
-            # A caller still holds a view; the map goes with the last one.
+            # A caller still holds a view. The file is unmapped when the last view is freed.
             return
 
 

@@ -1,5 +1,5 @@
-"""How policies travel: the transport, and [weights]. Whether NIXL works here is tried by the job as
-it starts (weights/transports/facts.py), and by `torchtitan doctor`."""
+"""Checks `rollout.weight_transport` and `[weights]`. Whether NIXL works on this machine is tested
+when a job starts (weights/transports/choice.py) and by `torchtitan doctor`."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ def transport(job: Job) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if rollout.weight_transport != "nixl":
         return
-    if not any(job.machine.has_module(m) for m in NIXL_MODULES):
+    several = job.resolved.sections.weights.holders > 1
+    if several and not any(job.machine.has_module(m) for m in NIXL_MODULES):
         yield job.broken(
-            "NIXL is not installed: pip install 'torchtitan_rl_ft[ucx]', or use auto or disk",
+            "several weight servers need NIXL, which is not installed: "
+            "pip install 'torchtitan_rl_ft[ucx]', or use auto or disk",
             TRANSPORT,
+            "weights.holders",
         )
     if rollout.external_urls:
         yield job.broken(
-            "engines that somebody else owns load from a file system that they share with "
-            "trainers: use auto or disk",
+            "external engines can only load from a shared file system: use auto or disk",
             TRANSPORT,
             "rollout.external_urls",
         )
@@ -39,17 +41,17 @@ def holders(job: Job) -> Iterator[str]:
     yield from job.positive("weights", "holders", "piece_mb", "stall_timeout_s", "fetch_timeout_s")
     if section.stall_timeout_s >= section.fetch_timeout_s > 0:
         yield job.broken(
-            "no other holder would be asked: stall_timeout_s must be below fetch_timeout_s",
+            "stall_timeout_s must be below fetch_timeout_s, or no other holder is tried in time",
             "weights.stall_timeout_s",
             "weights.fetch_timeout_s",
         )
     if not section.host or ":" in section.host or section.host == "0.0.0.0":
         yield job.broken(
-            "holders need a name or an IPv4 address of this machine under which others reach it",
+            "host must be a name or an IPv4 address under which others reach this machine",
             "weights.host",
         )
     if not section.memory_folder.startswith("/"):
-        yield job.broken("memory_folder is an absolute path", "weights.memory_folder")
+        yield job.broken("memory_folder must be an absolute path", "weights.memory_folder")
     if not section.ucx_devices or not _NAMES.fullmatch(section.ucx_devices):
         yield job.broken(
             'ucx_devices names network devices, like "lo" or "eth0,mlx5_0:1", or is "all"',

@@ -1,55 +1,33 @@
-"""The duty of announcing a new policy to serving, over either transport."""
+"""Publishes the live parameters as a policy version, through shared memory or the disk.
+
+Only the group that holds the ledger's publish duty writes. If it dies or freezes halfway, the
+ledger gives the duty to another group, which writes the version again.
+"""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
+import msgspec
 import torch
 from torchtitan.components.checkpoint import ModelWrapper
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
-from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.publishing.offers import Offers
-from torchtitan_rl_ft.trainer.publishing.source import Source
-from torchtitan_rl_ft.weights.holder.settings import Key
+from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.messages import Published, PublishRequest, ReserveRequest, Upload
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights, publish
 
-PUBLISH_DEADLINE_S = 60.0
-ANSWER_S = 5.0
-"""Of it, for serving's answer to come: what serving waits for ends before the request does."""
-
-LATE = 503
-"""Serving's answer when it still lacks the weights at the deadline: to be asked again."""
-
-
-class PolicyPublisher(Protocol):
-    """Makes the live parameters a policy version; all ranks of the group call it alike."""
-
-    every_group_offers: bool
-    """Whether groups without the duty have something to do after a commit."""
-
-    def offer(self, step: int, token: str) -> None:
-        """Have what this group holds at (step, token) at hand for whoever wants it. What goes wrong
-        is told and no more: other groups offer the same bytes."""
-        ...
-
-    def publish(self, step: int, token: str) -> int:
-        """Returns the policy version that serving gave to (step, token).
-
-        Does not wait for engines: the trainer's step never depends on their number. Raises
-        NonFiniteWeights, OSError, RoleUnreachable (to be tried again), RoleRefused.
-        """
-        ...
-
-    def close(self) -> None: ...
+REQUEST_DEADLINE_S = 60.0
+SERVING_DEADLINE_S = 55.0
+"""Serving gives up first, so that its answer can say why."""
 
 
 class LiveWeights:
@@ -59,148 +37,61 @@ class LiveWeights:
         self._model, self._adapter = ModelWrapper(model_parts), adapter
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Plain tensors or DTensors, not copies where the adapter makes none."""
+        """Plain tensors or DTensors. They are copies only where the adapter makes one."""
         return self._adapter.to_hf(self._model.state_dict())
 
 
 class Announcer:
-    """Tells serving of a version, by the group's first rank."""
+    """Sends a group's requests to serving from rank 0, and shares the answers with all ranks.
+
+    Both methods raise RoleUnreachable on all ranks, and RoleRefused.
+    """
 
     def __init__(self, serving: RoleClient, link: GroupLink) -> None:
         self._serving, self._link = serving, link
         owner = Owner.from_environment()
-        # Serving refuses the policies of a job that is not its owner any more.
-        self._job = {"attempt": owner.attempt} if owner is not None else {}
+        self._attempt = owner.attempt if owner is not None else None
 
-    def announce(self, step: int, token: str, what: Callable[[], dict[str, Any]]) -> int:
-        """The version's number. `what` is asked on the first rank. Raises RoleUnreachable on all
-        ranks, RoleRefused."""
-        version, problem = self._link.ask(lambda: self._ask(step, token, what()))
+    def reserve(self, step: int, nbytes: int, nodes: list[int]) -> list[Upload] | None:
+        """None if serving does not have the route: it is a kept session of an earlier release."""
+        request = ReserveRequest(step, nbytes, nodes, SERVING_DEADLINE_S, self._attempt)
+        return msgspec.convert(self._post("/v1/reserve", request, True), list[Upload] | None)
+
+    def announce(self, version: Version, **weights: Any) -> int:
+        """`weights` are fields of `PublishRequest`. Returns the version's number."""
+        request = PublishRequest(
+            step=version.step,
+            token=version.history_id,
+            deadline_s=SERVING_DEADLINE_S,
+            attempt=self._attempt,
+            **weights,
+        )
+        return msgspec.convert(self._post("/v1/publish", request), Published).version
+
+    def _post(self, route: str, request: msgspec.Struct, optional: bool = False) -> Any:
+        def post() -> tuple[Any, str | None]:
+            body = msgspec.to_builtins(request)
+            try:
+                return self._serving.post(route, body, deadline_s=REQUEST_DEADLINE_S), None
+            except RoleUnreachable as e:
+                return None, str(e)
+            except RoleRefused as e:
+                if e.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                    return None, str(e)
+                if optional and e.status == HTTPStatus.NOT_FOUND:
+                    return None, None
+                raise
+
+        answer, problem = self._link.ask(post)
         if problem is not None:
             raise RoleUnreachable(problem)
-        assert version is not None
-        return version
-
-    def _ask(self, step: int, token: str, what: dict[str, Any]) -> tuple[int | None, str | None]:
-        body = {
-            "step": step,
-            "token": token,
-            "wait": "none",
-            "deadline_s": PUBLISH_DEADLINE_S - ANSWER_S,
-            **what,
-            **self._job,
-        }
-        try:
-            answer = self._serving.post("/v1/publish", body, deadline_s=PUBLISH_DEADLINE_S)
-        except RoleUnreachable as e:
-            return None, str(e)
-        except RoleRefused as e:
-            if e.status == LATE:
-                return None, str(e)
-            raise
-        return int(answer["version"]), None
-
-
-class DiskPublisher:
-    """The group with the duty writes a folder on the file system that all share."""
-
-    every_group_offers = False
-
-    def __init__(
-        self,
-        weights: LiveWeights,
-        announcer: Announcer,
-        link: GroupLink,
-        *,
-        assets: Path,
-        folder: Path,
-        buffer_bytes: int,
-    ) -> None:
-        self._weights, self._announcer, self._link = weights, announcer, link
-        self._assets, self._folder, self._buffer_bytes = assets, folder, buffer_bytes
-
-    def offer(self, step: int, token: str) -> None:
-        pass
-
-    def publish(self, step: int, token: str) -> int:
-        written, non_finite = None, None
-        try:
-            written = publish(
-                self._weights.tensors(),
-                target=self._folder / f"step-{step}-{token[:8]}",
-                assets=self._assets,
-                step=step,
-                token=token,
-                writer=self._link.is_speaker,
-                buffer_bytes=self._buffer_bytes,
-            )
-        except NonFiniteWeights as e:  # only the first rank looks
-            non_finite = str(e)
-        if found := [why for why in self._link.gather(non_finite) if why is not None]:
-            raise NonFiniteWeights(found[0])
-
-        def what() -> dict[str, Any]:
-            assert written is not None
-            return {"path": str(written.path), "manifest_digest": written.manifest_digest}
-
-        return self._announcer.announce(step, token, what)
-
-    def close(self) -> None:
-        pass
-
-
-class HolderPublisher:
-    """Every group's sources hold what it committed; the one with the duty has serving fetch it."""
-
-    every_group_offers = True
-
-    def __init__(
-        self,
-        weights: LiveWeights,
-        announcer: Announcer,
-        link: GroupLink,
-        offers: Offers,
-        *,
-        wait_relays: Literal["first", "all"],
-    ) -> None:
-        self._weights, self._announcer, self._link = weights, announcer, link
-        self._offers, self._wait_relays = offers, wait_relays
-
-    def offer(self, step: int, token: str) -> None:
-        self._offers.offer(self._weights.tensors(), Key(step, token), patient=False)
-
-    def publish(self, step: int, token: str) -> int:
-        """Serving has the version when a relay has it, or when all have; see `wait_relays`."""
-        tensors, key = self._weights.tensors(), Key(step, token)
-        offered = self._offers.offer(tensors, key, patient=True)
-        problem = offered.problem or self._offers.settle()
-        found = self._link.gather((offered.non_finite, problem))
-        for rank, (non_finite, _) in enumerate(found):
-            if non_finite is not None:
-                raise NonFiniteWeights(
-                    f"tensor {non_finite!r} holds NaN or infinity (rank {rank}); not published"
-                )
-        if problems := [f"rank {rank}: {why}" for rank, (_, why) in enumerate(found) if why]:
-            raise RoleUnreachable("; ".join(problems))
-        image = self._offers.image(tensors)
-
-        def what() -> dict[str, Any]:
-            return {
-                "layout_digest": image.layout_digest,
-                "nbytes": image.nbytes,
-                "wait_relays": self._wait_relays,
-            }
-
-        return self._announcer.announce(step, token, what)
-
-    def close(self) -> None:
-        self._offers.close()
+        return answer
 
 
 @dataclass(frozen=True)
 class PublishSettings:
-    """`transport`: as resolved for the job; "auto", which nobody resolved, is "disk". `sync`: the
-    trainer needs the next batch from the new policy, and waits for all relays."""
+    """An unresolved `transport` of "auto" means "disk". With `sync` the next batch must come from
+    the new version, so a publish waits for all weight servers."""
 
     transport: Literal["auto", "disk", "nixl"]
     assets: Path
@@ -208,32 +99,64 @@ class PublishSettings:
     replica_id: int
     sync: bool
 
-    @property
-    def wait_relays(self) -> Literal["first", "all"]:
-        return "all" if self.sync else "first"
 
+class PolicyPublisher:
+    """All ranks of the group call `publish` together."""
 
-def make_publisher(
-    settings: PublishSettings,
-    weights: LiveWeights,
-    serving: RoleClient,
-    link: GroupLink,
-    run: RunFolder,
-) -> PolicyPublisher:
-    """By the transport that the job uses."""
-    announcer = Announcer(serving, link)
-    if settings.transport != "nixl":
-        return DiskPublisher(
-            weights,
-            announcer,
-            link,
-            assets=settings.assets,
-            folder=run.weights,
-            buffer_bytes=settings.buffer_bytes,
+    def __init__(
+        self,
+        settings: PublishSettings,
+        weights: LiveWeights,
+        serving: RoleClient,
+        link: GroupLink,
+        run: RunFolder,
+    ) -> None:
+        self._settings, self._weights, self._link, self._run = settings, weights, link, run
+        self._announcer = Announcer(serving, link)
+        self._uploader = Uploader(link, settings.buffer_bytes)
+        self._nodes: list[int] = []
+
+    def publish(self, step: int, token: str) -> int:
+        """Returns the number that serving gave to this version. Does not wait for engines.
+
+        Raises NonFiniteWeights, ShardsUnclear, OSError, RoleUnreachable (try again), RoleRefused.
+        """
+        version, tensors, settings = Version(step, token), self._weights.tensors(), self._settings
+        if settings.transport != "nixl" or not (uploads := self._reserve(version, tensors)):
+            return self._publish_folder(version, tensors)
+        manifest, written = self._uploader.write(tensors, version, uploads)
+        return self._announcer.announce(
+            version,
+            manifest=manifest,
+            uploads=written,
+            writer=f"trainer-{settings.replica_id}",
+            wait_relays="all" if settings.sync else "first",
         )
-    section = Resolved.read(run.path).sections.weights
-    source = Source(run, section, settings.replica_id, link.rank, run.token())
-    with contextlib.suppress(OSError):  # the first offer tries again, and tells
-        source.ensure()  # it gets ready while the rank does
-    offers = Offers(source, link, settings.assets, settings.buffer_bytes)
-    return HolderPublisher(weights, announcer, link, offers, wait_relays=settings.wait_relays)
+
+    def _reserve(self, version: Version, tensors: dict[str, torch.Tensor]) -> list[Upload] | None:
+        """On one host, rank r of group g counts as being on node g + r."""
+        self._nodes = self._nodes or self._link.gather(self._settings.replica_id + self._link.rank)
+        nbytes = self._uploader.plan(tensors).image.nbytes
+        return self._announcer.reserve(version.step, nbytes, self._nodes)
+
+    def _publish_folder(self, version: Version, tensors: dict[str, torch.Tensor]) -> int:
+        target = self._run.weights / f"step-{version.step}-{version.history_id[:8]}"
+        manifest, non_finite = None, None
+        try:
+            manifest = publish(
+                tensors,
+                version,
+                target=target,
+                assets=self._settings.assets,
+                writer=self._link.is_speaker,
+                buffer_bytes=self._settings.buffer_bytes,
+            )
+        except NonFiniteWeights as e:  # only rank 0 checks
+            non_finite = str(e)
+        if found := [why for why in self._link.gather(non_finite) if why is not None]:
+            raise NonFiniteWeights(found[0])
+        digest = manifest.digest if manifest is not None else ""  # only rank 0 sends it
+        return self._announcer.announce(version, path=str(target), manifest_digest=digest)
+
+    def close(self) -> None:
+        self._uploader.close()

@@ -1,1 +1,1 @@
-"""How a published policy reaches the node of an engine."""
+"""How a published version reaches the node of an engine, and how a job chooses the way."""

@@ -1,26 +1,25 @@
-"""The interface of a weight transport."""
+"""A numbered version, and the interface through which an engine gets it."""
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 
 
 @dataclass(frozen=True)
 class Release:
-    """A policy version: the number that `serving` gave to a published state of the trainer.
+    """Published `weights` and the number that serving gave them, `version`.
 
-    `path` is the folder that the publisher wrote, empty when holders have it in memory; then
-    `layout_digest` and `nbytes` are those of its image. `manifest_digest` is the digest of its
-    manifest.
+    `path` is their folder on disk. It is empty if they are in the memory of the weight servers;
+    `layout_digest` and `nbytes` then describe their image.
     """
 
     version: int
-    step: int
-    token: str
+    weights: Version
     path: str
     manifest_digest: str
     layout_digest: str = ""
@@ -28,47 +27,29 @@ class Release:
 
     @property
     def transport(self) -> str:
-        """By which it travels."""
+        """The value of `rollout.weight_transport` that it was published with."""
         return "disk" if self.path else "nixl"
-
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self)
-
-    @classmethod
-    def from_json(cls, data: dict[str, Any]) -> Release:
-        """Raises KeyError, TypeError."""
-        return cls(**{k: data[k] for k in cls.__dataclass_fields__ if k in data})
 
 
 class TransportFailed(Exception):
-    """The release could not be brought here in time; another try may succeed."""
+    """The release did not reach this node in time. Another attempt may succeed."""
 
 
 class ReleaseSuperseded(TransportFailed):
-    """A newer one is there: this one is not worth a transfer any more."""
+    """A newer release exists, so this one is no longer transferred."""
 
 
 class WeightsLost(WeightsInvalid):
-    """Nobody holds the release any more; it has to be published again."""
+    """No weight server holds the release. It has to be published again."""
 
 
 class WeightTransport(Protocol):
-    """Brings a release to this node, as a folder that an engine of the node can load."""
-
-    name: str
+    """Provides a release as a folder that the engines of one node can load."""
 
     async def fetch(self, release: Release, deadline_s: float) -> Path:
-        """The folder, complete: its manifest is the release's, and no file has changed since that
-        was written. Calling it again is cheap.
-
-        Raises TransportFailed, WeightsInvalid naming the tensor that differs.
-        """
+        """The complete folder. Cheap to call again. Raises TransportFailed, WeightsInvalid."""
         ...
 
     async def verify(self, release: Release, deadline_s: float) -> None:
-        """Compare all bytes of the fetched folder with the manifest. Raises as `fetch`."""
-        ...
-
-    async def drop(self, release: Release) -> None:
-        """Forget what `fetch` keeps here for a release that no engine needs any more."""
+        """Compare every byte of the folder with its manifest. Raises as `fetch`."""
         ...

@@ -1,6 +1,7 @@
-"""Whether a file system in memory has huge pages: a copy between processes looks up each page, and
-over pages of 4 KiB that takes as long as the copy (Linux, admin-guide/mm/transhuge.rst, "Hugepages
-in tmpfs/shmem")."""
+"""Detects huge pages in a tmpfs (Linux, admin-guide/mm/transhuge.rst).
+
+A copy between processes looks up each page, which with 4 KiB pages takes as long as the copy.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +13,28 @@ import psutil
 
 SHMEM = Path("/sys/kernel/mm/transparent_hugepage/shmem_enabled")
 IN_USE = ("always", "within_size")
-"""Values of tmpfs's option `huge` with which a file of known size has them."""
+"""The values of the mount option `huge` that give huge pages to a file of known size."""
 
 
 @dataclass(frozen=True)
 class Mount:
-    """What a folder is on: kind of the file system, and its options."""
+    """The type and the options of a file system."""
 
     kind: str
     options: str
 
 
 def mount_of(folder: Path) -> Mount:
-    """The innermost mount; of unknown kind where there is none."""
+    """The innermost mount that contains `folder`."""
     resolved = folder.resolve()
     over = [m for m in psutil.disk_partitions(all=True) if resolved.is_relative_to(m.mountpoint)]
-    # Of several over one another the last one is seen.
+    # Of several mounts on one folder, the last one is visible.
     best = max(enumerate(over), key=lambda m: (len(m[1].mountpoint), m[0]), default=None)
     return Mount(best[1].fstype, best[1].opts) if best else Mount("unknown", "")
 
 
 def has_huge_pages(mount: Mount, shmem: Path = SHMEM) -> bool:
-    """Of a tmpfs: what it was mounted with, unless the kernel forces or denies them to all."""
+    """The mount option decides, unless the kernel forces or denies huge pages globally."""
     try:
         chosen = re.search(r"\[(\w+)\]", shmem.read_text())
     except OSError:

@@ -1,0 +1,107 @@
+"""A rank publishes through the store of a weight server, and falls back or retries if it cannot."""
+
+import errno
+import math
+import os
+
+import pytest
+import safetensors.torch
+import torch
+from upload_reader import UploadReader
+
+from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
+from torchtitan_rl_ft.weights.manifest import read_and_verify
+from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
+from torchtitan_rl_ft.weights.server import launch
+
+
+class Rank:
+    """Plays the model and serving. `errors` has the error of the next request to each route."""
+
+    def __init__(self, path, sync=False):
+        self.run = RunFolder(path)
+        self.reader, self.errors, self.asked, self.image = UploadReader(self.run), {}, [], b""
+        shapes = [(1200, 1000), (3,), (0, 2), (70, 513)]  # the first has two chunks
+        self.weights = {f"layer.{i}": torch.randn(shape) for i, shape in enumerate(shapes)}
+        settings = PublishSettings("nixl", path, 1 << 20, 1, sync)
+        self.publish = PolicyPublisher(settings, self, self, GroupLink(), self.run).publish
+
+    def tensors(self):
+        return self.weights
+
+    def post(self, route, body, deadline_s):
+        self.asked.append((route, body))
+        if route in self.errors:
+            raise self.errors.pop(route)
+        if route == "/v1/reserve":
+            return self.reader.reserve(body)
+        if "path" not in body:
+            self.image = self.reader.commit(body)
+        return {"version": body["step"] + 6, "installed": []}
+
+
+@pytest.fixture
+def rank(tmp_path):
+    return Rank(tmp_path)
+
+
+def test_a_publish_is_two_requests_and_recycled_files_get_the_new_weights(rank):
+    for step in range(1, 5):
+        rank.weights = {name: tensor + 1 for name, tensor in rank.weights.items()}
+        assert rank.publish(step, "ab" * 16) == step + 6
+        torch.testing.assert_close(safetensors.torch.load(rank.image), rank.weights, rtol=0, atol=0)
+    assert [route for route, _ in rank.asked] == ["/v1/reserve", "/v1/publish"] * 4
+    assert rank.asked[0][1]["nodes"] == [1] and rank.asked[1][1]["writer"] == "trainer-1"
+    assert len(list(rank.run.path.rglob("model.safetensors"))) == 2
+
+
+@pytest.mark.parametrize("sync, relays", [(True, "all"), (False, "first")])
+def test_a_synchronous_trainer_waits_for_all_weight_servers(tmp_path, sync, relays):
+    rank = Rank(tmp_path, sync)
+    rank.publish(1, "t")
+    assert rank.asked[-1][1].get("wait_relays", "first") == relays
+
+
+def test_a_nan_is_not_announced(rank):
+    rank.weights["layer.3"][1, 1] = math.nan
+    with pytest.raises(NonFiniteWeights, match=r"layer\.3"):
+        rank.publish(1, "t")
+    assert [route for route, _ in rank.asked] == ["/v1/reserve"]
+
+
+def test_a_full_memory_is_an_error_to_retry_and_no_crash(rank, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patched, pytest.raises(RoleUnreachable, match="No space left"):
+        patched.setattr(os, "posix_fallocate", full)
+        rank.publish(1, "t")
+    assert len(rank.asked) == 1
+    assert rank.publish(1, "t") == 7
+
+
+@pytest.mark.parametrize("route", ["/v1/reserve", "/v1/publish"])
+@pytest.mark.parametrize("status, error", [(503, RoleUnreachable), (409, RoleRefused)])
+def test_late_answers_are_retried_and_refusals_are_not(rank, route, status, error):
+    rank.errors[route] = RoleRefused(status, "as serving says")
+    with pytest.raises(error, match="as serving says"):
+        rank.publish(1, "t")
+    assert rank.publish(1, "t") == 7
+
+
+def test_a_serving_of_the_release_gets_a_folder(rank):
+    rank.errors["/v1/reserve"] = RoleRefused(404, "Not Found")
+    assert rank.publish(1, "ab" * 16) == 7
+    folder = rank.run.weights / "step-1-abababab"
+    body = rank.asked[-1][1]
+    assert (body["path"], body["manifest_digest"]) == (str(folder), read_and_verify(folder).digest)
+
+
+def test_a_weight_server_inherits_no_ucx_or_cuda_settings(monkeypatch):
+    given = {"UCX_TLS": "tcp", "LD_PRELOAD": "x", "PATH": "/bin", "CUDA_VISIBLE_DEVICES": "0"}
+    monkeypatch.setattr(os, "environ", given)
+    found = launch.environment("secret")
+    assert (found["PATH"], found["CUDA_VISIBLE_DEVICES"], len(found)) == ("/bin", "", 3)

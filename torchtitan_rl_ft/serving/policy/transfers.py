@@ -1,0 +1,143 @@
+"""Spreads the wanted versions over the weight servers, once per node.
+
+A server sends to one receiver at a time, and every receiver becomes a sender, so N servers have a
+version after about log2(N) transfer times. A version whose shards were written on several nodes is
+assembled the same way: a receiver asks one server after the other for the chunks that it lacks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
+from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.server.client import ServerError
+from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy, Receive, Verify
+
+RECHECK_S = 0.25
+"""How often waiters look for what only time changes: a backoff that ends, a server that freezes."""
+
+FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
+ANSWER_S = 30.0
+"""What a receiver may need beyond `weights.fetch_timeout_s`, to allocate memory and to answer."""
+
+
+@dataclass(frozen=True)
+class Transfer:
+    manifest: Manifest
+    sender: WeightServer
+    source_id: str
+    chunks: set[int]
+
+
+class Transfers:
+    """`wanted` returns what all servers should hold, most urgent first. `needed` returns the
+    digests that must stay in memory."""
+
+    def __init__(
+        self,
+        servers: Sequence[WeightServer],
+        weights: WeightsSection,
+        shared: Shared,
+        wanted: Callable[[], Sequence[Manifest]],
+        needed: Callable[[], set[str]],
+    ) -> None:
+        self._servers, self._weights, self._shared = servers, weights, shared
+        self._wanted, self._needed = wanted, needed
+        self.running: dict[WeightServer, Transfer] = {}
+        """By receiver."""
+
+        self._backoff: dict[tuple[WeightServer, WeightServer], tuple[float, float]] = {}
+        """(sender, receiver) -> length and end of the pause after their last failure."""
+
+    async def follow(self, receiver: WeightServer) -> None:
+        """Keep one server up to date until cancelled. A transfer that has begun is finished even
+        if a newer version appears, so a slow node still makes progress."""
+        digest, seconds, bytes_from = "", 0.0, Counter[str]()
+        while True:
+            if (transfer := self._next(receiver)) is None:
+                await self._shared.changes.next(RECHECK_S)
+                continue
+            manifest, began_s = transfer.manifest, time.monotonic()
+            if digest != manifest.digest:
+                digest, seconds, bytes_from = manifest.digest, 0.0, Counter[str]()
+            self.running[receiver] = transfer
+            try:
+                copy = await self._receive(receiver, transfer)
+                seconds += time.monotonic() - began_s
+                arrived = (manifest.chunks[i] for i in copy.chunks & transfer.chunks)
+                bytes_from += {transfer.sender.name: sum(c.end - c.start for c in arrived)}
+                receiver.record(copy, seconds, bytes_from)
+                await self._finish(receiver, transfer, copy.problem)
+                digest = "" if copy.complete else digest
+            except ServerError as e:
+                await self._finish(receiver, transfer, str(e))
+            finally:
+                del self.running[receiver]
+                self._shared.changes.notify()
+
+    def _next(self, receiver: WeightServer) -> Transfer | None:
+        """The free sender with the most chunks that `receiver` lacks. A frozen receiver does not
+        keep its sender busy."""
+        if receiver.client is None:
+            return None
+        busy = {t.sender for r, t in self.running.items() if r.responsive}
+        free = [
+            s
+            for s in self._servers
+            if s is not receiver
+            and s.responsive
+            and s not in busy
+            and self._backoff.get((s, receiver), (0.0, 0.0))[1] <= time.monotonic()
+        ]
+        for manifest in self._wanted():
+            held = own.chunks if (own := receiver.copy_of(manifest.digest)) else set()
+            offers = [
+                Transfer(manifest, sender, source.id, source.chunks - held)
+                for sender in free
+                for source in sender.copies_of(manifest.digest)
+                if source.chunks - held
+            ]
+            if offers:
+                return max(offers, key=lambda offer: len(offer.chunks))
+        return None
+
+    async def _receive(self, receiver: WeightServer, transfer: Transfer) -> Copy:
+        """Raises ServerError."""
+        assert transfer.sender.client is not None
+        partial = receiver.copy_of(transfer.manifest.digest)
+        request = Receive(
+            partial.id if partial else None,
+            transfer.manifest,
+            sorted(transfer.chunks),
+            transfer.sender.client.url,
+            transfer.source_id,
+            [] if partial else receiver.drop_except(self._needed()),
+        )
+        return await receiver.call(request, Copy, self._weights.fetch_timeout_s + ANSWER_S)
+
+    async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
+        sender, version = transfer.sender, transfer.manifest.version
+        pause_s, _ = self._backoff.pop((sender, receiver), (0.0, 0.0))
+        receiver.problem = problem and f"{version} from {sender.name}: {problem}"
+        if not problem:
+            return
+        pause_s = min(MAX_BACKOFF_S, 2 * pause_s or FIRST_BACKOFF_S)
+        self._backoff[sender, receiver] = pause_s, time.monotonic() + pause_s
+        self._shared.events.emit(
+            Kind.WARN,
+            cause=f"{sender.name} failed to send {version} to {receiver.name}: {problem}",
+            step=version.step,
+            subject=sender.name,
+            receiver=receiver.name,
+        )
+        if MISMATCH in problem:
+            with contextlib.suppress(ServerError):  # the sender's own copy may be the damaged one
+                sender.record(await sender.call(Verify(transfer.source_id), Copy, ANSWER_S))

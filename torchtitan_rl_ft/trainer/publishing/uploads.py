@@ -1,0 +1,80 @@
+"""Writes a rank's shards straight into the shared memory of its node's weight server."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import torch
+
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.messages import Upload
+from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
+from torchtitan_rl_ft.weights.server.memory import MappedFile
+from torchtitan_rl_ft.weights.shard_writer import write_shards
+from torchtitan_rl_ft.weights.shards import ShardPlan, plan_of
+
+
+class Uploader:
+    """All ranks of a group call each method together."""
+
+    def __init__(self, link: GroupLink, buffer_bytes: int) -> None:
+        self._link, self._buffer_bytes = link, buffer_bytes
+        self._plan: ShardPlan | None = None
+        self._mapped: list[MappedFile] = []
+
+    def plan(self, tensors: Mapping[str, torch.Tensor]) -> ShardPlan:
+        """Raises ShardsUnclear on all ranks."""
+        if self._plan is None:
+            self._plan = plan_of(tensors, self._link.rank, self._link.gather)
+        return self._plan
+
+    def write(
+        self, tensors: Mapping[str, torch.Tensor], version: Version, uploads: Sequence[Upload]
+    ) -> tuple[Manifest, list[tuple[Upload, list[int]]]]:
+        """Write into `uploads`, one per rank. When this returns, no rank writes any more.
+
+        Returns the manifest and the chunks in each upload. Raises NonFiniteWeights and
+        RoleUnreachable (try again) on all ranks.
+        """
+        plan, image, problem = self.plan(tensors), None, ""
+        try:
+            image = self._map(Path(uploads[self._link.rank].file), plan).data
+        except OSError as e:
+            problem = f"rank {self._link.rank} cannot write to its weight server: {e}"
+        written = write_shards(plan, tensors, image, self._buffer_bytes)
+        by_rank, problems = zip(*self._link.gather((written, problem)), strict=True)
+        for rank, written in enumerate(by_rank):
+            if written.non_finite:
+                raise NonFiniteWeights(
+                    f"tensor {min(written.non_finite)!r} holds NaN or infinity (rank {rank}); "
+                    "not published"
+                )
+        if any(problems):
+            raise RoleUnreachable("; ".join(filter(None, problems)))
+        manifest = Manifest.of_image(version, plan.image, (c for w in by_rank for c in w.chunks))
+        index = {chunk: i for i, chunk in enumerate(manifest.chunks)}
+        chunks: dict[Upload, list[int]] = defaultdict(list)
+        for upload, written in zip(uploads, by_rank, strict=True):
+            chunks[upload] += [index[chunk] for chunk in written.chunks]
+        return manifest, list(chunks.items())
+
+    def _map(self, path: Path, plan: ShardPlan) -> MappedFile:
+        """The server recycles its files, so mappings are kept: their page tables are filled."""
+        self._mapped = [memory for memory in self._mapped if not memory.removed]
+        stat = path.stat()
+        for memory in self._mapped:
+            if os.path.samestat(memory.stat(), stat):
+                return memory
+        memory = MappedFile(path)
+        memory.allocate(plan.ranges)
+        self._mapped.append(memory)
+        return memory
+
+    def close(self) -> None:
+        self._mapped.clear()

@@ -1,1 +1,0 @@
-"""Holders: processes that keep policy versions in shared memory and push them to one another."""

@@ -1,0 +1,79 @@
+"""The messages with which a trainer publishes a version to serving."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.manifest import Manifest
+
+Seconds = Annotated[float, msgspec.Meta(gt=0)]
+
+
+class ReserveRequest(msgspec.Struct):
+    """`POST /v1/reserve`: memory for one image of `nbytes`. The answer has one `Upload` per rank.
+
+    `nodes` has each rank's node: an index into the weight servers, modulo their number. 503 means
+    that no server has memory for it now.
+    """
+
+    step: int
+    nbytes: Annotated[int, msgspec.Meta(gt=0)]
+    nodes: list[int]
+    deadline_s: Seconds
+    attempt: str | None = None
+
+
+class Upload(msgspec.Struct, frozen=True):
+    """A file in the memory of a weight server that only one group's ranks on that node write."""
+
+    server: str
+    id: str
+    file: str
+
+
+class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """`POST /v1/publish`: give a version a number and have all engines install it.
+
+    The weights are either a policy folder (`path`, `manifest_digest`), or an image (`manifest`)
+    whose chunks were written into `uploads`. Publishing the current version again returns its
+    number. 409 means refused; 503 means that the request should be repeated.
+    """
+
+    step: int
+    token: str
+    deadline_s: Seconds
+    wait: Literal["first", "all", "none"] = "none"
+    """How many engines must serve the version before the answer, if the deadline allows."""
+
+    attempt: str | None = None
+    """The sender's job. Serving refuses a job that no longer owns the session."""
+
+    path: str = ""
+    manifest_digest: str = ""
+    manifest: Manifest | None = None
+    uploads: list[tuple[Upload, list[int]]] = []
+    """Each upload with the indices of the chunks that were written into it."""
+
+    writer: str = "trainer"
+    wait_relays: Literal["first", "all"] = "first"
+    """How many weight servers must hold the image before the answer."""
+
+    def __post_init__(self) -> None:
+        chunks = range(len(self.manifest.chunks) if self.manifest else 0)
+        if any(index not in chunks for _, written in self.uploads for index in written):
+            raise ValueError("`uploads` names a chunk that is not in `manifest`")
+
+    @property
+    def version(self) -> Version:
+        return Version(self.step, self.token)
+
+
+class Published(msgspec.Struct, omit_defaults=True):
+    """The version's number, the slots that serve it, and the weight servers that hold it."""
+
+    version: int
+    installed: list[int]
+    relays: list[str] | None = None

@@ -1,0 +1,124 @@
+"""The routes of a weight server. messages.py documents each of them."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import functools
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import msgspec
+from aiohttp import web
+
+from torchtitan_rl_ft.rpc.server import RequestError
+from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, merge
+from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
+from torchtitan_rl_ft.weights.server import agent
+from torchtitan_rl_ft.weights.server import messages as m
+from torchtitan_rl_ft.weights.server.client import ServerClient
+from torchtitan_rl_ft.weights.server.launch import ServerSettings
+from torchtitan_rl_ft.weights.server.receiver import Receiver
+from torchtitan_rl_ft.weights.server.sender import Sender
+from torchtitan_rl_ft.weights.server.store import Buffer, Store, UnknownBuffer
+
+
+class WeightServerApp:
+    """Loads NIXL only if there are other servers. Raises NixlUnavailable, NixlError, OSError."""
+
+    def __init__(self, settings: ServerSettings, secret: str, http: aiohttp.ClientSession) -> None:
+        self._secret, self._http, weights = secret, http, settings.weights
+        self._store = Store(Path(settings.folder), Path(settings.model), settings.owner)
+        self._handlers: dict[Any, Callable[[Any], Awaitable[Any]]] = {
+            m.Ping: self.ping,
+            m.Describe: self.describe,
+            m.Reserve: self.reserve,
+            m.Commit: functools.partial(asyncio.to_thread, self.commit),
+            m.Verify: self.verify,
+        }
+        if weights.holders > 1:
+            nixl = agent.load(weights, self._store.folder)
+            make_agent = functools.partial(agent.make, nixl, settings.name, weights)
+            self._nixl = agent.nixl_version()
+            self._sender = Sender(make_agent, weights.stall_timeout_s)
+            self._receiver, self._receiving = Receiver(make_agent, weights), asyncio.Lock()
+            self._handlers |= {m.Receive: self.receive, m.Send: self.send}
+
+    def routes(self) -> list[web.RouteDef]:
+        return [web.post(k.route, functools.partial(self._handle, k)) for k in self._handlers]
+
+    async def _handle(self, kind: Any, request: web.Request) -> web.Response:
+        try:
+            message = msgspec.json.decode(await request.read(), type=kind)
+            answer = await self._handlers[kind](message)
+        except msgspec.DecodeError as e:
+            raise RequestError(400, f"invalid request: {e}") from e
+        except UnknownBuffer as e:
+            raise RequestError(404, str(e)) from e
+        except agent.NixlError as e:
+            raise RequestError(502, str(e)) from e
+        except OSError as e:
+            raise RequestError(507 if e.errno == errno.ENOSPC else 500, str(e)) from e
+        return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
+
+    async def ping(self, _: m.Ping) -> dict[str, Any]:
+        self._store.check_folder()
+        return {}
+
+    async def describe(self, _: m.Describe) -> m.Description:
+        copies = [(b.describe(), b.manifest) for b in self._store.buffers if b.manifest]
+        return m.Description(copies, agent.ucx_version())
+
+    async def reserve(self, request: m.Reserve) -> tuple[str, str]:
+        reserve = self._store.reserve
+        buffer = await asyncio.to_thread(reserve, request.step, request.nbytes, request.drop)
+        return buffer.id, str(buffer.folder / WEIGHTS_FILE)
+
+    def commit(self, request: m.Commit) -> m.Committed:
+        buffer = self._store.commit(request.id, request.manifest, request.chunks)
+        self._store.abandon_before(request.id)
+        layouts = [EngineLayout(d, ranks, ENGINE_HASHES[h]) for d, ranks, h in request.layouts]
+        if not buffer.complete:
+            return m.Committed(buffer.describe(), [])
+        checksums = [derive_proof(buffer.folder, request.manifest, x).exact for x in layouts]
+        # Verified last, so that the checksums cannot be those of damaged bytes.
+        damage = "" if request.chunks else self._store.verify(buffer)
+        return m.Committed(buffer.describe(damage), checksums)
+
+    async def verify(self, request: m.Verify) -> m.Copy:
+        self._store.check_folder()
+        buffer = self._store[request.id]
+        return buffer.describe(await asyncio.to_thread(self._store.verify, buffer))
+
+    async def receive(self, request: m.Receive) -> m.Copy:
+        manifest, store = request.manifest, self._store
+        sender = ServerClient(self._http, request.sender_url, self._secret)
+
+        def prepare() -> Buffer:
+            step, nbytes = manifest.version.step, manifest.image.nbytes
+            id = request.id or store.reserve(step, nbytes, request.drop, manifest).id
+            return store.commit(id, manifest, ())
+
+        async with self._receiving:
+            buffer = await asyncio.to_thread(prepare)
+            try:
+                received = await self._receiver.receive(request, buffer.memory, sender)
+            except OSError as e:
+                if e.errno != errno.ENOSPC:
+                    raise
+                return buffer.describe(str(e))
+            return store.commit(buffer.id, manifest, received.chunks).describe(received.problem)
+
+    async def send(self, request: m.Send) -> dict[str, Any]:
+        if request.nixl != self._nixl:
+            problem = f"the receiver has {request.nixl} and the sender {self._nixl}"
+            raise RequestError(412, f"{problem}: install the same version on every node")
+        buffer = self._store[request.id]
+        if (manifest := buffer.manifest) is None or manifest.digest != request.digest:
+            raise UnknownBuffer(f"buffer {request.id} holds other weights")
+        held = merge((manifest.chunks[i].start, manifest.chunks[i].end) for i in buffer.chunks)
+        await self._sender.send(request, buffer.memory, held)
+        return {}

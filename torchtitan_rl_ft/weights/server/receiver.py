@@ -1,0 +1,120 @@
+"""The receiving side of a transfer: offers a window to a sender and verifies what arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.weights.image import merge
+from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk
+from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, nixl_version
+from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
+from torchtitan_rl_ft.weights.server.memory import MappedFile
+from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Send
+from torchtitan_rl_ft.weights.server.pace import Pace
+from torchtitan_rl_ft.weights.server.window import Window
+
+POLL_S = 0.0003
+
+MIN_PIECES = 16
+"""A transfer has at least so many pieces if its chunks allow, so that hashing overlaps it."""
+
+Piece = dict[int, Chunk]
+"""Adjacent chunks, by index, that are sent in one write."""
+
+
+@dataclass(frozen=True)
+class Received:
+    """The indices of the chunks that arrived intact, and why the others did not."""
+
+    chunks: set[int]
+    problem: str
+
+
+class Receiver:
+    """Receives one transfer at a time. Lives in one event loop."""
+
+    def __init__(self, make_agent: Callable[[], Agent], weights: WeightsSection) -> None:
+        self._make_agent, self._weights, self._nixl = make_agent, weights, nixl_version()
+        self._windows: dict[MappedFile, Window] = {}
+        self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
+
+    async def receive(self, request: Receive, memory: MappedFile, sender: ServerClient) -> Received:
+        """When this returns, the sender cannot write into `memory` any more. Raises OSError."""
+        chunks = {index: request.manifest.chunks[index] for index in sorted(request.chunks)}
+        transfer = secrets.token_hex(4)  # a note of the previous transfer may still arrive
+        cut = cut_pieces(chunks, self._weights.piece_mb << 20)
+        pieces = {f"{transfer}-{n}": piece for n, piece in enumerate(cut)}
+        try:
+            window = await asyncio.to_thread(self._open, memory, chunks)
+        except NixlError as e:
+            return Received(set(), f"the receiver failed: {e}")
+        ranges = [(note, min(p.values()).start, max(p.values()).end) for note, p in pieces.items()]
+        digest = request.manifest.digest
+        send = Send(request.sender_id, digest, ranges, window.metadata, window.address, self._nixl)
+        sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
+        try:
+            return await asyncio.to_thread(self._collect, memory, pieces, sent)
+        finally:
+            sent.cancel()
+
+    def _open(self, memory: MappedFile, chunks: Mapping[int, Chunk]) -> Window:
+        for deleted in [m for m in self._windows if m.removed]:
+            self._windows.pop(deleted).revoke()
+        memory.allocate(merge((chunk.start, chunk.end) for chunk in chunks.values()))
+        if memory not in self._windows:
+            self._windows[memory] = Window(memory, self._make_agent)
+        return self._windows[memory]
+
+    def _collect(
+        self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict]
+    ) -> Received:
+        """Poll until the sender answers or stalls, and hash each piece as its note arrives."""
+        checks: list[tuple[int, Chunk, Future[bool]]] = []
+
+        def check(piece: Piece) -> None:
+            for index, chunk in piece.items():
+                checks.append((index, chunk, self._hashers.submit(chunk.matches, memory.data)))
+
+        problem, stall_s = "", self._weights.stall_timeout_s
+        agent, pace, end_s = self._windows[memory].agent, Pace(POLL_S), time.monotonic() + stall_s
+        try:
+            while not sent.done():
+                pace.begin()
+                for note in agent.notes():
+                    check(pieces.pop(note.decode(), {}))
+                    end_s = time.monotonic() + stall_s
+                if time.monotonic() > end_s:
+                    raise NixlError(f"nothing arrived for {stall_s:g} s (weights.stall_timeout_s)")
+                pace.wait()
+            sent.result()
+            for piece in pieces.values():  # written, although their notes are not here yet
+                check(piece)
+        except (NixlError, ServerError) as e:
+            problem = str(e)
+        if problem:
+            self._windows.pop(memory).revoke()
+        for _, chunk, matches in checks:
+            if not matches.result():
+                problem = f"tensor {chunk.tensor} {MISMATCH}"
+        return Received({index for index, _, matches in checks if matches.result()}, problem)
+
+
+def cut_pieces(chunks: Mapping[int, Chunk], piece_bytes: int) -> list[Piece]:
+    """Group chunks, given in order, into pieces of at most `piece_bytes` or one chunk."""
+    limit = min(
+        piece_bytes, max(1 << 20, sum(c.end - c.start for c in chunks.values()) // MIN_PIECES)
+    )
+    pieces: list[Piece] = []
+    start = end = -1
+    for index, chunk in chunks.items():
+        if chunk.start != end or chunk.end - start > limit:
+            pieces.append({})
+            start = chunk.start
+        pieces[-1][index], end = chunk, chunk.end
+    return pieces

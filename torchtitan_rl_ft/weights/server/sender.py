@@ -1,0 +1,120 @@
+"""The sending side of a transfer: writes pieces of a buffer into a receiver's window."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from torchtitan_rl_ft.weights.image import Range
+from torchtitan_rl_ft.weights.server.agent import Agent, NixlError
+from torchtitan_rl_ft.weights.server.memory import MappedFile
+from torchtitan_rl_ft.weights.server.messages import Send
+from torchtitan_rl_ft.weights.server.pace import Pace
+
+POLL_S = 0.0001
+
+LANES = 2
+"""UCX copies in the thread that polls, so two threads with an agent each are faster than one."""
+
+LANE_BYTES = 4 << 20
+"""A transfer uses one lane for every so many bytes."""
+
+MAX_PEERS = 16
+
+
+class _Lane:
+    """An agent with its registrations and connections, which are kept between transfers."""
+
+    def __init__(self, agent: Agent) -> None:
+        self.agent = agent
+        self._registered: dict[MappedFile, tuple[list[Range], Any]] = {}
+        self._peers: dict[bytes, str] = {}  # least recently used first
+
+    def register(self, memory: MappedFile, held: list[Range]) -> None:
+        """Only `held` is registered: RDMA would allocate the holes of a sparse file."""
+        for other, (ranges, handle) in list(self._registered.items()):
+            if other.removed or (other is memory and ranges != held):
+                del self._registered[other]
+                self.agent.deregister(handle)
+        if memory not in self._registered:
+            self._registered[memory] = held, self.agent.register(memory.address, held)
+
+    def connect(self, metadata: bytes) -> str:
+        self._peers[metadata] = self._peers.pop(metadata, None) or self.agent.add_peer(metadata)
+        if len(self._peers) > MAX_PEERS:
+            self.agent.remove_peer(self._peers.pop(next(iter(self._peers))))
+        return self._peers[metadata]
+
+
+class Sender:
+    """Sends one transfer at a time. Lives in one event loop."""
+
+    def __init__(self, make_agent: Callable[[], Agent], stall_timeout_s: float) -> None:
+        self._make_agent, self._stall_timeout_s = make_agent, stall_timeout_s
+        self._lanes: dict[int, _Lane] = {0: _Lane(make_agent())}  # a bad setup fails at the start
+        self._threads = ThreadPoolExecutor(LANES, thread_name_prefix="send")
+        self._turn = asyncio.Lock()
+
+    async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
+        """Write the pieces, which must lie within `held`. Raises NixlError."""
+        pieces = deque(request.pieces)
+        lanes = min(LANES, 1 + sum(end - start for _, start, end in pieces) // LANE_BYTES)
+        run = asyncio.get_running_loop().run_in_executor
+        async with self._turn:
+            errors = await asyncio.gather(
+                *(
+                    run(self._threads, self._run_lane, index, request, memory, held, pieces)
+                    for index in range(lanes)
+                )
+            )
+        if any(errors):
+            raise NixlError(max(errors))
+
+    def _run_lane(
+        self,
+        index: int,
+        request: Send,
+        memory: MappedFile,
+        held: list[Range],
+        pieces: deque[tuple[str, int, int]],
+    ) -> str:
+        """Write pieces until none is left. Returns an error as text: a traceback would keep the
+        agent alive, and with it the failed write."""
+        try:
+            if index not in self._lanes:
+                self._lanes[index] = _Lane(self._make_agent())
+            lane = self._lanes[index]
+            lane.register(memory, held)
+            peer = lane.connect(request.agent)
+            while True:
+                try:
+                    note, start, end = pieces.popleft()
+                except IndexError:
+                    return ""
+                local, remote = memory.address + start, request.address + start
+                self._wait(
+                    lane.agent, lane.agent.write(local, remote, end - start, peer, note.encode())
+                )
+        except NixlError as e:
+            pieces.clear()
+            error = str(e)
+        if (failed := self._lanes.pop(index, None)) is not None:
+            failed.agent.close()
+        return error
+
+    def _wait(self, agent: Agent, handle: Any) -> None:
+        """NIXL has no timeout of its own. Raises NixlError."""
+        pace, end_s = Pace(POLL_S), time.monotonic() + self._stall_timeout_s
+        try:
+            pace.begin()
+            while not agent.is_done(handle):
+                if time.monotonic() > end_s:
+                    raise NixlError(f"the receiver took nothing for {self._stall_timeout_s:g} s")
+                pace.wait()
+                pace.begin()
+        finally:
+            agent.release(handle)

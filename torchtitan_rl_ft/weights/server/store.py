@@ -1,0 +1,223 @@
+"""The buffers of one weight server. Each is a policy folder in shared memory.
+
+A buffer starts as an upload that belongs to one writer, under an id that is never used again. It
+becomes a copy of a version when the writer commits it. Two rules keep writers from corrupting what
+is served:
+
+* Every writer gets a buffer of its own, also if two of them write the same version.
+* Only a committed buffer is recycled. An abandoned upload is deleted, so a frozen writer that
+  resumes writes into a file that nobody can open.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import secrets
+import shutil
+import threading
+import time
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from torchtitan_rl_ft.run_folder import ProcessId, write_atomic
+from torchtitan_rl_ft.weights.folder import copy_assets
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
+from torchtitan_rl_ft.weights.manifest import (
+    HASH_THREADS,
+    MANIFEST_FILE,
+    Manifest,
+    WeightsInvalid,
+    read_manifest,
+)
+from torchtitan_rl_ft.weights.server.leftovers import (
+    LOCK_FILE,
+    OWNER_FILE,
+    remove_leftovers,
+    try_lock,
+)
+from torchtitan_rl_ft.weights.server.memory import MappedFile
+from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy
+
+logger = logging.getLogger(__name__)
+
+OPEN_UPLOADS = 2
+"""A group that takes over a publish does not abandon the upload of one that is merely slow."""
+
+LOCK_TIMEOUT_S = 5.0
+
+
+class UnknownBuffer(Exception):
+    """The buffer was abandoned or recycled, or it holds other weights."""
+
+
+@dataclass(eq=False)
+class Buffer:
+    """`manifest` is None for an upload. `chunks` are the indices of the chunks that it holds."""
+
+    folder: Path
+    memory: MappedFile
+    manifest: Manifest | None = None
+    chunks: set[int] = field(default_factory=set)
+
+    @property
+    def id(self) -> str:
+        return self.folder.name
+
+    @property
+    def complete(self) -> bool:
+        return self.manifest is not None and len(self.chunks) == len(self.manifest.chunks)
+
+    def describe(self, problem: str = "") -> Copy:
+        assert self.manifest is not None
+        version, digest = self.manifest.version, self.manifest.digest
+        chunks = set(self.chunks)
+        return Copy(self.id, str(self.folder), version, digest, chunks, self.complete, problem)
+
+
+class Store:
+    """Thread-safe. All methods raise OSError."""
+
+    def __init__(self, folder: Path, model: Path, owner: ProcessId) -> None:
+        """Lock `folder` and take over the buffers that an earlier process left in it."""
+        self.folder, self._model = folder, model
+        self._buffers: dict[str, Buffer] = {}  # oldest first
+        self._mutex = threading.RLock()
+        self._lock_fd = _claim(folder, owner)
+        for segment in folder.glob("ucx_shm_posix_*"):  # see agent.load
+            segment.unlink()
+        for path in sorted(folder.glob("*/"), key=lambda p: p.stat().st_mtime_ns):
+            self._restore(path)
+
+    def __getitem__(self, id: str) -> Buffer:
+        """Raises UnknownBuffer."""
+        if (buffer := self._buffers.get(id)) is None:
+            raise UnknownBuffer(f"{self.folder.name} has abandoned or recycled buffer {id}")
+        return buffer
+
+    @property
+    def buffers(self) -> list[Buffer]:
+        return list(self._buffers.values())
+
+    def check_folder(self) -> None:
+        """Raises FileNotFoundError if the folder was removed, as systemd's RemoveIPC does."""
+        if os.fstat(self._lock_fd).st_nlink == 0:
+            raise FileNotFoundError(f"{self.folder} was removed")
+
+    def reserve(
+        self, step: int, nbytes: int, drop: Iterable[str] = (), manifest: Manifest | None = None
+    ) -> Buffer:
+        """Open an upload, or with `manifest` an empty copy. It recycles one of the copies in
+        `drop`, whose pages are already allocated and mapped, and deletes the others."""
+        with self._mutex:
+            dropped = [self._buffers[id] for id in set(drop) if id in self._buffers]
+            fitting = (b for b in dropped if b.manifest and b.memory.nbytes == nbytes)
+            recycled = next(fitting, None)
+            uploads = [b for b in self._buffers.values() if not b.manifest and not manifest]
+            for buffer in {*dropped, *uploads[: 1 - OPEN_UPLOADS]} - {recycled}:
+                self._delete(buffer)
+            folder = self.folder / f"step-{step}-{secrets.token_hex(6)}"
+            if recycled is None:
+                memory = self._create(folder, nbytes)
+            else:
+                memory = self._buffers.pop(recycled.id).memory
+                (recycled.folder / MANIFEST_FILE).unlink(missing_ok=True)
+                recycled.folder.rename(folder)
+            self._buffers[folder.name] = buffer = Buffer(folder, memory, manifest)
+            return buffer
+
+    def commit(self, id: str, manifest: Manifest, chunks: Iterable[int]) -> Buffer:
+        """Record that a buffer holds `chunks`, and write the manifest once it holds all of them.
+        Raises UnknownBuffer."""
+        with self._mutex:
+            buffer, image = self[id], manifest.image
+            if buffer.memory.nbytes != image.nbytes or buffer.manifest not in (None, manifest):
+                raise UnknownBuffer(f"buffer {id} was not reserved for these weights")
+            buffer.manifest = manifest
+            buffer.chunks = buffer.chunks | {i for i in chunks if 0 <= i < len(manifest.chunks)}
+            if buffer.complete and not (buffer.folder / MANIFEST_FILE).exists():
+                os.pwrite(buffer.memory.file.fileno(), image.header, 0)
+                write_atomic(buffer.folder / MANIFEST_FILE, manifest.to_bytes())
+            return buffer
+
+    def abandon_before(self, id: str) -> None:
+        """Delete the uploads that were opened before buffer `id`: their writers were replaced."""
+        with self._mutex:
+            for buffer in self.buffers[: self.buffers.index(self[id])]:
+                if buffer.manifest is None:
+                    self._delete(buffer)
+
+    def verify(self, buffer: Buffer) -> str:
+        """Hash a copy again and forget the chunks that differ. Returns the damage, or ""."""
+        manifest, held = buffer.manifest, sorted(buffer.chunks)
+        if manifest is None:
+            return ""
+        with ThreadPoolExecutor(HASH_THREADS) as threads:
+            intact = threads.map(lambda i: manifest.chunks[i].matches(buffer.memory.data), held)
+            damaged = [i for i, matches in zip(held, intact, strict=True) if not matches]
+        if not damaged:
+            return ""
+        with self._mutex:
+            buffer.chunks = buffer.chunks - set(damaged)
+            (buffer.folder / MANIFEST_FILE).unlink(missing_ok=True)
+        tensor = manifest.chunks[damaged[0]].tensor
+        return f"tensor {tensor} in {buffer.folder} {MISMATCH}"
+
+    def _create(self, folder: Path, nbytes: int) -> MappedFile:
+        folder.mkdir(mode=0o700)
+        try:
+            copy_assets(self._model, folder)
+            (folder / WEIGHTS_FILE).touch(0o600)
+            os.truncate(folder / WEIGHTS_FILE, nbytes)
+            return MappedFile(folder / WEIGHTS_FILE)
+        except OSError:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+
+    def _delete(self, buffer: Buffer) -> None:
+        del self._buffers[buffer.id]
+        shutil.rmtree(buffer.folder, ignore_errors=True)
+        buffer.memory.free()
+
+    def _restore(self, folder: Path) -> None:
+        """A folder without a manifest stays an upload: its writer may still commit it."""
+        try:
+            buffer = Buffer(folder, MappedFile(folder / WEIGHTS_FILE))
+            if (folder / MANIFEST_FILE).exists():
+                buffer.manifest = read_manifest(folder)
+                buffer.chunks = set(range(len(buffer.manifest.chunks)))
+                if buffer.memory.nbytes != buffer.manifest.image.nbytes:
+                    raise WeightsInvalid(f"{WEIGHTS_FILE} has the wrong size")
+                if damage := self.verify(buffer):
+                    logger.warning("%s", damage)
+        except (OSError, ValueError, WeightsInvalid) as e:
+            logger.warning("removing %s: %s", folder, e)
+            shutil.rmtree(folder)
+        else:
+            self._buffers[buffer.id] = buffer
+
+
+def _claim(folder: Path, owner: ProcessId) -> int:
+    """Create and lock a server's folder, and return the lock. The previous process may still be
+    dying, and `remove_leftovers` may remove the folder at any time until it is locked."""
+    user_memory, end_s = folder.parents[1], time.monotonic() + LOCK_TIMEOUT_S
+    while True:
+        with contextlib.suppress(FileNotFoundError):
+            user_memory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if user_memory.is_symlink() or user_memory.stat().st_uid != os.getuid():
+                raise OSError(f"{user_memory} belongs to another user: set weights.memory_folder")
+            user_memory.chmod(0o700)
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            lock = os.open(folder / LOCK_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
+            if try_lock(lock) and os.fstat(lock).st_nlink:
+                write_atomic(folder / OWNER_FILE, json.dumps(asdict(owner)).encode())
+                remove_leftovers(user_memory)
+                return lock
+            os.close(lock)
+        if time.monotonic() > end_s:
+            raise OSError(f"another weight server uses {folder}")
+        time.sleep(0.05)
