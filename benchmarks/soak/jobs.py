@@ -17,7 +17,7 @@ DEEDS = (
         for kind in ("kill", "stop")
         for target in (
             *("any trainer", "any trainer", "any engine", "rollout", "serving", "lighthouse"),
-            *("any relay", "source of any trainer"),
+            *("any relay", "any relay"),
         )
     ),
     *("blackhole any engine", "blackhole any engine", "blackhole serving", "blackhole rollout"),
@@ -73,10 +73,10 @@ SPECS = {
     spec.name: spec
     for spec in (
         Spec("sync", 2, "trainer-1", "--recovery.run_workload_inspector_server", ("inspector",)),
-        Spec("sync", 3, "trainer-0", "--fault_tolerance.min_replica_size 2"),
+        Spec("sync", 3, "trainer-0", "--fault_tolerance.min_replica_size 2 --weights.holders 2"),
         Spec("async", 2, "engine-0", "--recovery.standby spare", ("any standby",)),
         Spec("async", 3, "trainer-1", "--rollout.router smg", ("gateway",)),
-        Spec("semi_sync", 2, "engine-1", "--recovery.inprocess_restart"),
+        Spec("semi_sync", 2, "engine-1", "--recovery.inprocess_restart --weights.holders 3"),
         Spec("semi_sync", 3, "trainer-0", STREAMING),
     )
 }

@@ -242,7 +242,8 @@ async def test_a_link_that_is_cut_ends_a_transfer_on_both_sides(tmp_path, tls):
             link.cut()
             sender.resume()
             await asyncio.sleep(2 * site.weights.stall_timeout_s + 1)
-            assert policy.is_in((await near.receive(policy, sender)).path), "the sender is free"
+            copy = await near.receive(policy, sender)
+            assert not copy.problem and policy.is_in(copy.path), "the sender is free"
             link.mend()
             assert "nothing arrived for 2 s" in (await receiving).problem
             assert policy.is_in((await far.receive(policy, sender)).path)

@@ -195,8 +195,10 @@ class WeightServer:
         self._shared.changes.notify()
 
     def drop_except(self, needed: Container[str]) -> list[str]:
-        """Forget the copies whose digest is not needed. Their ids go into the next request."""
+        """Forget the copies whose digest is not needed. Their ids go into the next request.
+        One copy always stays: freeing it would mean allocating its memory again a step later."""
         dropped = [copy.id for copy in self.copies.values() if copy.digest not in needed]
+        dropped = dropped[: len(self.copies) - 1]
         for id in dropped:
             del self.copies[id]
         return dropped

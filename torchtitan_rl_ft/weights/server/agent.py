@@ -62,6 +62,7 @@ def ucx_environment(weights: WeightsSection) -> dict[str, str]:
         "NIXL_LOG_LEVEL": "WARN",
         "UCX_WARN_UNUSED_ENV_VARS": "n",
         "UCX_PROTOS": PROTOCOLS,
+        "UCX_TCP_CONN_NB": "y",  # else connecting to an unreachable node blocks for minutes
     }
     if weights.ucx_devices != "all":
         env["UCX_NET_DEVICES"] = weights.ucx_devices

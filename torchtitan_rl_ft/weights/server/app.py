@@ -66,6 +66,8 @@ class WeightServerApp:
 
     async def ping(self, _: m.Ping) -> dict[str, Any]:
         self._store.check_folder()
+        if m.Send in self._handlers:
+            self._sender.check_progress()
         return {}
 
     async def describe(self, _: m.Describe) -> m.Description:

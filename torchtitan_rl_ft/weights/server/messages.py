@@ -27,7 +27,7 @@ class Copy(msgspec.Struct):
 
 
 class Ping(msgspec.Struct):
-    """Answered with `{}`."""
+    """Answered with `{}`, or with 500 if the process has to be replaced."""
 
     route: ClassVar[str] = "/v1/ping"
 

@@ -24,6 +24,7 @@ LANE_BYTES = 4 << 20
 """A transfer uses one lane for every so many bytes."""
 
 MAX_PEERS = 16
+HANG_S = 60.0
 
 
 class _Lane:
@@ -58,6 +59,15 @@ class Sender:
         self._lanes: dict[int, _Lane] = {0: _Lane(make_agent())}  # a bad setup fails at the start
         self._threads = ThreadPoolExecutor(LANES, thread_name_prefix="send")
         self._turn = asyncio.Lock()
+        self._progress_s = 0.0
+
+    def check_progress(self) -> None:
+        """Raises TimeoutError if a call into the library hangs. Only a new process helps then."""
+        if (
+            self._turn.locked()
+            and time.monotonic() - self._progress_s > HANG_S + self._stall_timeout_s
+        ):
+            raise TimeoutError("a call into NIXL does not return")
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
         """Write the pieces, which must lie within `held`. Raises NixlError."""
@@ -65,6 +75,7 @@ class Sender:
         lanes = min(LANES, 1 + sum(end - start for _, start, end in pieces) // LANE_BYTES)
         run = asyncio.get_running_loop().run_in_executor
         async with self._turn:
+            self._progress_s = time.monotonic()
             errors = await asyncio.gather(
                 *(
                     run(self._threads, self._run_lane, index, request, memory, held, pieces)
@@ -108,7 +119,8 @@ class Sender:
 
     def _wait(self, agent: Agent, handle: Any) -> None:
         """NIXL has no timeout of its own. Raises NixlError."""
-        pace, end_s = Pace(POLL_S), time.monotonic() + self._stall_timeout_s
+        self._progress_s = time.monotonic()
+        pace, end_s = Pace(POLL_S), self._progress_s + self._stall_timeout_s
         try:
             pace.begin()
             while not agent.is_done(handle):
