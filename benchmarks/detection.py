@@ -52,7 +52,6 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.service import ServingService
-from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 UNNOTICED_S = 20.0
 """A fault that is not found within this time is missed."""
@@ -99,7 +98,7 @@ async def real_engines(folder: Path) -> AsyncIterator[tuple[Bench, EventList]]:
     launcher = SGLangCommands(rollout, model, run, on_cpu=True)
     connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(connector=connector) as http:
-        service = ServingService(rollout, run, events, launcher, http, DiskTransport())
+        service = ServingService(rollout, run, events, launcher, http)
         await service.open()
         try:
             yield Bench(service, run, model, http), events

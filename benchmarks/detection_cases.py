@@ -18,6 +18,7 @@ import aiohttp
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT / "tests" / "fakes"))
 from policies import token_of, write_policy  # noqa: E402
+from serving_pool import publish_folder  # noqa: E402
 
 from torchtitan_rl_ft.chaos import faults  # noqa: E402
 from torchtitan_rl_ft.chaos.proxy import TcpProxy  # noqa: E402
@@ -64,7 +65,9 @@ class Bench:
         path, digest = write_policy(
             self.folder.weights, self.model, self.step, scale=1 + self.step / 1000
         )
-        await self.service.publish(self.step, token_of(self.step), path, digest, "all", 60.0)
+        await publish_folder(
+            self.service, self.step, token_of(self.step), path, digest, "all", 60.0
+        )
         self.step += 1
 
     async def until(self, predicate: Callable[[], bool], limit_s: float = 120.0) -> None:

@@ -34,6 +34,7 @@ ROOT = Path(__file__).parents[1]
 sys.path[:0] = [str(ROOT / "tests" / "fakes"), str(ROOT / "tests" / "support")]
 from job_run import Job  # noqa: E402
 from policies import token_of, write_policy  # noqa: E402
+from serving_pool import publish_folder  # noqa: E402
 
 from torchtitan_rl_ft.config.sections import RolloutSection  # noqa: E402
 from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator  # noqa: E402
@@ -42,7 +43,6 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
 from torchtitan_rl_ft.samples import GenerateRequest  # noqa: E402
 from torchtitan_rl_ft.serving.service import ServingService  # noqa: E402
-from torchtitan_rl_ft.weights.transports.disk import DiskTransport  # noqa: E402
 
 POLL_S = 0.002
 LIMIT_S = 120.0
@@ -69,7 +69,7 @@ class Bench:
         path, digest = await asyncio.to_thread(
             write_policy, self._folder.weights, self._model, 0, scale=1.01
         )
-        await self._service.publish(0, token_of(0), path, digest, "none", LIMIT_S)
+        await publish_folder(self._service, 0, token_of(0), path, digest, "none", LIMIT_S)
 
     async def until(self, *states: str) -> float:
         """When the engines are in these states, whatever their order: a monotonic time."""
@@ -133,7 +133,7 @@ async def engines(folder: Path, standby: int) -> AsyncIterator[Bench]:
     run = RunFolder(folder / "run")
     launcher = SGLangCommands(rollout, model, run, on_cpu=not has_accelerator())
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
-        service = ServingService(rollout, run, EventList(), launcher, http, DiskTransport())
+        service = ServingService(rollout, run, EventList(), launcher, http)
         try:
             await service.open()
             yield Bench(service, run, model)

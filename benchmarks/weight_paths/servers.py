@@ -17,12 +17,13 @@ import torch
 
 from benchmarks.weight_paths.crew import LIMIT_S, Sample
 from torchtitan_rl_ft.config.weights import WeightsSection
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
 from torchtitan_rl_ft.version import Version
@@ -48,6 +49,7 @@ class Nodes:
     def __init__(self, folder: Path, weights: WeightsSection, http: aiohttp.ClientSession) -> None:
         self._changes = Changes()
         shared = SimpleNamespace(
+            process_launcher=LocalLauncher(),
             folder=RunFolder(folder),
             events=self,
             http=http,

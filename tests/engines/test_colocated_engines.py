@@ -59,7 +59,7 @@ async def publish(
 ) -> tuple[int, list[int]]:
     """Also while slots are empty on purpose."""
     path, digest = write_policy(pool.folder.weights, pool.model, step, scale=scale)
-    return await pool.service.publish(step, token_of(step), path, digest, wait, 20.0)
+    return await pool.announce(step, token_of(step), path, digest, wait, 20.0)
 
 
 @pytest.mark.timeout(120)

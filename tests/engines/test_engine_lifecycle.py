@@ -187,7 +187,7 @@ async def test_a_replacement_joins_with_the_next_version(
 async def publish_beside(pool: Pool, step: int) -> tuple[int, list[int]]:
     """Publish without waiting for slots that have no engine."""
     path, digest = write_policy(pool.folder.weights, pool.model, step, scale=1 + step / 10)
-    return await pool.service.publish(step, token_of(step), path, digest, "first", 10.0)
+    return await pool.announce(step, token_of(step), path, digest, "first", 10.0)
 
 
 @pytest.mark.parametrize("refill", ["at_once", "at_boundary", "before_update"])

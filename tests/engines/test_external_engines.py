@@ -102,7 +102,7 @@ async def test_externals_serve_die_and_come_back_and_nothing_of_theirs_is_touche
         [lost] = pool.seen("fault", duty="external")
         assert "polling it at least every 0.5 s (health_check_interval)" in lost["cause"]
         path, digest = write_policy(pool.folder.weights, model, 1, scale=1.1)
-        await pool.service.publish(1, token_of(1), path, digest, "first", 10.0)
+        await pool.announce(1, token_of(1), path, digest, "first", 10.0)
         await pool.until(lambda: serving(pool, 2) == ["external-1"])
         # Back on the same address, with the weights that it was started with.
         owners[0].start()
@@ -216,7 +216,7 @@ async def test_a_server_that_is_no_engine_ends_the_pool_with_the_reason(
     try:
         async with open_pool(tmp_path, model, external_urls=urls, **limits) as pool:
             path, digest = write_policy(pool.folder.weights, model, 0)
-            await pool.service.publish(0, token_of(0), path, digest, "none", 1.0)
+            await pool.announce(0, token_of(0), path, digest, "none", 1.0)
             with pytest.raises(PoolFailed, match=r"does not serve: version 1 not installed: .*404"):
                 async with asyncio.timeout(20):
                     await pool.service.run_until_failed()

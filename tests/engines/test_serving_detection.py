@@ -402,7 +402,7 @@ async def test_a_hung_engine_that_has_to_take_a_version_is_found_by_its_check(
         check = asyncio.create_task(pool.service.check(10.0))
         await asyncio.sleep(0.1)
         path, digest = write_policy(pool.folder.weights, pool.model, 1, scale=1.1)
-        await pool.service.publish(1, token_of(1), path, digest, "first", 5.0)
+        await pool.announce(1, token_of(1), path, digest, "first", 5.0)
         assert (await check)["retired"] == [0]
         with contextlib.suppress(AssertionError):
             await pool.until(lambda: len(pool.service.pool.serving(2)) == 2, 5.0)

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.exits import exits_of
 
 sys.path.insert(0, str(Path(__file__).parent))
-from source_reader import SourceReader
+from upload_reader import UploadReader
 
 VOCAB = 16
 LAST_STEP = "last_step"
@@ -116,7 +116,7 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
     )
     versions: dict[tuple[int, str], int] = {}
     counter = itertools.count(1)
-    reader = SourceReader(run, resolved.sections.weights, events)
+    reader = UploadReader(run)
 
     async def publish(request: web.Request) -> web.Response:
         body = await request.json()

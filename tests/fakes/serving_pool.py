@@ -19,12 +19,11 @@ from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.weights import WeightsSection
 from torchtitan_rl_ft.engines.groups import slot_plan
 from torchtitan_rl_ft.engines.launch import (
-    Launch,
+    EngineCommand,
     fingerprint,
     make_scratch,
     stream_arguments,
 )
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.rpc import server
@@ -34,6 +33,7 @@ from torchtitan_rl_ft.serving.gateway.gateway import GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout
@@ -43,7 +43,7 @@ TOKEN = "secret"
 
 
 @dataclass
-class FakeLauncher:
+class FakeCommands:
     """Starts fake engines. `faults[slot]` is a list: faults of the first start, the second, ..."""
 
     rollout: RolloutSection
@@ -53,7 +53,7 @@ class FakeLauncher:
     starts: dict[int, int] = field(default_factory=dict)
     is_seeded: bool = True
 
-    def prepare(self, slot: int) -> Launch:
+    def prepare(self, slot: int) -> EngineCommand:
         start = self.starts[slot] = self.starts.get(slot, 0) + 1
         given = self.faults.get(slot, [])
         faults = given[min(start, len(given)) - 1] if given else {}
@@ -74,7 +74,7 @@ class FakeLauncher:
         env = {**os.environ, "FAKE_SGLANG_FAULTS": json.dumps(faults)}
         scratch = make_scratch(self.folder, slot)
         url = f"http://{HOST}:{ports[0]}"
-        return Launch(nodes, env, url, scratch, bootstrap if prefill else None)
+        return EngineCommand(nodes, env, url, scratch, bootstrap if prefill else None)
 
     def fingerprint(self, slot: int) -> str:
         return fingerprint(self._command(slot))
@@ -133,7 +133,7 @@ class Pool:
     folder: RunFolder
     model: Path
     http: aiohttp.ClientSession
-    launcher: FakeLauncher
+    commands: FakeCommands
     url: str = ""
     """Where its routes are, when they are served."""
 
@@ -242,7 +242,7 @@ async def open_pool(
         }
     )
     events = EventList()
-    launcher = FakeLauncher(settings, model, folder, faults or {}, is_seeded=seeded)
+    commands = FakeCommands(settings, model, folder, faults or {}, is_seeded=seeded)
     servers = None
     if weights is not None:
         section = WeightsSection(**{"memory_folder": str(run / "memory"), **weights})
@@ -253,13 +253,13 @@ async def open_pool(
             settings,
             folder,
             events,
-            launcher,
+            commands,
             http,
             servers=servers,
             gateway_program=gateway_program,
             parking=parking,
         )
-        pool = Pool(service, events, folder, model, http, launcher)
+        pool = Pool(service, events, folder, model, http, commands)
         await service.open()
         try:
             if servers is None:

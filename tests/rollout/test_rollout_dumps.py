@@ -464,7 +464,11 @@ def test_a_model_directory_becomes_a_policy_without_torch(tmp_path):
     target = tmp_path / "weights" / "step-0"
     told = release_directory(model, target, step=0, token=GENESIS)
     manifest = read_and_verify(target, finite=True)
-    assert (manifest.step, manifest.token, manifest.digest) == (0, GENESIS, told)
+    assert (manifest.version.step, manifest.version.history_id, manifest.digest) == (
+        0,
+        GENESIS,
+        told,
+    )
     assert (target / "tokenizer.json").read_bytes() == (model / "tokenizer.json").read_bytes()
     before = (target / "manifest.json").stat().st_mtime_ns
     assert release_directory(model, target, step=0, token=GENESIS) == told

@@ -130,7 +130,7 @@ async def test_a_failed_request_gives_what_it_has(
                     await asyncio.sleep(0.01)
             engine = pool.service.pool.slots[0].engine
             assert engine is not None
-            os.kill(engine.process.main.pid, signal.SIGKILL)
+            os.kill(engine.process.id.pid, signal.SIGKILL)
         with pytest.raises(error, match="2 of 2 samples not generated"):
             await asked
         status = pool.service.status()

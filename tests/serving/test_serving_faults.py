@@ -19,7 +19,7 @@ import transcript
 from policies import tiny_model, token_of, write_policy
 from serving_pool import Pool, open_pool
 
-from torchtitan_rl_ft.engines.launch import Launch
+from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.serving.policy.releases import PublishRefused
 from torchtitan_rl_ft.serving.sampling.router import RequestFailed, RequestRejected
@@ -113,7 +113,7 @@ async def test_versions_only_grow_and_publishing_is_idempotent(tmp_path: Path, m
         assert (await pool.publish(1, scale=1.1))[0] == 2
         path, digest = write_policy(pool.folder.weights, model, 2, scale=1.2)
         announce = (2, token_of(2), path, digest, "all", 10.0)
-        repeated = await asyncio.gather(*(pool.service.publish(*announce) for _ in range(3)))
+        repeated = await asyncio.gather(*(pool.announce(*announce) for _ in range(3)))
         assert [v for v, _ in repeated] == [3, 3, 3]
         # A rewound trainer announces an older state: it is current again, under a new number.
         assert (await pool.publish(1, scale=1.1))[0] == 4
@@ -145,7 +145,7 @@ async def test_wrong_weights_are_refused_before_any_engine_takes_them(
         with pytest.raises(PublishRefused, match=r"model\.norm\.weight is \('F32', \[32\]\)"):
             await pool.publish(1, change=shape)
         with pytest.raises(PublishRefused, match="no manifest.json"):
-            await pool.service.publish(1, token_of(1), tmp_path / "no", "", "none", 1.0)
+            await pool.announce(1, token_of(1), tmp_path / "no", "", "none", 1.0)
         assert pool.states() == ["serving", "serving"]
         assert (await pool.publish(1, scale=1.1)) == (2, [0, 1])
 
@@ -226,16 +226,16 @@ async def test_a_slot_that_is_given_up_leaves_the_rest_working(tmp_path: Path, m
 
 def start_first_at(pool: Pool, port: int) -> None:
     """The next engine is started there, those after it where they would be."""
-    prepare = pool.launcher.prepare
+    prepare = pool.commands.prepare
 
-    def at_the_taken_port(slot: int) -> Launch:
-        pool.launcher.prepare = prepare
+    def at_the_taken_port(slot: int) -> EngineCommand:
+        pool.commands.prepare = prepare
         launch = prepare(slot)
         [node] = launch.nodes
         node = [f"--port={port}" if a.startswith("--port=") else a for a in node]
         return replace(launch, nodes=(node,), url=f"http://127.0.0.1:{port}")
 
-    pool.launcher.prepare = at_the_taken_port
+    pool.commands.prepare = at_the_taken_port
 
 
 async def test_a_port_that_was_taken_meanwhile_is_left_for_another_one(
@@ -302,7 +302,7 @@ async def test_a_newcomer_ends_at_the_version_published_while_it_booted(
         os.kill(pid(pool, 1), signal.SIGKILL)
         await pool.until(lambda: pool.states()[1] == "starting")
         path, digest = write_policy(pool.folder.weights, model, 1, scale=1.1)
-        version, _ = await pool.service.publish(1, token_of(1), path, digest, "first", 10.0)
+        version, _ = await pool.announce(1, token_of(1), path, digest, "first", 10.0)
         await pool.until(lambda: bool(pool.seen("fault", subject="engine-1", version=2)))
         assert pool.moves(0)[-1] == "serving"
         await pool.fault(1, half_sync=False)

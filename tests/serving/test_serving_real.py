@@ -45,6 +45,7 @@ from torchtitan_rl_ft.rpc.client import RoleRefused
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.router import Router
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
@@ -279,7 +280,7 @@ async def prepared(role: ServingRole, mode: str, start: int, i: int) -> tuple[Re
     path, digest = write_policy(role.folder.path / mode, role.model, i, scale=1 + i / 50)
     layout = EngineLayout("float32", 1, cpu_hash)
     proof = (await asyncio.to_thread(make_proofs, path, [layout]))[1][layout]
-    return Release(start + i, i, token_of(i), str(path), digest), proof
+    return Release(start + i, Version(i, token_of(i)), str(path), digest), proof
 
 
 def long(seed: int) -> GenerateRequest:

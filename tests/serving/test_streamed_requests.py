@@ -47,7 +47,7 @@ async def answers(asked: list[asyncio.Task[list[Any]]]) -> list[Any]:
 def engine_pid(pool: Pool, slot: int) -> int:
     engine = pool.service.pool.slots[slot].engine
     assert engine is not None
-    return engine.process.main.pid
+    return engine.process.id.pid
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen", "errors"])

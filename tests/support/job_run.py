@@ -30,8 +30,7 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.roles.session import living_processes
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionRecord, SessionUnreadable
-from torchtitan_rl_ft.weights.holder.leftovers import OWNER_FILE
-from torchtitan_rl_ft.weights.holder.settings import user_memory
+from torchtitan_rl_ft.weights.server.leftovers import OWNER_FILE, user_memory
 
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 CONFIG = "rl_ft_debug.toml"

@@ -24,8 +24,7 @@ sys.path.insert(0, str(FAKES))  # benchmarks import this file too
 
 from policies import tiny_model, token_of, write_policy  # noqa: E402
 
-from torchtitan_rl_ft.engines.process import end_recorded  # noqa: E402
-from torchtitan_rl_ft.engines.records import EngineRecords  # noqa: E402
+from torchtitan_rl_ft.engines.records import EngineRecords, end_recorded  # noqa: E402
 from torchtitan_rl_ft.rpc.client import RoleClient  # noqa: E402
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder  # noqa: E402
 

@@ -68,7 +68,7 @@ def plan(version, batch, digest, quorum, nonce):
     return Work(Claim(version, digest, batch.n_samples), batch, quorum, nonce)
 
 
-def build(monkeypatch, participants=2, max_refusals=3, every_group_offers=False, **answers):
+def build(monkeypatch, participants=2, max_refusals=3, **answers):
     for module in (ledger_module, recovery_module):
         monkeypatch.setattr(module, "RETRY_DELAY_S", 0.0)
     script = Script(**{k.replace("__", "."): v for k, v in answers.items()})
@@ -77,8 +77,7 @@ def build(monkeypatch, participants=2, max_refusals=3, every_group_offers=False,
     quorum = Quorum(participants, 0, 5, ["a:1", "b:2"][:participants])
     group = script.fake("group", "set_step", start_quorum=quorum, errored=None)
     group.config = ReplicaGroup.Config(max_commit_retries=max_refusals)
-    transport = script.fake("publisher", "offer", publish=7)
-    transport.every_group_offers = every_group_offers
+    transport = script.fake("publisher", publish=7)
     attempt = script.fake(
         "attempt", "abstain", "forward_backward", "all_reduce", "check", vote=COMMITTED
     )
@@ -244,21 +243,18 @@ def test_the_chosen_group_publishes_and_then_tells_the_ledger(monkeypatch):
     assert script.calls.index("publisher.publish") < script.calls.index("ledger.duty_done")
 
 
-@pytest.mark.parametrize("every_group_offers", [True, False])
-def test_the_other_groups_offer_their_weights_if_the_transport_uses_them(
-    monkeypatch, every_group_offers
-):
-    loop, _, script, _ = build(monkeypatch, every_group_offers=every_group_offers)
+@pytest.mark.parametrize(
+    "answer",
+    [
+        CommitAnswer("committed", "", ()),
+        CommitAnswer("refused", "off the chain", (PUBLISH,)),
+        RoleUnreachable("rollout"),
+    ],
+)
+def test_a_group_publishes_only_an_accepted_commit_that_it_was_chosen_for(monkeypatch, answer):
+    loop, _, script, _ = build(monkeypatch, ledger__committed=[answer])
     loop.step()
-    assert script.count("publisher.offer") == every_group_offers
     assert script.count("publisher.publish") == 0
-
-
-def test_what_the_ledger_refused_or_has_not_heard_of_is_not_offered(monkeypatch):
-    for answer in (CommitAnswer("refused", "off the chain", ()), RoleUnreachable("rollout")):
-        loop, _, script, _ = build(monkeypatch, every_group_offers=True, ledger__committed=[answer])
-        loop.step()
-        assert script.count("publisher.offer") == 0
 
 
 def test_a_waiting_group_publishes_only_after_it_has_claimed_the_task(monkeypatch):

@@ -17,12 +17,12 @@ from images import Policy, flip
 from policies import tiny_model, write_policy
 from serving_pool import TOKEN, Pool, open_pool
 
-from torchtitan_rl_ft.engines.kept_child import ChildFailed
-from torchtitan_rl_ft.engines.parking import ParkingTimes
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.policy import weight_server
 from torchtitan_rl_ft.serving.policy.releases import PublishRefused
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
+from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
@@ -203,12 +203,12 @@ async def test_a_restarted_serving_continues_from_memory_or_asks_again(tmp_path,
 
 @pytest.mark.parametrize("code, told", [(1, "was started 5 times"), (2, "refused")])
 async def test_a_server_that_never_comes_up_ends_serving(tmp_path, model, monkeypatch, code, told):
-    monkeypatch.setattr("torchtitan_rl_ft.engines.parking.BACKOFF_S", 0.01)
+    monkeypatch.setattr("torchtitan_rl_ft.supervisor.restarts.START_BACKOFF_S", 0.01)
     monkeypatch.setattr(ServerSettings, "command", [sys.executable, "-c", f"exit({code})"])
     async with open_pool(tmp_path, model, weights={}, engines=1) as pool:
-        with pytest.raises(ChildFailed, match=told) as failed:
+        with pytest.raises(SidecarFailed, match=told) as failed:
             await asyncio.wait_for(pool.service.run_until_failed(), LIMIT_S)
-        assert failed.value.in_vain == (code == 2)
+        assert failed.value.permanent == (code == 2)
         assert "relay-0 (weights.holders)" in str(failed.value)
 
 
@@ -318,7 +318,7 @@ async def test_a_frozen_node_delays_only_its_own_engine(tmp_path, model, signum)
 
 @needs_nixl
 async def test_a_parked_server_is_replaced_by_another(tmp_path, model, monkeypatch):
-    monkeypatch.setattr("torchtitan_rl_ft.engines.kept_child.STARTS", 1)
+    monkeypatch.setattr("torchtitan_rl_ft.supervisor.sidecar.MAX_STARTS", 1)
     parking = ParkingTimes(60, 0.2)
     async with open_pool(tmp_path, model, weights={"holders": 2}, parking=parking) as pool:
         await ready(pool)
@@ -331,5 +331,5 @@ async def test_a_parked_server_is_replaced_by_another(tmp_path, model, monkeypat
         assert pool.seen("park", phase="recovered", subject="relay-1")
         for index in (0, 1):
             process.kill(server_process(pool, index))
-        with pytest.raises(ChildFailed, match=r"no weight server is left: .*attempt_1\.log"):
+        with pytest.raises(SidecarFailed, match=r"no weight server is left: .*attempt_1\.log"):
             await pool.service.run_until_failed()

@@ -36,9 +36,9 @@ from torchtitan_rl_ft.roles.session import claim_of
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
-from torchtitan_rl_ft.serving.policy.holder_routes import HolderRoutes
-from torchtitan_rl_ft.serving.policy.relays import RelaySetup, RelaysFailed
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
+from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
+from torchtitan_rl_ft.serving.policy.weight_servers import WeightServersFailed
 from torchtitan_rl_ft.serving.profile_routes import ProfileRoutes
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
@@ -55,8 +55,6 @@ from torchtitan_rl_ft.session_folder import (
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
-from torchtitan_rl_ft.weights.holder.settings import run_memory
-from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -139,9 +137,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             events,
             commands,
             http,
-            DiskTransport(),
             engines_file=session.engines,
-            relays=setup,
+            servers=setup,
             parking=ParkingTimes.of(sections.recovery),
         )
         ownership = Ownership(session, events, service.admission)
@@ -149,7 +146,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         # After a failure, the supervisor restarts this role, which finds the session again. After a
         # stop, or without a supervisor, the session ends.
         stack.callback(lambda: ownership.dispose() if stop.is_set() or _by_hand() else None)
-        service.continue_above(RunFolder(earlier))
+        service.releases.continue_above(RunFolder(earlier))
         session.write_token(folder.token())
         hold_memory(setup, session)
         reaper = ReaperProcess(ownership, events)
@@ -160,7 +157,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
 
         async def serve(claim: Claim) -> None:
             run = RunFolder(claim.owner.run_folder)
-            await service.move(run)
+            await service.releases.move(run)
             service.judge_by(claim.health)
             events.move(run.events, run.path.name)
             await beats.aclose()  # the new job's supervisor watches its own folder
@@ -174,8 +171,6 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
 
         routes = Routes(service, stop.set, ownership).table()
         routes += LendingRoutes(service, ownership).table()
-        if service.relays is not None:
-            routes += HolderRoutes(service.relays.book).table()
         routes += ProfileRoutes(EngineProfiles(lambda: service.pool.engines, events)).table()
         routes += SessionRoutes(
             ownership,
@@ -192,7 +187,6 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         folder.register(NAME, url)
         stack.callback(lambda: RunFolder(ownership.record.run_folder).unregister(NAME))
         events.emit(Kind.READY, url=url)
-        service.open_relays(url)
         if reason := await _until_stopped(service, ownership, reaper, stop):
             events.emit(Kind.SESSION, phase="expire", cause=reason, session=session.id)
             stop.set()
@@ -215,12 +209,18 @@ async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> Non
         await asyncio.sleep(0.1)
 
 
-def relay_setup(resolved: Resolved, session: SessionFolder) -> RelaySetup | None:
+def relay_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | None:
     """None: policies come over the file system alone."""
     if resolved.sections.rollout.weight_transport != "nixl":
         return None
     token = resolved.run_folder.token()
-    return RelaySetup(resolved.sections.weights, session.id, token, lambda: _guardian(session))
+    return ServerSetup(
+        resolved.sections.weights,
+        session.id,
+        token,
+        model_folder(resolved),
+        lambda: _guardian(session),
+    )
 
 
 def _guardian(session: SessionFolder) -> ProcessId:
@@ -232,10 +232,10 @@ def _guardian(session: SessionFolder) -> ProcessId:
     return ProcessId.current()
 
 
-def hold_memory(setup: RelaySetup | None, session: SessionFolder) -> None:
+def hold_memory(setup: ServerSetup | None, session: SessionFolder) -> None:
     """Have it removed with the session."""
     if setup is not None:
-        session.hold_memory(run_memory(setup.weights.memory_folder, setup.run_id))
+        session.hold_memory(setup.memory)
 
 
 def _by_hand() -> bool:
@@ -268,7 +268,7 @@ async def _until_stopped(
             service.run_until_failed(), reaper.run(), ownership.watch(), stop.wait()
         )
         return result if isinstance(result, str) else None
-    except (PoolFailed, RelaysFailed) as e:
+    except (PoolFailed, WeightServersFailed) as e:
         # A restarted role would have new budgets, and the job would never end.
         never_up = isinstance(e, PoolFailed) and e.never_up
         if (owner := ownership.record.owner) is not None and not never_up:

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.session_folder import (
 )
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers
+from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers
 
 SERVING = "serving"
 

@@ -44,7 +44,6 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.supervisor.role import Job
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
-from torchtitan_rl_ft.trainer.publishing.source import remove_memory
 
 logger = logging.getLogger(__name__)
 
@@ -62,10 +61,7 @@ def main(resolved: Resolved) -> int:
             resolved = _with_transport(resolved, session)
             start = job.prepare(resolved, session)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
-            try:
-                return run_job(resolved, start, specs, session)
-            finally:
-                remove_memory(folder, resolved.sections.weights)
+            return run_job(resolved, start, specs, session)
     except OSError as e:
         _say(f"error: run folder {folder.path}: {e.strerror or e}: {e.filename or ''}")
         return ExitCode.FAILED

@@ -16,19 +16,17 @@ from torchtitan_rl_ft.config.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.adoption import Inheritance, inherit
 from torchtitan_rl_ft.engines.deregistration import Deregistration
-from torchtitan_rl_ft.engines.duties import Duty
 from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
 from torchtitan_rl_ft.engines.held_versions import highest_held
-from torchtitan_rl_ft.engines.launch import Launcher
+from torchtitan_rl_ft.engines.launch import EngineCommands
 from torchtitan_rl_ft.engines.lending import Lending
-from torchtitan_rl_ft.engines.loans import FILE_NAME as LOANS_FILE
-from torchtitan_rl_ft.engines.loans import Loans
-from torchtitan_rl_ft.engines.parking import ParkingTimes
+from torchtitan_rl_ft.engines.lent_slots import FILE_NAME as LENT_SLOTS_FILE
+from torchtitan_rl_ft.engines.lent_slots import LentSlots
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.prober import Prober
-from torchtitan_rl_ft.engines.process import end_recorded
-from torchtitan_rl_ft.engines.records import EngineRecords
+from torchtitan_rl_ft.engines.records import EngineRecords, end_recorded
+from torchtitan_rl_ft.engines.roles import EngineRole
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S, ScaleRefused, Scaling
 from torchtitan_rl_ft.engines.scaling import FILE_NAME as SCALE_FILE
 from torchtitan_rl_ft.engines.shared import Shared
@@ -42,6 +40,7 @@ from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.policy.weight_servers import NodeTransport, WeightServers
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
 from torchtitan_rl_ft.serving.session.admission import Admission
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
@@ -58,7 +57,7 @@ class ServingService:
         rollout: RolloutSection,
         folder: RunFolder,
         events: EventSink,
-        launcher: Launcher,
+        commands: EngineCommands,
         http: aiohttp.ClientSession,
         *,
         engines_file: Path | None = None,
@@ -69,7 +68,7 @@ class ServingService:
     ) -> None:
         """Engines are recorded in `engines_file`, by default in the run folder. Without
         weight `servers`, versions can only be published as folders."""
-        self._rollout, self._events, self._launcher = rollout, events, launcher
+        self._rollout, self._events, self._commands = rollout, events, commands
         self.admission = Admission()
         self._changes = Changes()
         self._background: list[asyncio.Task[None]] = []
@@ -81,7 +80,7 @@ class ServingService:
             plans=slot_plans(rollout),
             folder=folder,
             events=events,
-            launcher=launcher,
+            commands=commands,
             http=http,
             installer=self._installer,
             prober=Prober(limits_of(rollout), events),
@@ -92,8 +91,8 @@ class ServingService:
         )
         self.pool = EnginePool(self._shared)
         self._scaling = Scaling(self.pool, self._shared, self._records.path.with_name(SCALE_FILE))
-        self._loans = Loans(self._records.path.with_name(LOANS_FILE))
-        self.lending = Lending(self.pool.slots, self._shared, self._loans)
+        self._lent_slots = LentSlots(self._records.path.with_name(LENT_SLOTS_FILE))
+        self.lending = Lending(self.pool.slots, self._shared, self._lent_slots)
         self.weight_servers = WeightServers(servers, self._shared) if servers else None
         self.releases = Releases(self._shared, self.pool, self.weight_servers)
         self.gateway = self._make_gateway(gateway_program) if rollout.router == "smg" else None
@@ -125,7 +124,7 @@ class ServingService:
     async def open(self, attempt: str = "") -> None:
         """Adopt what an earlier serving role left, and start what is missing. `attempt` is the job
         that owns the session; devices that were lent to another job are taken back. Raises
-        RecordsCorrupt, LoansCorrupt."""
+        RecordsCorrupt, LentSlotsCorrupt."""
         await self.releases.open()
         self._frozen = [
             asyncio.create_task(require_checkpoint(g, self.pool, self._shared))
@@ -136,25 +135,19 @@ class ServingService:
             if part is not None:
                 self._background.append(asyncio.create_task(part.run()))
         self._scaling.restore(attempt)
-        loans = self._loans.read()
-        found = await self._inherit(loans)
+        lent_slots = self._lent_slots.read()
+        found = await self._inherit(lent_slots)
         self._scaling.finish_removals(record.slot for record, _ in found.rejected)
         held = await highest_held(self._shared.http, found.adopted.values())
         await self.releases.number_above(held)
-        self.pool.open(found.adopted, memory_lent=found.memory_lent, loans=loans)
+        self.pool.open(found.adopted, memory_lent=found.memory_lent, lent_slots=lent_slots)
         self._background.append(asyncio.create_task(self.releases.restore()))
         await self.lending.reclaim(attempt)
 
-    async def save_records(self) -> None:
-        """Write the session's records again after they were removed. Raises OSError."""
-        await asyncio.to_thread(self._records.save)
-        await asyncio.to_thread(self._loans.save)
-        self._scaling.save()
-
     async def _inherit(self, lent: Container[int]) -> Inheritance:
         """Adopt the living engines that match the configuration, and stop the others."""
-        slots = [s.index for s in self.pool.slots if s.duty is not Duty.EXTERNAL]
-        fingerprints = {i: self._shared.launcher.fingerprint(i) for i in slots}
+        slots = [s.index for s in self.pool.slots if s.role is not EngineRole.EXTERNAL]
+        fingerprints = {i: self._shared.commands.fingerprint(i) for i in slots}
         found = inherit(self._records.read(), fingerprints, lent)
         deadline = time.monotonic() + self._rollout.cleanup_timeout
         ends = (end_recorded(record, deadline) for record, _ in found.rejected)
@@ -208,7 +201,7 @@ class ServingService:
 
     def devices(self, slot: int) -> list[int]:
         """The indices of a slot's accelerators on this node. Empty on a CPU."""
-        return self._launcher.devices(slot)
+        return self._commands.devices(slot)
 
     async def close(self) -> None:
         """Stop everything. Concurrent callers all wait for the same shutdown."""
@@ -227,7 +220,7 @@ class ServingService:
             await asyncio.to_thread(self.weight_servers.remove_memory)
 
     async def run_until_failed(self) -> None:
-        """Raises PoolFailed, ChildFailed."""
+        """Raises PoolFailed, SidecarFailed."""
         failing = asyncio.create_task(self.pool.run_until_failed())
         running = {failing, *self._frozen, *self._background}
         try:

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.engines import verdict
 from torchtitan_rl_ft.host import phase_limits
-from torchtitan_rl_ft.supervisor.lifecycle import Action, Duty, after_exit
+from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class RoleIsolated:
             return
         job.restarting()
         policy = self._policies.setdefault(role, RestartPolicy(self.restart_limits))
-        decision = after_exit(Duty.WORKER, KILLED, policy, ending=False, now_s=job.env.now)
+        decision = after_exit(RoleKind.WORKER, KILLED, policy, ending=False, now_s=job.env.now)
         if decision.action is not Action.RESTART:
             # Parking is not modelled: a spent budget costs a job restart, with the journal kept.
             self._policies.clear()

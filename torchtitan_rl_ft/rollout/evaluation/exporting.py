@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
@@ -67,7 +66,7 @@ class PolicyExporter:
             )
         source = Path(answer["path"])
         manifest = read_manifest(source)
-        if (manifest.step, manifest.token) != (policy.state.step, policy.state.history_id):
+        if manifest.version != policy.state:
             raise WeightsInvalid(f"{source} holds another policy")
         specs = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
         weights = Weights(specs, _verified_tensors(source, manifest))
@@ -78,6 +77,6 @@ def _verified_tensors(source: Path, manifest: Manifest) -> Iterator[bytes]:
     with open_tensors(source, manifest) as tensors:
         for name, entry in sorted(manifest.tensors.items()):
             raw = bytes(tensors.raw(name))  # check a copy: a relay may reuse its memory
-            if hashlib.sha256(raw).hexdigest() != entry.sha256:
+            if not entry.matches(raw):
                 raise WeightsInvalid(f"{source}: tensor {name} differs from its sha256")
             yield raw

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.weights.transports.base import Release
 async def require_checkpoint(group: EngineGroup, pool: EnginePool, shared: Shared) -> None:
     """Have the group's engines prove that they hold their checkpoint. Reading it may take as long
     as their start. Raises PoolFailed."""
-    path, layout = shared.launcher.model_path(group), shared.launcher.layout(group)
+    path, layout = shared.commands.model_path(group), shared.commands.layout(group)
     limit_s = shared.rollout.engine_start_timeout_s
     try:
         async with asyncio.timeout(limit_s):

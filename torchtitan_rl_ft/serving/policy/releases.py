@@ -258,7 +258,7 @@ class Releases:
             yield manifest, proofs, servers.folder_of(manifest.version)
 
     def _layouts(self) -> list[EngineLayout]:
-        return [self._shared.launcher.layout(group) for group in self._groups]
+        return [self._shared.commands.layout(group) for group in self._groups]
 
     def _prove(self, path: Path) -> tuple[Manifest, list[Proof]]:
         """The proof of a folder for each engine group. Groups with one layout share a proof. Reads

@@ -12,12 +12,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from torchtitan_rl_ft.config.weights import WeightsSection
-from torchtitan_rl_ft.engines.kept_child import KeptChild
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.sidecar import Sidecar
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import launch
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
@@ -50,23 +49,21 @@ class ServerSetup:
         return user_memory(self.weights.memory_folder) / self.session_id
 
 
-class WeightServer:
+class WeightServer(Sidecar):
     """`copies` mirrors the process exactly: it is read when a process starts and updated from each
     answer, and a process that fails to answer is replaced."""
 
     def __init__(self, index: int, setup: ServerSetup, shared: Shared) -> None:
-        self.name = f"relay-{index}"  # the released name, in events, logs and fault plans
+        name = f"relay-{index}"  # the released name, in events, logs and fault plans
         self._setup, self._shared = setup, shared
-        self._process = KeptChild(
-            self.name,
-            f"{self.name} (weights.holders)",
+        super().__init__(
+            name,
+            f"{name} (weights.holders)",
+            shared.process_launcher,
             lambda: shared.folder,
             shared.events,
-            self,
-            parking=lambda: shared.parking,
-            on_parked=shared.changes.notify,
+            lambda: shared.parking,
         )
-        self.policy = self._process.policy
         self.client: ServerClient | None = None
         """None while the server is down."""
 
@@ -84,24 +81,19 @@ class WeightServer:
 
     # The process ----------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Keep the server running until cancelled. Raises ChildFailed."""
-        await self._process.run()
-
-    @property
-    def why_parked(self) -> str:
-        return self._process.problem
-
-    def start(self, log: Path) -> process.Child:
+    async def launch(self, log: Path) -> Process:
+        (place,) = self.places
+        (port,) = await place.free_ports(1)
         setup = self._setup
         folder = str(setup.memory / self.name)
         settings = launch.ServerSettings(
-            self.name, free_port(), folder, str(setup.model), setup.owner(), setup.weights
+            self.name, port, folder, str(setup.model), setup.owner(), setup.weights
         )
         self._starting_url = settings.url
-        return launch.start(settings, setup.secret, log)
+        spec = ProcessSpec(settings.command, launch.environment(setup.secret), log)
+        return await self.launcher.start(place, spec)
 
-    async def attend(self, child: process.Child) -> str:
+    async def monitor(self, process: Process) -> str:
         """Wait for the process to come up, then ping it. Returns why it has to be replaced."""
         client = ServerClient(self._shared.http, self._starting_url, self._setup.secret)
         if (found := await self._describe(client)) is None:
@@ -109,7 +101,7 @@ class WeightServer:
         self.copies = {copy.id: copy for copy, _ in found.copies}
         self.inherited = {copy.digest: manifest for copy, manifest in found.copies}
         self.client, self._answered_s = client, time.monotonic()
-        self._process.ready(client.url)
+        self.ready(client.url)
         self._shared.changes.notify()
         while not await self._shared.changes.wait_until(lambda: self.client is None, PING_S):
             with contextlib.suppress(ServerError):
@@ -125,7 +117,7 @@ class WeightServer:
             await asyncio.sleep(0.05)
         return None
 
-    def let_go(self) -> None:
+    def on_down(self) -> None:
         self.client, self.copies = None, {}
         self._shared.changes.notify()
 
@@ -145,7 +137,7 @@ class WeightServer:
         except ServerError as e:
             if e.status in (0, 500) and self.client is client:
                 self._failure = str(e)
-                self.let_go()
+                self.on_down()
             raise ServerError(f"{self.name}: {e}", e.status) from e
         self._answered_s = time.monotonic()
         return result
@@ -204,15 +196,10 @@ class WeightServer:
         return dropped
 
     def to_json(self) -> dict[str, Any]:
-        child = self._process.child
         return {
             "name": self.name,
             "url": self.client.url if self.client is not None else None,
-            "pid": child.id.pid if child is not None else None,
-            "start_time": child.id.start_time if child is not None else None,
-            "log": str(child.log) if child is not None else None,
-            "restarts": max(0, self._process.starts - 1),
+            **self.status(),
             "holds": sorted({c.version.step for c in self.copies.values() if c.complete}),
-            "parked": self.policy.parked,
             "problem": self.problem,
         }

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.engines.kept_child import ChildFailed
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup, WeightServer
 from torchtitan_rl_ft.supervisor.restarts import Minimum
+from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Upload
@@ -35,7 +35,7 @@ WORK_LIMIT_S = 600.0
 """For a request that reads a whole version. Pings detect a frozen server much earlier."""
 
 
-class WeightServersFailed(ChildFailed):
+class WeightServersFailed(SidecarFailed):
     """All weight servers have been parked for `recovery.below_minimum_timeout_s`."""
 
 
@@ -59,7 +59,7 @@ class WeightServers:
     # Processes ------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Keep the servers running and up to date until cancelled. Raises ChildFailed."""
+        """Keep the servers running and up to date until cancelled. Raises SidecarFailed."""
         work = [self._require_one(), *(server.run() for server in self.all)]
         if len(self.all) > 1:
             work += [self._transfers.follow(server) for server in self.all]
@@ -80,7 +80,7 @@ class WeightServers:
                 if minimum.expired(policies, time.monotonic()):
                     raise WeightServersFailed(
                         f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), no "
-                        f"weight server is left: {self.all[0].why_parked}"
+                        f"weight server is left: {self.all[0].parked_reason}"
                     )
                 await changes.next(RECHECK_S)
 

@@ -30,7 +30,7 @@ class Sampler:
         gateway: Gateway | None,
         randomness: random.Random | None = None,
     ) -> None:
-        rollout, launcher = shared.rollout, shared.launcher
+        rollout, launcher = shared.rollout, shared.commands
         self.pool, self._rollout, self._launcher = pool, rollout, launcher
         self.stream_interval_tokens = rollout.stream_interval_tokens
         self._groups = engine_groups(rollout)

@@ -33,7 +33,7 @@ from torchtitan_rl_ft.session_folder import (  # noqa: E402
     SessionUnreadable,
     boot_s,
 )
-from torchtitan_rl_ft.weights.holder.leftovers import remove_leftovers  # noqa: E402
+from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers  # noqa: E402
 
 POLL_S = 1.0
 HANGING_S = 30.0

@@ -20,7 +20,6 @@ from torchtitan_rl_ft.trainer.publishing.publisher import (
     LiveWeights,
     PolicyPublisher,
     PublishSettings,
-    make_publisher,
 )
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 
@@ -31,14 +30,9 @@ class WeightPublisher:
     ledger: GroupLedger
 
     def after_commit(self, reply: CommitAnswer) -> None:
-        """Publish if the ledger chose this group. Otherwise offer the same bytes as a second
-        source, if the transport can use one."""
+        """Publish if the ledger chose this group."""
         if PUBLISH in reply.duties:
             self.publish()
-        elif self.transport.every_group_offers:
-            version = self.ledger.state.version
-            self.ledger.phases.enter("publish")
-            self.transport.offer(version.step, version.history_id)
 
     def publish(self) -> None:
         """If serving is unreachable, the task expires and the ledger offers it again."""
@@ -76,4 +70,4 @@ def build_transport(
         sync=sync,
     )
     serving = role_client(run, "serving", fail_with_job=True)
-    return make_publisher(settings, LiveWeights(model_parts, adapter), serving, link, run)
+    return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run)
