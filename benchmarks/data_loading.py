@@ -26,8 +26,8 @@ import pyarrow.json
 import pyarrow.parquet
 
 from benchmarks.report import Aim, finish
-from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.rollout.protocols import PluginContext

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.chaos.proxy import TcpProxy  # noqa: E402
 from torchtitan_rl_ft.chaos.targets import WORKER_TITLES, titled  # noqa: E402
 from torchtitan_rl_ft.engines.engine import Engine  # noqa: E402
 from torchtitan_rl_ft.engines.states import EngineState  # noqa: E402
-from torchtitan_rl_ft.engines.updates import quiet  # noqa: E402
+from torchtitan_rl_ft.engines.updates import exclusive  # noqa: E402
 from torchtitan_rl_ft.host import process  # noqa: E402
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder  # noqa: E402
 from torchtitan_rl_ft.samples import (  # noqa: E402
@@ -267,7 +267,7 @@ async def overloaded(bench: Bench) -> None:
 async def paused(bench: Bench) -> None:
     engines = [bench.engine(slot) for slot in bench.slots]
     for engine in engines:
-        async with quiet(engine, 5.0):
+        async with exclusive(engine, 5.0):
             await engine.client.pause("retract", 5.0)
             engine.move(EngineState.PAUSED, "benchmark")
     await asyncio.sleep(2 * (INTERVAL_S + TIMEOUT_S))

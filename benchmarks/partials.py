@@ -30,8 +30,8 @@ from serving_role import TOKEN, ServingRole, serving_role  # noqa: E402
 
 from torchtitan_rl_ft.events.log import EventList  # noqa: E402
 from torchtitan_rl_ft.journal.store import Journal, NewGroup  # noqa: E402
-from torchtitan_rl_ft.rollout.generation import ServingClient  # noqa: E402
 from torchtitan_rl_ft.rollout.partials import PartialWriter  # noqa: E402
+from torchtitan_rl_ft.rollout.serving_client import ServingClient  # noqa: E402
 from torchtitan_rl_ft.samples import GenerateRequest  # noqa: E402
 
 WORK = {"64 x 16": (16, 4, 16), "64 x 400": (16, 4, 400)}

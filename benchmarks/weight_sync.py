@@ -44,7 +44,7 @@ sys.path[:0] = [str(ROOT)]
 from benchmarks.report import Aim, finish  # noqa: E402
 from benchmarks.weight_paths import bare, crew, plot, references, servers  # noqa: E402
 from benchmarks.weight_paths.crew import Sample  # noqa: E402
-from torchtitan_rl_ft.config.weights import WeightsSection  # noqa: E402
+from torchtitan_rl_ft.config.sections.weights import WeightsSection  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.version import Version  # noqa: E402
 from torchtitan_rl_ft.weights.publisher import publish  # noqa: E402

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
 from torchtitan_rl_ft.config import checks
-from torchtitan_rl_ft.config.command_line import Override
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import JobSection
-from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.unread_output import while_read
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
@@ -96,7 +96,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.config import listing
 
     resolved = _resolve(args.file, None, overrides, command="check")
-    with while_read():
+    with ignore_broken_pipe():
         listing.show(resolved)
     session = identify(resolved)
     _say(f"serving session {session.id} ({session.rule})")
@@ -117,7 +117,7 @@ def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     written = write_job(args.folder)
     job = shlex.quote(str(args.folder / JOB_FILE))
-    with while_read():
+    with ignore_broken_pipe():
         print(f"wrote {', '.join(map(str, written))}. Edit them, then:\n")
         print(f"    torchtitan preview {job} --response TEXT\n    torchtitan run {job}")
     return ExitCode.DONE
@@ -130,7 +130,7 @@ def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands.preview import preview, render
 
     found = preview(resolved, args.response, _warn)
-    with while_read():
+    with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else render(found))
     return ExitCode.DONE
 
@@ -138,7 +138,7 @@ def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
 def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import status
 
-    with _session_errors(), while_read():
+    with _session_errors(), ignore_broken_pipe():
         status.main_status(_target(args.target, overrides), args.json)
     return ExitCode.DONE
 
@@ -152,7 +152,7 @@ def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
     except RoleUnreachable as e:
         _say(f"error: {e}")
         return ExitCode.FAILED
-    with while_read():
+    with ignore_broken_pipe():
         print("\n".join(lines))
     return ExitCode.DONE
 
@@ -225,7 +225,7 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
     resolved = resolve_overrides(overrides)
     if problems := checks.check_weights(resolved):
         raise ConfigError(problems)
-    with while_read():
+    with ignore_broken_pipe():
         return doctor.main(resolved, args.json)
 
 
@@ -255,7 +255,7 @@ def _target(name: str | None, overrides: list[Override]) -> Target | None:
 
 
 def _help(args: argparse.Namespace, overrides: list[Override]) -> int:
-    with while_read():
+    with ignore_broken_pipe():
         _explain(args.section)
     return ExitCode.DONE
 

@@ -19,7 +19,7 @@ from torchtitan.components.optimizer import LRSchedulersContainer, default_adamw
 from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # noqa: E402
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
-from torchtitan_rl_ft.config.model_folder import model_folder  # noqa: E402
+from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Self
 import msgspec
 from msgspec import Meta, Struct
 
-from torchtitan_rl_ft.config.groups import POLICY
+from torchtitan_rl_ft.config.derived.groups import POLICY
 
 MAX_SAMPLES = 4096
 

@@ -10,9 +10,9 @@ import pytest
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands import doctor
-from torchtitan_rl_ft.config.command_line import Override
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.weights.transports.pages import Mount, has_huge_pages
 from torchtitan_rl_ft.weights.transports.probe import Probe

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from torchtitan_rl_ft.config.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
 

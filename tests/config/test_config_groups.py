@@ -9,8 +9,8 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.checks import check
-from torchtitan_rl_ft.config.groups import engine_groups
-from torchtitan_rl_ft.config.placement import engine_devices
+from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.placement import engine_devices
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules.groups import placement
 from torchtitan_rl_ft.config.rules.job import Job, Machine

@@ -9,8 +9,14 @@ from pathlib import Path
 import pytest
 from config_jobs import job
 
-from torchtitan_rl_ft.config import start_state
-from torchtitan_rl_ft.config.start_state import Found, Start, Wish, decide, observe
+from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.start_state import (
+    FolderState,
+    Start,
+    StartOptions,
+    decide,
+    observe,
+)
 from torchtitan_rl_ft.journal import checkpoints, database
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -30,12 +36,12 @@ TABLE = {
 }
 
 
-def found(checkpoint: bool, journal: bool, session_alive: bool) -> Found:
-    return Found("/runs/a", checkpoint, journal, session_alive)
+def found(checkpoint: bool, journal: bool, session_alive: bool) -> FolderState:
+    return FolderState("/runs/a", checkpoint, journal, session_alive)
 
 
-def wish(auto: bool, must: bool = False, journaling: bool = True) -> Wish:
-    return Wish(auto, must, journaling)
+def wish(auto: bool, must: bool = False, journaling: bool = True) -> StartOptions:
+    return StartOptions(auto, must, journaling)
 
 
 @pytest.mark.parametrize(("state", "starts"), TABLE.items())

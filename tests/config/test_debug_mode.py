@@ -9,7 +9,7 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.checks import check
-from torchtitan_rl_ft.config.debug_mode import (
+from torchtitan_rl_ft.config.derived.debug_mode import (
     DEFAULT_DUMPS,
     DebugMode,
     debug_mode,
@@ -17,9 +17,9 @@ from torchtitan_rl_ft.config.debug_mode import (
     journaling,
     template_problem,
 )
+from torchtitan_rl_ft.config.derived.start_state import FolderState, Start, StartOptions, decide
 from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.config.start_state import Found, Start, Wish, decide
 from torchtitan_rl_ft.roles.job import role_specs
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -52,10 +52,10 @@ def test_a_journal_is_kept_unless_switched_off_or_in_a_debug_mode(storage, mode,
 @pytest.mark.parametrize("mode", ["rollout_only", "train_only"])
 def test_a_debug_mode_starts_only_where_no_earlier_run_is(mode):
     for auto in (False, True):
-        wish = Wish(auto, False, journaling=False, debugging=True)
-        assert decide(Found("/r", False, False, False), wish).start is Start.FRESH
+        wish = StartOptions(auto, False, journaling=False, debugging=True)
+        assert decide(FolderState("/r", False, False, False), wish).start is Start.FRESH
         for holds in ((True, False, False), (False, True, False), (False, False, True)):
-            refused = decide(Found("/r", *holds), wish)
+            refused = decide(FolderState("/r", *holds), wish)
             assert refused.start is Start.REFUSE and "another folder" in refused.reason
 
 

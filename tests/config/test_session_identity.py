@@ -9,9 +9,9 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.derived.session_identity import differences, frozen, identify
 from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.config.session_identity import differences, frozen, identify
 
 NO_CHECKPOINT = ("--checkpoint.no-enable", "--rollout.no-journal")
 
@@ -207,7 +207,11 @@ def test_new_and_removed_keys_are_frozen_too():
 
 def test_every_key_that_may_change_is_a_key(tmp_path):
     """A key that is renamed must not fall out of the list unseen."""
-    from torchtitan_rl_ft.config.session_identity import MUTABLE_KEYS, MUTABLE_SECTIONS, PATH_KEYS
+    from torchtitan_rl_ft.config.derived.session_identity import (
+        MUTABLE_KEYS,
+        MUTABLE_SECTIONS,
+        PATH_KEYS,
+    )
 
     schema = load_schema()
     paths = {key.path for key in schema.all_keys()}

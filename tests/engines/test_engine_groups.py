@@ -17,7 +17,7 @@ from serving_pool import Pool, open_pool  # noqa: E402
 
 from torchtitan_rl_ft.config.sections import EngineGroup  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, checked_samples  # noqa: E402
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, checked_samples  # noqa: E402
 from torchtitan_rl_ft.samples import RequestRejected  # noqa: E402
 
 

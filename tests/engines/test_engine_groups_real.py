@@ -19,7 +19,7 @@ from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, checked_samples
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, checked_samples
 from torchtitan_rl_ft.run_folder import RunFolder
 
 

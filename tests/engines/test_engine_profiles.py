@@ -14,7 +14,7 @@ from serving_pool import Pool, open_pool
 from torchtitan_rl_ft.engines.profiles import TRACES, EngineProfiles
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout import engine_profiles
-from torchtitan_rl_ft.rollout.generation import ServingUnavailable
+from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 
 
 @pytest.fixture(scope="module")

@@ -18,10 +18,10 @@ from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.engines.updates import Retire, quiet
+from torchtitan_rl_ft.engines.updates import Retire, exclusive
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
-from torchtitan_rl_ft.rollout.generation import ServingClient
+from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.serving.routes import Routes
 
@@ -249,10 +249,10 @@ async def test_an_install_waits_for_a_probe_but_not_for_ever(tmp_path: Path, mod
         check = asyncio.create_task(pool.service.check(20.0))
         await asyncio.sleep(0.1)
         with pytest.raises(Retire, match=r"a probe did not end within 0\.2 s"):
-            async with quiet(engine(pool), 0.2):
+            async with exclusive(engine(pool), 0.2):
                 pass
         began = time.monotonic()
-        async with quiet(engine(pool), 5.0):
+        async with exclusive(engine(pool), 5.0):
             assert 0.2 < time.monotonic() - began < 2.0
             assert check.done() or (await asyncio.wait({check}, timeout=0.1))[0]
         assert await check == {"checked": 1, "retired": []}
@@ -267,7 +267,7 @@ async def test_waiting_is_no_fault(tmp_path: Path, model: Path) -> None:
         await asyncio.sleep(1.0)  # no version to take
         await pool.publish(0)  # engine 1 installs for 1.5 s
         paused = engine(pool)
-        async with quiet(paused, 5.0):
+        async with exclusive(paused, 5.0):
             await paused.client.pause("retract", 5.0)
             paused.move(EngineState.PAUSED, "for the trainer")
         assert (await pool.service.check(2.0))["checked"] == 1

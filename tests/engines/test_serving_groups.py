@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from torchtitan_rl_ft.config.groups import engine_groups
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen, shortage, slot_plans
 from torchtitan_rl_ft.engines.roles import EngineRole

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
+from torchtitan_rl_ft.config.derived.session_identity import MUTABLE_KEYS
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.config.session_identity import MUTABLE_KEYS
 from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
 
 

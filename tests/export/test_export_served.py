@@ -14,7 +14,7 @@ from serving_role import TOKEN, fake_engine_program, serving_role
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
-from torchtitan_rl_ft.rollout.generation import ServedPolicy
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.run_folder import TOKEN_ENV
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest

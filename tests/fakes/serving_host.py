@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 import sys
 
-from torchtitan_rl_ft.config.command_line import Override
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.roles.serving import main
 

@@ -16,7 +16,7 @@ import aiohttp
 from policies import token_of, write_policy
 
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.groups import slot_plan
 from torchtitan_rl_ft.engines.launch import (
     EngineCommand,

@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from torchtitan_rl_ft.trainer import watch
+from torchtitan_rl_ft.trainer.process import heartbeat
 
 
 def hold_the_interpreter() -> None:
@@ -19,7 +19,7 @@ def hold_the_interpreter() -> None:
 
 
 def main() -> None:
-    file = watch.begin(Path(sys.argv[1]))
+    file = heartbeat.begin(Path(sys.argv[1]))
     manner = sys.argv[2]
     file.enter("waiting_for_batch" if manner == "waits" else "reduce", 1)
     print("entered", flush=True)

@@ -7,7 +7,7 @@ import pytest
 from images import Policy
 from server_site import Server, server_site
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 
 pytestmark = pytest.mark.timeout(180)
 

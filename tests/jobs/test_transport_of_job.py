@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_rl_ft.config.command_line import Override
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.roles import transport
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.run_folder import ProcessId

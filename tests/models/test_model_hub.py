@@ -9,8 +9,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from huggingface_hub import constants
 
+from torchtitan_rl_ft.config.derived.model_folder import model_folder, preview_folder, provide_model
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import model_folder, preview_folder, provide_model
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.hub import HubModel, is_hub_name
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files

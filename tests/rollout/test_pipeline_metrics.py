@@ -11,8 +11,8 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
-from torchtitan_rl_ft.rollout.generation import GenerationFailed
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.samples import GenerateRequest
 
 

@@ -40,8 +40,8 @@ from torchtitan_rl_ft.rollout.dumps import (
     make_dump,
     save_dump,
 )
-from torchtitan_rl_ft.rollout.generation import sample_seed
 from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
+from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.rollout.subsampling import subsample
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.initial import release_directory

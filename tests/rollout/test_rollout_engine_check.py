@@ -12,7 +12,7 @@ from rollout_parts import Host, ScriptedServing
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.engine_check import LONGEST_S, VERDICT_S, EngineCheck
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 
 
 async def started(host: Host) -> asyncio.Task:

@@ -13,14 +13,14 @@ from aiohttp import web
 from rollout_parts import judge_of
 
 from torchtitan_rl_ft.rewards.functions import RewardFailed
-from torchtitan_rl_ft.rollout.generation import (
+from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
     ServingClient,
     ServingUnavailable,
     checked_samples,
     sample_seed,
 )
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.version import Version
@@ -106,7 +106,7 @@ async def test_nobody_there():
 
 
 async def test_answer_in_no_time_is_the_prompts_failure(monkeypatch):
-    monkeypatch.setattr("torchtitan_rl_ft.rollout.generation.GRACE_S", 0.0)
+    monkeypatch.setattr("torchtitan_rl_ft.rollout.serving_client.GRACE_S", 0.0)
 
     async def late(request):
         await asyncio.sleep(5)

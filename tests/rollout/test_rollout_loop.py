@@ -13,8 +13,8 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 
 

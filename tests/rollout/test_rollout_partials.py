@@ -15,8 +15,8 @@ from rollout_parts import Host, ScriptedServing
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress, stream_limits
 

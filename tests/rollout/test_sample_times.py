@@ -9,8 +9,8 @@ from pathlib import Path
 from rollout_parts import Host, ScriptedServing
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.rollout.generation import GenerationFailed
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.samples import GenerateRequest
 
 

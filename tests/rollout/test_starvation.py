@@ -11,7 +11,7 @@ from rollout_parts import Host, Running, ScriptedServing
 
 from torchtitan_rl_ft.config.sections import RLSection, Sections
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.rollout.generation import GenerationFailed
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 
 

@@ -12,9 +12,9 @@ import time
 
 import pytest
 
+from torchtitan_rl_ft.config.derived.start_state import Start
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.config.start_state import Start
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.roles import job

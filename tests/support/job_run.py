@@ -18,7 +18,7 @@ from typing import Any
 import httpx
 
 from torchtitan_rl_ft.commands import status
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
 from torchtitan_rl_ft.host import process

@@ -29,12 +29,12 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
-from torchtitan_rl_ft.rollout.generation import ServedPolicy, ServingUnavailable
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.judging import Judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import PluginContext
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavailable
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest, Sample

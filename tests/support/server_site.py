@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import web
 from images import Policy
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.rpc import server as rpc

@@ -2,7 +2,7 @@
 
 import torch
 
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.trainer.guards.numeric import FIXED_COLUMNS, NumericGuards, largest_gradient
 from torchtitan_rl_ft.trainer.guards.rerun import COLUMNS, Fingerprint

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.trainer.errors import WrongResult
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector

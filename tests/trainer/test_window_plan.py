@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.sections import FaultToleranceSection, RLSection
-from torchtitan_rl_ft.config.windows import groups_per_batch
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
 from torchtitan_rl_ft.trainer.semi_sync.window_plan import Status, inner_batches, plan
 from torchtitan_rl_ft.trainer.step import coverage

@@ -14,7 +14,7 @@ from torchtitan.components.optimizer import (
     default_adamw,
 )
 
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.records import digest
 from torchtitan_rl_ft.trainer.group_link import GroupLink

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from torchtitan_rl_ft.config.command_line import Override
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of, free_port
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.weights.transports import choice

@@ -4,7 +4,7 @@ import time
 
 import psutil
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
 from torchtitan_rl_ft.weights.transports import probe as probe_module
 from torchtitan_rl_ft.weights.transports.probe import probe

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.chaos.plan import (
 )
 from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
 

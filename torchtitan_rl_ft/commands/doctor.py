@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.launch import has_accelerator
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.ports import free_of

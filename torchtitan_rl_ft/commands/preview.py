@@ -13,8 +13,8 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import preview_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.models.hf_config import end_token_ids

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.metric_rows import read_metrics

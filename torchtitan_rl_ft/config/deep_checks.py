@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config import overlay, registry
+from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import preview_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 
 

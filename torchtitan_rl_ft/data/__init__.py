@@ -1,7 +1,7 @@
 """Reads users' data files into checked rows.
 
-    locate -> formats                   -> layout  -> scan   -> dataset
-    files     records with line numbers    prompts    checks    random access
+    locate -> formats                   -> layout  -> scan   -> dataset       -> prompt_source
+    files     records with line numbers    prompts    checks    random access    shuffled prompts
 
 To add a file format, write a reader in `formats/` that yields a `records.Record` for each row
 (`formats/arrow_rows.py` is the shortest). In `formats/__init__.py`, list its suffixes in `FORMATS`

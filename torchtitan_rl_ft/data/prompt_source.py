@@ -10,8 +10,8 @@ import numpy as np
 import xxhash
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.locate import locate

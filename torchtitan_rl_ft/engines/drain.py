@@ -67,7 +67,7 @@ async def preempt(engine: Engine, limit_s: float, reason: str) -> None:
     end = time.monotonic() + limit_s
     try:
         async with asyncio.timeout(limit_s):
-            await engine.quiet.acquire()
+            await engine.lock.acquire()
             if engine.state not in (EngineState.SERVING, EngineState.STALE):
                 return
             engine.move(EngineState.DRAINING, reason)

@@ -60,7 +60,7 @@ class Engine:
         self.in_flight = 0
         self.up = asyncio.Event()
         self.gone = asyncio.Event()
-        self.quiet = asyncio.Lock()
+        self.lock = asyncio.Lock()
         """Held by an install, a health check, a drain or a profiler call, which must not
         overlap."""
         self.dead_reason = ""

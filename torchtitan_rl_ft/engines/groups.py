@@ -6,8 +6,8 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from torchtitan_rl_ft.config.groups import POLICY, engine_groups, takes_versions
-from torchtitan_rl_ft.config.placement import engine_ranks
+from torchtitan_rl_ft.config.derived.groups import POLICY, engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.roles import EngineRole
 

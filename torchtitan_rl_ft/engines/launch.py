@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from torchtitan_rl_ft.config.groups import takes_versions
-from torchtitan_rl_ft.config.placement import engine_ranks, option
+from torchtitan_rl_ft.config.derived.groups import takes_versions
+from torchtitan_rl_ft.config.derived.placement import engine_ranks, option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.ports import HOST, free_ports

@@ -12,7 +12,7 @@ import time
 from torchtitan_rl_ft.engines.drain import NotIdle, drain
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.engines.updates import ENGINE_ERRORS, Retire, quiet
+from torchtitan_rl_ft.engines.updates import ENGINE_ERRORS, Retire, exclusive
 
 
 class ReleaseFailed(Exception):
@@ -29,7 +29,7 @@ async def release(engine: Engine, limit_s: float) -> None:
     if engine.state is EngineState.SERVING:
         engine.move(EngineState.PAUSED, "releasing its memory")
     try:
-        async with quiet(engine, limit_s):
+        async with exclusive(engine, limit_s):
             if engine.state is EngineState.SERVING:  # an install has just finished
                 engine.move(EngineState.PAUSED, "releasing its memory")
             if engine.state is not EngineState.PAUSED:

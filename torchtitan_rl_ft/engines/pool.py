@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from torchtitan_rl_ft.config.groups import engine_groups
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.engines.adoption import inherited_roles
 from torchtitan_rl_ft.engines.deregistration import Hook
 from torchtitan_rl_ft.engines.engine import Engine

@@ -77,7 +77,7 @@ class Prober:
     async def _check(self, engine: Engine) -> Verdict:
         """The lock keeps installs and checks apart. Nothing can pause the engine during the check,
         so the verdict holds even if the engine became STALE meanwhile."""
-        async with engine.quiet:
+        async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
                 return Verdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
             verdict = await _Check(engine, self._limits).run()

@@ -62,7 +62,7 @@ class EngineProfiles:
     ) -> bool:
         """The lock keeps probes away, because an engine does not answer while it writes a trace."""
         try:
-            async with engine.quiet:
+            async with engine.lock:
                 await act(engine, trace_folder)
         except (EngineUnreachable, EngineRefused, OSError) as e:
             if trace_folder not in self._warned:  # asked again at each step

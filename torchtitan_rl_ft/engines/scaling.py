@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from torchtitan_rl_ft.config.groups import engine_groups, policy_engines, takes_versions
+from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines, takes_versions
 from torchtitan_rl_ft.engines.capacity import device_problem, memory_problem
 from torchtitan_rl_ft.engines.groups import scaled_plans
 from torchtitan_rl_ft.engines.pool import EnginePool

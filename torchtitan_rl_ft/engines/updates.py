@@ -131,7 +131,7 @@ async def _install(
 async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> None:
     """Check that an engine of a frozen group holds its own checkpoint. Raises Retire."""
     engine.unproved = False
-    async with quiet(engine, shared.rollout.install_timeout_s):
+    async with exclusive(engine, shared.rollout.install_timeout_s):
         engine.move(EngineState.INSTALLING, "shows what it has loaded")
         try:
             await shared.installer(engine.slot).prove_own(engine.client, target.proof)
@@ -149,7 +149,7 @@ async def _attempt(
     WeightsInvalid."""
     version = target.release.version
     with contextlib.closing(work):
-        async with quiet(engine, shared.rollout.install_timeout_s):
+        async with exclusive(engine, shared.rollout.install_timeout_s):
             engine.move(EngineState.INSTALLING, f"takes version {version}")
             try:
                 took = await work
@@ -164,17 +164,17 @@ async def _attempt(
 
 
 @contextlib.asynccontextmanager
-async def quiet(engine: Engine, limit_s: float) -> AsyncIterator[None]:
+async def exclusive(engine: Engine, limit_s: float) -> AsyncIterator[None]:
     """Keep health probes out of the block. Raises Retire if a running probe takes too long."""
     try:
         async with asyncio.timeout(limit_s):
-            await engine.quiet.acquire()
+            await engine.lock.acquire()
     except TimeoutError:
         raise Retire(f"a probe did not end within {limit_s:g} s (install_timeout_s)") from None
     try:
         yield
     finally:
-        engine.quiet.release()
+        engine.lock.release()
 
 
 def _mark_serving(engine: Engine, target: Target, took: Installed, shared: Shared) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import metadata_folder, model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.writer import (
     ExportError,

@@ -9,7 +9,7 @@ from collections.abc import Generator
 
 
 @contextlib.contextmanager
-def while_read() -> Generator[None]:
+def ignore_broken_pipe() -> Generator[None]:
     """Leave the block at a broken pipe, and discard all later output."""
     try:
         yield

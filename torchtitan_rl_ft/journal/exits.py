@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.run_folder import write_atomic
 
 REQUEUE: Final = "requeue"  # the outcome of a job that stops in order to be started again

@@ -16,8 +16,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.config.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.plugins.stacks import wrap_exit
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.groups import engine_groups
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.model import Job, RunModel

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.types import decode_line
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.unread_output import while_read
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
@@ -103,5 +103,5 @@ def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
 
 
 def _print(as_json: bool, found: dict[str, Any], lines: list[str]) -> None:
-    with while_read():
+    with ignore_broken_pipe():
         print(text_of(found, indent=1) if as_json else "\n".join(lines))

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.plugin_spec import BUILT_IN_REWARDS, PluginSpec, reward_specs
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.protocols import (

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.host.phase_limits import (
     parse_phase_timeouts,
 )
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
-from torchtitan_rl_ft.trainer.watch import STACKS_SIGNAL, limits_of
+from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL, limits_of
 
 logger = logging.getLogger(__name__)
 

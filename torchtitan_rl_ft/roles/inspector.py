@@ -32,7 +32,7 @@ from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.hang_detector import LearnedLimits, job_limits
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
-from torchtitan_rl_ft.trainer.watch import STACKS_SIGNAL
+from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL
 
 NAME = "inspector"
 

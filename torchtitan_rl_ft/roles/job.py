@@ -9,19 +9,19 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from torchtitan_rl_ft.config import start_state
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import (
+from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.model_folder import (
     has_trainers,
     metadata_folder,
     model_errors,
     model_folder,
     provide_model,
 )
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.roles import transport
@@ -62,7 +62,7 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:
         raise ConfigError(str(e)) from None
-    decision = start_state.decide(found, start_state.Wish.of(resolved))
+    decision = start_state.decide(found, start_state.StartOptions.of(resolved))
     if decision.start is start_state.Start.REFUSE:
         raise ConfigError(decision.reason)
     if decision.start is start_state.Start.REATTACH:

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import aiohttp
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import model_folder
-from torchtitan_rl_ft.config.profile_steps import parse_steps
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
@@ -44,7 +44,6 @@ from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
-from torchtitan_rl_ft.rollout.generation import ServingClient
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
@@ -52,6 +51,7 @@ from torchtitan_rl_ft.rollout.judging import Judge, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
+from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rollout.settings import (
     dump_settings,
     dump_source,

@@ -11,8 +11,8 @@ from typing import Any
 
 from aiohttp import web
 
-from torchtitan_rl_ft.config.automatic import data_parallel_parts
-from torchtitan_rl_ft.config.model_folder import has_trainers
+from torchtitan_rl_ft.config.derived.model_folder import has_trainers
+from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events.log import Kind

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
-from torchtitan_rl_ft.config.groups import engine_groups
-from torchtitan_rl_ft.config.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,
     check_model_folder,
@@ -130,7 +130,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         await beats.enter_async_context(beating(folder.phases, NAME))
         connector = aiohttp.TCPConnector(limit=0)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
-        setup = relay_setup(resolved, session)
+        setup = server_setup(resolved, session)
         service = ServingService(
             sections.rollout,
             folder,
@@ -209,7 +209,7 @@ async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> Non
         await asyncio.sleep(0.1)
 
 
-def relay_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | None:
+def server_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | None:
     """None: policies come over the file system alone."""
     if resolved.sections.rollout.weight_transport != "nixl":
         return None

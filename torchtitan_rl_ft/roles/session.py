@@ -10,10 +10,10 @@ import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.derived.session_identity import frozen, identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.session_identity import frozen, identify
 from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt, end_recorded
 from torchtitan_rl_ft.exit_codes import ExitCode

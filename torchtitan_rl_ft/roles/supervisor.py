@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from torchtitan_rl_ft.config import start_state
-from torchtitan_rl_ft.config.placement import slot_ranks
+from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.placement import slot_ranks
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.unread_output import while_read
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.report import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.report import summary_of
@@ -71,7 +71,7 @@ def _with_transport(resolved: Resolved, session: Session) -> Resolved:
     """Says what was chosen for the user, and why. Raises ConfigError."""
     decided, choice = transport.decide(resolved, session)
     if resolved.sections.rollout.weight_transport != choice.transport:
-        with while_read():
+        with ignore_broken_pipe():
             print(f"weights travel by {choice.transport}: {choice.reason}", flush=True)
     return decided
 
@@ -166,7 +166,7 @@ def _report(resolved: Resolved, outcome: Outcome) -> None:
     folder = resolved.run_folder
     summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
     if summary.steps or outcome.exit_code == ExitCode.DONE:
-        with while_read():
+        with ignore_broken_pipe():
             for line in render(summary, str(folder.path)):
                 print(line)
         _save_curve(folder, summary)
@@ -186,7 +186,7 @@ def _save_curve(folder: RunFolder, summary: Summary) -> None:
         except OSError as e:
             _say(f"warning: cannot save the reward curve: {e}")
             return
-        with while_read():
+        with ignore_broken_pipe():
             print(f"{'curve':<11}{path}", flush=True)
 
 

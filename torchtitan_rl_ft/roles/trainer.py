@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.config.debug_mode import roles_of_trainers
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.rollout.background import Background
-from torchtitan_rl_ft.rollout.generation import ServingClient
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
+from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rollout.starvation import Starvation
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.config.debug_mode import dump_path
+from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
 from torchtitan_rl_ft.journal.errors import JournalStateError

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.journal.dump_files import (
     write_dump,
 )
 from torchtitan_rl_ft.journal.records import ARRAYS, SealedBatch, digest
-from torchtitan_rl_ft.rollout.generation import sample_seed
+from torchtitan_rl_ft.rollout.serving_client import sample_seed
 
 KIND = "rollout"
 _GROUPS, _RESPONSES = "groups_json", "responses_json"

@@ -7,7 +7,11 @@ import time
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.rollout.background import Background
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingClient, ServingUnavailable
+from torchtitan_rl_ft.rollout.serving_client import (
+    GenerationFailed,
+    ServingClient,
+    ServingUnavailable,
+)
 
 VERDICT_S = 1.0
 """Added to the probes' timeout, for serving to retire the engines that failed."""

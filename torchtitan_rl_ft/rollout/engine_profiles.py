@@ -7,7 +7,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
-from torchtitan_rl_ft.rollout.generation import GenerationFailed, ServingClient, ServingUnavailable
+from torchtitan_rl_ft.rollout.serving_client import (
+    GenerationFailed,
+    ServingClient,
+    ServingUnavailable,
+)
 
 POLL_S = 5.0
 

@@ -16,17 +16,17 @@ from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_log
 from torchtitan_rl_ft.rollout.context import RolloutContext
-from torchtitan_rl_ft.rollout.generation import (
+from torchtitan_rl_ft.rollout.judging import Judge
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.rollout.sample_times import GroupTimes
+from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
     GenerationFailed,
     ServingUnavailable,
     pause,
     sample_seed,
 )
-from torchtitan_rl_ft.rollout.judging import Judge
-from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
-from torchtitan_rl_ft.rollout.sample_times import GroupTimes
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 
 GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}

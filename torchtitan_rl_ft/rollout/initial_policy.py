@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from torchtitan_rl_ft.journal.records import GENESIS
-from torchtitan_rl_ft.rollout.generation import (
+from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
     ServingClient,
     ServingUnavailable,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.rollout.generation import OnChunks, ignore_chunks
+from torchtitan_rl_ft.rollout.serving_client import OnChunks, ignore_chunks
 from torchtitan_rl_ft.samples import Sample, SampleChunk
 
 

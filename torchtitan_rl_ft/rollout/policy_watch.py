@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from torchtitan_rl_ft.rollout.generation import (
+from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
     GenerationFailed,
     ServedPolicy,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from torchtitan_rl_ft.config.debug_mode import dump_path
+from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.journal.errors import JournalStateError

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.model_folder import model_folder
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity
 from torchtitan_rl_ft.rollout.replay import DumpSource

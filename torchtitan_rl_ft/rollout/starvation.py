@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.config.windows import groups_per_batch
 from torchtitan_rl_ft.events.log import EventSink, Kind
 
 FIRST_WARNING_S = 5.0

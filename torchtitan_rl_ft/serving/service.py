@@ -12,7 +12,7 @@ from typing import Any
 
 import aiohttp
 
-from torchtitan_rl_ft.config.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.adoption import Inheritance, inherit
 from torchtitan_rl_ft.engines.deregistration import Deregistration

@@ -35,7 +35,7 @@ class Fault(StrEnum):
     WRONG_RESULT = "wrong results of one group"
 
     @property
-    def ends_the_job(self) -> bool:
+    def restart_cannot_help(self) -> bool:
         return self in NO_RESTART_HELPS
 
 

@@ -19,11 +19,11 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
-from torchtitan_rl_ft.trainer import watch
+from torchtitan_rl_ft.trainer.process import heartbeat
 
 
 def main() -> int:
-    watch.begin_early()
+    heartbeat.begin_early()
     # Huge pages for large host tensors, which are otherwise faulted in 4 kB at a time each step.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     # Imports create no garbage, yet the collector would take a quarter of their time.

@@ -18,14 +18,14 @@ class GroupLink:
     def __init__(self) -> None:
         self._alone = not dist.is_initialized() or dist.get_world_size() == 1
         self.rank = 0 if self._alone else dist.get_rank()
-        self.is_speaker = self.rank == 0
+        self.is_leader = self.rank == 0
 
     def ask(self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
         and the other ranks raise PeerRankFailed."""
         if self._alone:
             return call()
-        if not self.is_speaker:
+        if not self.is_leader:
             ok, value = self._broadcast(None)
             if not ok:
                 raise PeerRankFailed(value)

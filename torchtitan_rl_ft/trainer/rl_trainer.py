@@ -24,17 +24,16 @@ from torchtitan.distributed import ParallelDims
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 
-from torchtitan_rl_ft.config.profile_steps import parse_steps
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
-from torchtitan_rl_ft.trainer import watch
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
@@ -55,7 +54,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
     load_hf_weights,
 )
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.process import addresses, identity, signals, standby
+from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -163,8 +162,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         member = identity.this_member(self.ft_manager.replica_id)
         self.events = identity.event_sink(run, member.replica_id)
         self._heartbeat = LiveBeats(LedgerClient(addresses.role_client(run, "rollout"), member))
-        phases = PhaseClock(self.train_state, self.events, watch.begin(run.phases), self._heartbeat)
-        watch.arm(watch.limits_of(config.recovery, config.fault_tolerance))
+        phases = PhaseClock(
+            self.train_state, self.events, heartbeat.begin(run.phases), self._heartbeat
+        )
+        heartbeat.arm(heartbeat.limits_of(config.recovery, config.fault_tolerance))
         identity.register_with_serving(addresses.role_client(run, "serving"), member)
         self._flight = flight_record.from_config(
             config.comm, run.path, member.replica_id, lambda: self.ft_manager.quorum_id
@@ -211,7 +212,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 optimizer_tensors=self.state.optimizer_tensors,
                 events=self.events,
             )
-        if (template := config.rollout.save_debug_train_data) and self.link.is_speaker:
+        if (template := config.rollout.save_debug_train_data) and self.link.is_leader:
             dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events)
         return Loop(
             trainer=self,
@@ -303,7 +304,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.ft_manager.join(
             self.state, self.run_folder.token(), state.step, state.batches_committed
         )
-        if self.link.is_speaker:
+        if self.link.is_leader:
             self._heartbeat.start(state.version, self.loop.phases.phase)
         try:
             with self._flight.recording() if self._flight else contextlib.nullcontext():
@@ -332,7 +333,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         ) as self._profiler:
             stopped = self.loop.run(self.batch_generator(self.dataloader))
             self._leave(stopped.outcome)
-        if self.link.is_speaker:
+        if self.link.is_leader:
             time.sleep(EXIT_DELAY_S)
         return stopped
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from torchtitan_rl_ft.config.debug_mode import dump_path
+from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.dump_files import (
     SAMPLE_INDICES,

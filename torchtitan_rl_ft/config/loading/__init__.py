@@ -1,1 +1,1 @@
-"""Reads the values of a job from its TOML file, and supplies the defaults for real data."""
+"""Reads a job's values from the command line and its TOML file, and derives the missing ones."""

@@ -6,9 +6,9 @@ import glob
 import os
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
-from torchtitan_rl_ft.config.plugin_spec import PluginSpec, reward_specs
 
 
 def folder_of(config_file: str) -> Path:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.data import DataSection
 from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.sections.data import DataSection
 
 # What TOML makes of "data\train.csv", "\boxed{}" and "\frac".
 _LOST_BACKSLASH = {

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from torchtitan_rl_ft.config.groups import engine_groups
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.rules.job import Job
 
 EXTERNALS = "rollout.external_urls"

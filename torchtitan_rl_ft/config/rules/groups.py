@@ -6,8 +6,13 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from torchtitan_rl_ft.config.groups import POLICY, engine_groups, policy_engines, takes_versions
-from torchtitan_rl_ft.config.placement import engine_devices, engine_ranks
+from torchtitan_rl_ft.config.derived.groups import (
+    POLICY,
+    engine_groups,
+    policy_engines,
+    takes_versions,
+)
+from torchtitan_rl_ft.config.derived.placement import engine_devices, engine_ranks
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.sections import EngineGroup
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.debug_mode import (
+from torchtitan_rl_ft.config.derived.debug_mode import (
     DebugMode,
     dump_path,
     journaling,

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.plugin_spec import (
+    BUILT_IN_REWARDS,
+    FORMS,
+    PluginSpec,
+    reward_specs,
+)
 from torchtitan_rl_ft.config.overlay import FLAT_OPTIMIZER
-from torchtitan_rl_ft.config.plugin_spec import BUILT_IN_REWARDS, FORMS, PluginSpec, reward_specs
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE
 from torchtitan_rl_ft.config.rules.job import Job
 

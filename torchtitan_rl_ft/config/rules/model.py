@@ -7,8 +7,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.model_folder import KEY, check_model
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.config.model_folder import KEY, check_model
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.models.files import CONVERT_HINT, INDEX_FILE, WEIGHTS_FILE
 from torchtitan_rl_ft.models.hf_config import ModelConfigError

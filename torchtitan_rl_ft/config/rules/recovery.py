@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.config.groups import engine_groups, policy_engines
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.host.phase_file import FIRST, ONCE, TRAINER_PHASES
 from torchtitan_rl_ft.host.phase_limits import parse_phase_timeouts

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.resolve import LOWERED
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.rules.recovery import early_exit_keys

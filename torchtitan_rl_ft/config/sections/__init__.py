@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.config.data import DataSection
-from torchtitan_rl_ft.config.recovery import RecoverySection
 from torchtitan_rl_ft.config.sections.chaos import ChaosSection
+from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.job import ExportSection, JobSection, ModelSection
 from torchtitan_rl_ft.config.sections.observability import ObservabilitySection, OtelSection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.config.sections.rl import RLSection
 from torchtitan_rl_ft.config.sections.rollout import EngineGroup as EngineGroup
 from torchtitan_rl_ft.config.sections.rollout import RolloutSection
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 
 
 @dataclass(kw_only=True, slots=True)

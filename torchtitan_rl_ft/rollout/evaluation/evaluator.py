@@ -9,9 +9,9 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
-from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 
 
 class Evaluator:

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torchtitan_rl_ft.config.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.export.writer import ExportError, Weights, configured_dtype, write_export
-from torchtitan_rl_ft.rollout.generation import ServedPolicy, pause
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, open_tensors, read_manifest

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
-from torchtitan_rl_ft.rollout.generation import ServedPolicy
 from torchtitan_rl_ft.rollout.group_rollout import GroupDropped, GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 
 
 async def evaluate_greedily(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
-from torchtitan_rl_ft.rollout.generation import ServedPolicy
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from torchtitan_rl_ft.config.groups import POLICY
+from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.pair import Server

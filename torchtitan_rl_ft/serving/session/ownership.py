@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from torchtitan_rl_ft.config.session_identity import differences
+from torchtitan_rl_ft.config.derived.session_identity import differences
 from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import process
@@ -50,7 +50,7 @@ class Claim:
     session: str
     rule: str
     frozen: Mapping[str, Any]
-    """The settings that must match the session's (see config/session_identity.py)."""
+    """The settings that must match the session's (see config/derived/session_identity.py)."""
 
     retain_ttl_s: float
     health: HealthTimes

@@ -249,7 +249,7 @@ class RLCheckpointManager(CheckpointManager):
         self.finish(wait=True)
         marker = self._coordinator.marker()
         path = Path(self._create_checkpoint_id(curr_step))
-        if self._link.is_speaker:
+        if self._link.is_leader:
             # The coordinator chose this group, so write even if a frozen group holds the lock.
             with contextlib.suppress(OSError):  # the write reports it
                 self.write_lock.acquire(path)
@@ -262,7 +262,7 @@ class RLCheckpointManager(CheckpointManager):
             return False
         self._in_flight = _Save(marker, path, self._hashing.submit(self._hash_files, path))
         self.finish(wait=self.async_mode == AsyncMode.DISABLED or last_step)
-        if last_step and self._hf_dtype and self._link.is_speaker and (path / MARKER).exists():
+        if last_step and self._hf_dtype and self._link.is_leader and (path / MARKER).exists():
             self._save_in_hf(marker, path)
         return True
 
@@ -288,7 +288,7 @@ class RLCheckpointManager(CheckpointManager):
         names = [
             name
             for name in file_names(path)
-            if name.startswith(own) or (self._link.is_speaker and not name.startswith(others))
+            if name.startswith(own) or (self._link.is_leader and not name.startswith(others))
         ]
         return mark_files(path, names)
 
@@ -318,7 +318,7 @@ class RLCheckpointManager(CheckpointManager):
             return
         self.write_lock.release()
         removable = self._coordinator.saved(save.marker, str(save.path))
-        if self._link.is_speaker:
+        if self._link.is_leader:
             self._remover.remove([Path(path) for path in removable])
 
     def _commit(self, save: _Save, files: Mapping[str, FileMark]) -> list[str]:
@@ -337,7 +337,7 @@ class RLCheckpointManager(CheckpointManager):
 
     def _abort_save(self, marker: Marker, path: Path, reason: str) -> None:
         """Remove a failed save. The older checkpoints and the journal can still recover the run."""
-        if self._link.is_speaker:
+        if self._link.is_leader:
             there = next(parent for parent in path.parents if parent.exists())
             free = shutil.disk_usage(there).free // 2**20
             reason = f"{reason} ({free} MiB are free in {there})"

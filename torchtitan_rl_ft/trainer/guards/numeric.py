@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.trainer.errors import WrongResult
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from torchtitan_rl_ft.config.debug_mode import roles_of_trainers
+from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, LIGHTHOUSE_ENV, RUN_ENV, RunFolder

@@ -26,7 +26,7 @@ import torch.distributed.tensor
 from torch.distributed.tensor._redistribute import clear_redistribute_planner_cache
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
-from torchtitan_rl_ft.config.recovery import RecoverySection
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import regroup
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
@@ -34,7 +34,6 @@ from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, retry_at
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
-from torchtitan_rl_ft.trainer import watch
 from torchtitan_rl_ft.trainer.errors import (
     CONFIG_ERRORS,
     JobFailed,
@@ -43,6 +42,7 @@ from torchtitan_rl_ft.trainer.errors import (
     WrongResult,
 )
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
+from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.trainer.process.identity import event_sink
 
 logger = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ def _may_restart(
     if retry.parked:
         events.emit(
             Kind.ESCALATE,
-            phase=Rung.JOB if fault.ends_the_job else Rung.ROLE,
+            phase=Rung.JOB if fault.restart_cannot_help else Rung.ROLE,
             cause=f"{retry.reason}: {cause}",
             subject=group,
             fault=fault,
@@ -115,7 +115,7 @@ def _may_restart(
 
 def _regroup(run: RunFolder, group: str) -> None:
     """Tear down torch.distributed and agree on a new rendezvous with the group's other ranks."""
-    file = watch.begin(run.phases)
+    file = heartbeat.begin(run.phases)
     file.enter(regroup.RESTARTING)
     _tear_down()
     found = _next_generation(run, group)

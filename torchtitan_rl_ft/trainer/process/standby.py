@@ -26,7 +26,7 @@ from torchtitan_rl_ft.run_folder import (
     STANDBY_PORT_ENV,
     RunFolder,
 )
-from torchtitan_rl_ft.trainer import watch
+from torchtitan_rl_ft.trainer.process import heartbeat
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ def wait_for_promotion(stage: str) -> Promotion | None:
     if not name or waits_at != stage:
         return None
     run = RunFolder(os.environ[RUN_ENV])
-    phase = watch.begin(run.phases)
+    phase = heartbeat.begin(run.phases)
     phase.enter("standby")
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     promotion = _lead(name, run, ranks) if rank == 0 else _follow(rank, ranks)

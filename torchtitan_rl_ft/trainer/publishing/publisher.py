@@ -148,7 +148,7 @@ class PolicyPublisher:
                 version,
                 target=target,
                 assets=self._settings.assets,
-                writer=self._link.is_speaker,
+                writer=self._link.is_leader,
                 buffer_bytes=self._settings.buffer_bytes,
             )
         except NonFiniteWeights as e:  # only rank 0 checks

@@ -140,7 +140,7 @@ class GroupLedger:
 
     def dead_groups(self) -> set[int]:
         """Replica ids of the groups that are known to be dead. Empty on ranks other than 0."""
-        if not self.link.is_speaker:
+        if not self.link.is_leader:
             return set()
         try:
             return self.client.dead_groups(DEAD_GROUPS_DEADLINE_S)

@@ -20,7 +20,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.weights.image import Range
 

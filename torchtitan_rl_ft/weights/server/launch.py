@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.image import merge
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, nixl_version

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, checkpoint_files
 from torchtitan_rl_ft.weights.server.memory import free_bytes

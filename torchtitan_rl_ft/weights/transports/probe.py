@@ -18,7 +18,7 @@ from pathlib import Path
 
 import aiohttp
 
-from torchtitan_rl_ft.config.weights import WeightsSection
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.host.process import Child, describe

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from torchtitan_rl_ft.config.debug_mode import DEFAULT_DUMPS, DebugMode
+from torchtitan_rl_ft.config.derived.debug_mode import DEFAULT_DUMPS, DebugMode
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 
 

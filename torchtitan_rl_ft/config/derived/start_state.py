@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from torchtitan_rl_ft.config.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
+from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.session_identity import identify
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionUnreadable
 
@@ -30,7 +30,7 @@ class Start(StrEnum):
 
 
 @dataclass(frozen=True)
-class Found:
+class FolderState:
     """What is in the run folder."""
 
     path: str
@@ -45,7 +45,7 @@ class Found:
 
 
 @dataclass(frozen=True)
-class Wish:
+class StartOptions:
     """What the configuration asks for."""
 
     auto_continue: bool
@@ -55,7 +55,7 @@ class Wish:
     """A debug mode, which never resumes."""
 
     @classmethod
-    def of(cls, resolved: Resolved) -> Wish:
+    def of(cls, resolved: Resolved) -> StartOptions:
         recovery = resolved.sections.recovery
         return cls(
             recovery.auto_continue_train,
@@ -72,9 +72,9 @@ class StartDecision:
     """For the user. A refusal includes the remedy."""
 
 
-def decide(found: Found, wish: Wish) -> StartDecision:
+def decide(found: FolderState, options: StartOptions) -> StartDecision:
     where = f"run folder {found.path}"
-    if wish.debugging or not wish.auto_continue:
+    if options.debugging or not options.auto_continue:
         holds = [
             name
             for name, there in (
@@ -87,7 +87,7 @@ def decide(found: Found, wish: Wish) -> StartDecision:
         if not holds:
             return StartDecision(Start.FRESH, f"{where} holds no earlier run")
         earlier = f"{where} holds {' and '.join(holds)} from an earlier run"
-        if wish.debugging:
+        if options.debugging:
             return _refuse(
                 f"{earlier}, which a debug mode must not touch: set job.dump_folder to another "
                 "folder" + (" (or end the session: torchtitan stop)" if found.session_alive else "")
@@ -97,12 +97,12 @@ def decide(found: Found, wish: Wish) -> StartDecision:
             "job.dump_folder to another folder"
             + ("; `torchtitan stop` ends the session" if found.session_alive else "")
         )
-    if not found.checkpoint and wish.exit_on_missing_checkpoint:
+    if not found.checkpoint and options.exit_on_missing_checkpoint:
         return _refuse(
             f"{where} holds no complete checkpoint, and recovery.exit_on_missing_checkpoint = true "
             "forbids a start without one"
         )
-    if found.checkpoint and wish.journaling and not found.journal:
+    if found.checkpoint and options.journaling and not found.journal:
         return _refuse(
             f"{where} holds a checkpoint but no journal, so it is unknown which samples were "
             "trained: load the checkpoint in a new job.dump_folder with "
@@ -112,7 +112,7 @@ def decide(found: Found, wish: Wish) -> StartDecision:
         return StartDecision(Start.REATTACH, f"{where}: reattaching to the running serving session")
     if found.checkpoint:
         return StartDecision(Start.RESUME, f"{where}: resuming from its newest complete checkpoint")
-    if found.journal and wish.journaling:
+    if found.journal and options.journaling:
         return StartDecision(Start.RESUME, f"{where}: resuming its journal from the initial model")
     return StartDecision(Start.FRESH, f"{where} holds nothing to resume")
 
@@ -121,11 +121,11 @@ def _refuse(reason: str) -> StartDecision:
     return StartDecision(Start.REFUSE, reason)
 
 
-def observe(resolved: Resolved) -> Found:
+def observe(resolved: Resolved) -> FolderState:
     """Inspect a job's run folder and serving session. A missing folder counts as empty. Raises
     SessionUnreadable."""
     folder = resolved.run_folder
-    return Found(
+    return FolderState(
         path=str(folder.path),
         checkpoint=_has_checkpoint(folder.path / resolved.get("checkpoint.folder")),
         journal=_has_journal(folder.journal / JOURNAL_FILE),

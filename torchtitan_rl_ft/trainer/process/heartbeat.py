@@ -22,8 +22,8 @@ from torchtitan_rl_ft.host.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.config.recovery import RecoverySection
     from torchtitan_rl_ft.config.sections import FaultToleranceSection
+    from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 
 BEAT_S = 1.0
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchtitan_rl_ft.config.groups import engine_groups
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.sections import FaultToleranceSection, RolloutSection
 
 _RANK_OPTIONS = (
