@@ -13,6 +13,7 @@ import pytest
 from config_jobs import job, no_registry
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.registry_dump import values_of
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema import keys as schema_module
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
@@ -34,9 +35,9 @@ def test_the_snapshot_is_that_of_the_installed_torchtitan() -> None:
 def test_the_registry_snapshot_is_that_of_our_base() -> None:
     from torchtitan_rl_ft.config import registry
 
-    found = registry.values_of(registry.call(registry.OWN_MODULE, registry.BASE))
+    found = values_of(registry.call(registry.OWN_MODULE, registry.BASE))
     assert json.loads(registry.SNAPSHOT.read_text()) == found, (
-        "regenerate it: python -m torchtitan_rl_ft.config.registry"
+        "regenerate it: python -m torchtitan_rl_ft.config.registry_dump"
     )
 
 

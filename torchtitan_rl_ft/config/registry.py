@@ -2,8 +2,8 @@
 
 A registry function returns a TorchTitan trainer config, so calling it imports torch. To avoid that,
 the values of this package's `base` are stored in `registry_values.json`. A test keeps the file
-current; `python -m torchtitan_rl_ft.config.registry` regenerates it. The package's other functions
-are `base` plus a shipped file. Functions of other modules are called in a child process.
+current; registry_dump.py regenerates it. The package's other functions are `base` plus a shipped
+file. Functions of other modules are called in a child process.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import read_toml, shipped
-from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 OWN_MODULE = "torchtitan_rl_ft"
@@ -56,7 +55,7 @@ def registry_values(module: str, function: str) -> Values:
 
 
 def _from_child(module: str, function: str) -> Values:
-    command = [sys.executable, "-m", "torchtitan_rl_ft.config.registry", module, function]
+    command = [sys.executable, "-m", "torchtitan_rl_ft.config.registry_dump", module, function]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_TIMEOUT_S)
     except subprocess.TimeoutExpired:
@@ -115,34 +114,3 @@ def _import(module: str) -> None:
             absent = isinstance(e, ModuleNotFoundError) and f"{candidate}.".startswith(f"{e.name}.")
             if not absent:
                 raise ConfigError(f"job.module = {module!r}: importing {candidate}: {e}") from e
-
-
-def values_of(config: Any) -> Values:
-    """The values in a trainer config that differ from the schema's defaults."""
-    from torchtitan_rl_ft.config.overlay import read_values
-
-    changed: Values = {}
-    for section, keys in read_values(config).items():
-        for name, value in keys.items():
-            if value != load_schema().sections[section].keys[name].default:
-                changed.setdefault(section, {})[name] = value
-    return changed
-
-
-def main(argv: list[str]) -> int:
-    if argv:
-        try:
-            config = call(*argv)
-        except ConfigError as e:
-            print(e, file=sys.stderr)
-            return ExitCode.CONFIG
-        print(json.dumps(values_of(config)))
-        return ExitCode.DONE
-    values = values_of(call(OWN_MODULE, BASE))
-    SNAPSHOT.write_text(json.dumps(values, indent=1, allow_nan=False) + "\n")
-    print(f"wrote {SNAPSHOT}")
-    return ExitCode.DONE
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.config.sections import OtelSection
 from torchtitan_rl_ft.events.log import EventLog, first_line, warn
 
 if TYPE_CHECKING:
@@ -15,17 +16,9 @@ TORCHFT_STREAMS = ("torchft_quorums", "torchft_commits", "torchft_errors")
 """torchft's structured loggers. Their records have attributes, but no text."""
 
 
-class Settings(Protocol):
-    """The section [otel]."""
-
-    endpoint: str
-    export_interval_s: float
-    service_name: str
-
-
 def export_events(
     events: EventLog,
-    settings: Settings,
+    settings: OtelSection,
     token: str,
     *,
     metrics: Path | None = None,

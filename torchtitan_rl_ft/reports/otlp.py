@@ -48,7 +48,7 @@ from torchtitan_rl_ft.reports.metric_names import exported_name
 from torchtitan_rl_ft.reports.spans import ProcessSpans, RecoverySpans, Span, ids_of
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.reports.otel import Settings
+    from torchtitan_rl_ft.config.sections import OtelSection
 
 REQUEST_TIMEOUT_S = 5.0
 CLOSE_TIMEOUT_S = 1.0
@@ -94,7 +94,7 @@ class Exporter:
     def __init__(
         self,
         events: EventLog,
-        settings: Settings,
+        settings: OtelSection,
         token: str,
         metrics: Path | None,
         all_events: Path | None,
