@@ -9,6 +9,7 @@ import logging
 from collections.abc import AsyncIterator
 from typing import Any
 
+import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers
@@ -48,6 +49,11 @@ def why_refused(job: Resolved, groups: int) -> str | None:
     return None
 
 
+class Scale(msgspec.Struct):
+    replica_groups: int | None = None
+    engines: int | None = None
+
+
 class Scaler:
     def __init__(self, job: Resolved, supervisor: JobSupervisor, token: str) -> None:
         self._job, self._supervisor, self._token = job, supervisor, token
@@ -66,10 +72,8 @@ class Scaler:
 
     async def _scale(self, request: web.Request) -> web.Response:
         """A refused request changes nothing."""
-        body = await server.json_body(request)
-        groups, engines = body.get("replica_groups"), body.get("engines")
-        if any(n is not None and type(n) is not int for n in (groups, engines)):
-            raise server.RequestError(400, "replica_groups and engines must be integers")
+        asked = await server.read_body(request, Scale)
+        groups, engines = asked.replica_groups, asked.engines
         if self._supervisor.job.ending:
             raise server.RequestError(409, "the job is ending")
         if groups is not None and (why := why_refused(self._job, groups)):

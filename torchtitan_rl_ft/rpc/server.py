@@ -29,25 +29,19 @@ class RequestError(Exception):
         self.status = status
 
 
-async def json_body(request: web.Request) -> dict[str, Any]:
-    """The body as a JSON object, with unchecked fields. Raises RequestError (400)."""
-    try:
-        body = await request.json()
-    except (ValueError, RecursionError) as e:  # RecursionError: nested too deeply
-        raise RequestError(400, f"body is not JSON: {e}") from e
-    if not isinstance(body, dict):
-        raise RequestError(400, "body is not a JSON object")
-    return body
-
-
 async def read_body(request: web.Request, body_type: type[T]) -> T:
     """Decode the JSON body into `body_type`, usually a `msgspec.Struct`. No body counts as `{}`.
 
     Raises RequestError (400) that names the invalid field. A ValueError in the struct's
     `__post_init__` becomes the same error.
     """
-    # Not msgspec.json.decode: it rejects the NaN and Infinity that Python clients send.
-    body = await json_body(request) if request.body_exists else {}
+    try:
+        # Not msgspec.json.decode: it rejects the NaN and Infinity that Python clients send.
+        body = await request.json() if request.body_exists else {}
+    except (ValueError, RecursionError) as e:  # RecursionError: nested too deeply
+        raise RequestError(400, f"body is not JSON: {e}") from e
+    if not isinstance(body, dict):
+        raise RequestError(400, "body is not a JSON object")
     try:
         return msgspec.convert(body, body_type)
     except msgspec.ValidationError as e:

@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.engines.lending import NotLent
-from torchtitan_rl_ft.rpc.server import RequestError, json_body
+from torchtitan_rl_ft.rpc.server import RequestError, read_body
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
+
+
+class Lend(msgspec.Struct):
+    timeout_s: Annotated[float, msgspec.Meta(gt=0)]
+    attempt: str | None = None
+    """The job id."""
+    devices: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The least number of devices that the slot must have."""
+    borrower: str | None = None
+    """Makes the request idempotent."""
+
+
+class Return(msgspec.Struct):
+    slot: int
+    attempt: str | None = None
 
 
 class LendingRoutes:
@@ -20,35 +38,24 @@ class LendingRoutes:
     async def lend(self, request: web.Request) -> web.Response:
         """Drain an engine for up to `timeout_s`, stop it, and answer with its `slot` and `devices`.
 
-        Optional fields: `attempt` (the job id), `devices` (the least number needed), and
-        `borrower`, which makes the request idempotent. Answers 409 if no slot can be spared.
+        Answers 409 if no slot can be spared.
         """
-        body = await json_body(request)
+        asked = await read_body(request, Lend)
         try:
-            timeout_s, borrower = float(body["timeout_s"]), str(body.get("borrower") or "")
-        except (KeyError, ValueError, TypeError) as e:
-            raise RequestError(400, f"timeout_s is needed: {type(e).__name__}: {e}") from e
-        if not timeout_s > 0:
-            raise RequestError(400, f"timeout_s must be a positive number, not {timeout_s}")
-        devices = body.get("devices", 0)
-        if type(devices) is not int or devices < 0:
-            raise RequestError(400, f"devices must be a non-negative integer, not {devices!r}")
-        try:
-            borrows = self._ownership.borrower(body.get("attempt"))
-            slot = await self._service.lending.lend(borrows, borrower, timeout_s, devices)
+            borrows = self._ownership.borrower(asked.attempt)
+            slot = await self._service.lending.lend(
+                borrows, asked.borrower or "", asked.timeout_s, asked.devices
+            )
         except (NotOwner, NotLent) as e:
             raise RequestError(409, str(e)) from e
         return web.json_response({"slot": slot, "devices": self._service.devices(slot)})
 
     async def give_back(self, request: web.Request) -> web.Response:
         """Start an engine in the lent `slot` again. Idempotent."""
-        body = await json_body(request)
-        slot = body.get("slot")
-        if type(slot) is not int:
-            raise RequestError(400, f"slot must be an integer, not {slot!r}")
+        asked = await read_body(request, Return)
         try:
-            self._ownership.borrower(body.get("attempt"))
-            await self._service.lending.give_back(slot)
+            self._ownership.borrower(asked.attempt)
+            await self._service.lending.give_back(asked.slot)
         except (NotOwner, NotLent) as e:
             raise RequestError(409, str(e)) from e
         return web.json_response({})

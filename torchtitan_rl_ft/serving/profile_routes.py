@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Annotated, Literal
 
+import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.engines.profiles import EngineProfiles
-from torchtitan_rl_ft.rpc.server import RequestError, json_body
+from torchtitan_rl_ft.rpc.server import read_body
+
+
+class Profile(msgspec.Struct):
+    action: Literal["start", "stop"]
+    folder: Annotated[str, msgspec.Meta(min_length=1)]
 
 
 class ProfileRoutes:
@@ -18,9 +25,6 @@ class ProfileRoutes:
         return [web.post("/v1/profile", self.profile)]
 
     async def profile(self, request: web.Request) -> web.Response:
-        body = await json_body(request)
-        action, folder = body.get("action"), body.get("folder")
-        if action not in ("start", "stop") or not isinstance(folder, str) or not folder:
-            raise RequestError(400, 'the body needs "action" (start or stop) and "folder"')
-        act = self._profiles.start if action == "start" else self._profiles.stop
-        return web.json_response({"slots": await act(Path(folder))})
+        asked = await read_body(request, Profile)
+        act = self._profiles.start if asked.action == "start" else self._profiles.stop
+        return web.json_response({"slots": await act(Path(asked.folder))})

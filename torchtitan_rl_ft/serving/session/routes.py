@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 from aiohttp import web
 
-from torchtitan_rl_ft.rpc.server import RequestError, json_body
+from torchtitan_rl_ft.rpc.server import RequestError, read_body
 from torchtitan_rl_ft.serving.session.ownership import Claim, NotOwner, Ownership
 from torchtitan_rl_ft.session_folder import Trainer
 
@@ -44,7 +44,7 @@ class SessionRoutes:
     async def attach(self, request: web.Request) -> web.Response:
         """Give the session to the job in a `Claim`. Repeating the request is harmless."""
         with _refusals():
-            claim = msgspec.convert(await json_body(request), Claim)
+            claim = await read_body(request, Claim)
             await self._ownership.attach(claim)
         await self._serve(claim)
         return web.json_response({"version": self._version(), "engines": self._engines()})
@@ -52,7 +52,7 @@ class SessionRoutes:
     async def detach(self, request: web.Request) -> web.Response:
         """The owner leaves. The session is retained for the next job, or disposed of."""
         with _refusals():
-            asked = msgspec.convert(await json_body(request), Detach)
+            asked = await read_body(request, Detach)
             if asked.outcome == "retain":
                 await self._ownership.detach(asked.attempt)
             else:
@@ -63,7 +63,7 @@ class SessionRoutes:
     async def trainers(self, request: web.Request) -> web.Response:
         """Register a `Trainer`, which the session kills if its job dies."""
         with _refusals():
-            await self._ownership.register(msgspec.convert(await json_body(request), Trainer))
+            await self._ownership.register(await read_body(request, Trainer))
         return web.json_response({})
 
 
@@ -71,7 +71,5 @@ class SessionRoutes:
 def _refusals() -> Generator[None]:
     try:
         yield
-    except msgspec.ValidationError as e:
-        raise RequestError(400, f"invalid request: {e}") from e
     except NotOwner as e:
         raise RequestError(409, str(e)) from e
