@@ -6,7 +6,6 @@ from run_events import START_S, Log, outages
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.events.types import decode
-from torchtitan_rl_ft.reports.ettr_text import outage_line
 
 
 def job(groups=1, engines=1):
@@ -50,7 +49,7 @@ def test_a_trainer_that_is_killed():
     assert (found.replaced_s, found.done_s) == (killed_s + 4.0, killed_s + 9.0)
     assert phases(found) == {"restart": 4.0, "reconnect": 2.0, "redo": 3.0}
     assert (found.samples_lost, found.samples_replayed) == (0, 4)
-    assert "trainer-0: killed by SIGKILL: 9.00 s (restart 4.00" in outage_line(found)
+    assert "trainer-0: killed by SIGKILL: 9.00 s (restart 4.00" in found.line()
 
 
 def test_the_injection_begins_it_where_it_is_known():
@@ -207,7 +206,7 @@ def test_one_that_lasts_reaches_to_the_last_event():
     log.now_s += 7.0
     log.phase("rollout", "rollout")
     found = only(log)
-    assert found.done_s is None and found.total_s == 7.0 and "not recovered" in outage_line(found)
+    assert found.done_s is None and found.total_s == 7.0 and "not recovered" in found.line()
 
 
 def test_a_supervisor_that_was_killed():

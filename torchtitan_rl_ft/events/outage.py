@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.tracks import Interval
 
 PHASES = ("detect", "restart", "reconnect", "redo")
@@ -60,6 +61,11 @@ class Outage:
                 found.append(Interval(at_s, at_s + seconds, phase))
             at_s += seconds
         return found
+
+    def line(self) -> str:
+        phases = ", ".join(f"{p} {s:.2f}" for p, s in self.phase_s.items() if s >= 0.005)
+        end = ", then failed again" if self.overtaken else "" if self.closed else ", not recovered"
+        return f"{self.name}: {first_line(self.cause)}: {self.total_s:.2f} s ({phases}){end}"
 
     def to_json(self) -> dict[str, Any]:
         return {**vars(self), "phase_s": self.phase_s}

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from torchtitan_rl_ft.events.accounts import Ettr, Figure
-from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.outage import Outage
 
 MAX_OUTAGES = 5
@@ -49,14 +48,8 @@ def _lost_lines(figure: Figure, slot_s: float) -> list[str]:
     ]
 
 
-def outage_line(outage: Outage) -> str:
-    phases = ", ".join(f"{p} {s:.2f}" for p, s in outage.phase_s.items() if s >= 0.005)
-    end = ", then failed again" if outage.overtaken else "" if outage.closed else ", not recovered"
-    return f"{outage.name}: {first_line(outage.cause)}: {outage.total_s:.2f} s ({phases}){end}"
-
-
 def longest_outages(outages: Sequence[Outage]) -> list[str]:
     longest = sorted(outages, key=lambda o: -o.total_s)[:MAX_OUTAGES]
-    lines = [outage_line(o) for o in sorted(longest, key=lambda o: o.began_s)]
+    lines = [o.line() for o in sorted(longest, key=lambda o: o.began_s)]
     more = len(outages) - len(lines)
     return lines + ([f"and {more} more, see `torchtitan report --json`"] if more else [])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import Process
-from torchtitan_rl_ft.reports.ettr_text import labeled, outage_line
+from torchtitan_rl_ft.reports.ettr_text import labeled
 from torchtitan_rl_ft.reports.health import activity
 from torchtitan_rl_ft.reports.reward_curve import sparkline
 
@@ -32,7 +32,7 @@ def run_rows(model: RunModel, measured: Measured, now_mono_s: float) -> list[tup
         ("ETTR", _ettr(measured, model.job.ettr_window_s)),
         ("faults", _faults(model)),
         ("dropped", drops and f"{model.dropped.total()} prompt groups: {drops}"),
-        *labeled("outages", [outage_line(o) for o in model.outages.current()[-LAST_OUTAGES:]]),
+        *labeled("outages", [o.line() for o in model.outages.current()[-LAST_OUTAGES:]]),
     ]
     return [row for row in rows if row[1]]
 
