@@ -22,10 +22,13 @@ class UploadRun(TrainerRun):
 
     def assert_published_as_trained(self) -> None:
         """Compared with what DTensor itself gathers on a rank of the writing group."""
-        trained = {f"trainer-{group}": self.probe(group) for group in range(2)}
-        found = [p for p in self.policies() if p["step"] in trained[p["group"]]]
-        assert found, self.logs()
-        assert all(p["sha256"] == trained[p["group"]][p["step"]]["policy"] for p in found)
+        published = {(p["group"], p["step"], p["sha256"]) for p in self.policies() if p["step"]}
+        trained = {
+            (f"trainer-{group}", line["step"], line["policy"])
+            for group in range(2)
+            for line in self.probes(group)
+        }
+        assert published and published <= trained, self.logs()
 
     def wait_for_a_publish_of(self, group: str) -> None:
         known = len(self.policies())
@@ -56,6 +59,8 @@ def test_a_group_publishes_after_a_restart_in_process_and_as_a_promoted_standby(
         run.order(1, "reduce", act="fail")
         run.wait_for(lambda: len(run.lives(1)) == lives + 1, "a restart in process")
         run.wait_for(lambda: run.ready("standby-0"), "the standby")
+        step = len(run.metrics())
+        run.wait_for(lambda: max(run.probe(1)) > step + 1, "group 1 to train again")
         run.kill("trainer-0")
         run.wait_for_a_publish_of("trainer-1")
         run.promote("standby-0", "trainer-0")

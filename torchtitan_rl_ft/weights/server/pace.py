@@ -6,8 +6,8 @@ import ctypes
 import time
 from collections.abc import Callable
 
-BUSY_S = 20e-6
-"""A call that takes more CPU time than this has moved bytes. Idle calls take a quarter of it."""
+BUSY_S = 50e-6
+"""A call that takes more CPU time than this has moved bytes. Idle calls take much less."""
 
 PATIENCE_S = 0.001
 """How long to keep polling without sleeping after such a call."""
@@ -32,7 +32,7 @@ class Pace:
     def __init__(
         self,
         nap_s: float,
-        sleep: Callable[[float], None] = time.sleep,
+        sleep: Callable[[float], object] = time.sleep,
         give_way: Callable[[], None] = give_way,
         clock: Callable[[], float] = time.monotonic,
         cpu_clock: Callable[[], float] = time.thread_time,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -19,7 +20,7 @@ from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Send
 from torchtitan_rl_ft.weights.server.pace import Pace
 from torchtitan_rl_ft.weights.server.window import Window
 
-POLL_S = 0.0003
+POLL_S = 0.001
 
 MIN_PIECES = 16
 """A transfer has at least so many pieces if its chunks allow, so that hashing overlaps it."""
@@ -58,8 +59,11 @@ class Receiver:
         digest = request.manifest.digest
         send = Send(request.sender_id, digest, ranges, window.metadata, window.address, self._nixl)
         sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
+        answered = threading.Event()
+        sent.add_done_callback(lambda _: answered.set())
+        pace = Pace(POLL_S, sleep=answered.wait)
         try:
-            return await asyncio.to_thread(self._collect, memory, pieces, sent)
+            return await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
             sent.cancel()
 
@@ -72,7 +76,7 @@ class Receiver:
         return self._windows[memory]
 
     def _collect(
-        self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict]
+        self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[dict], pace: Pace
     ) -> Received:
         """Poll until the sender answers or stalls, and hash each piece as its note arrives."""
         checks: list[tuple[int, Chunk, Future[bool]]] = []
@@ -82,16 +86,17 @@ class Receiver:
                 checks.append((index, chunk, self._hashers.submit(chunk.matches, memory.data)))
 
         problem, stall_s = "", self._weights.stall_timeout_s
-        agent, pace, end_s = self._windows[memory].agent, Pace(POLL_S), time.monotonic() + stall_s
+        agent, end_s = self._windows[memory].agent, time.monotonic() + stall_s
         try:
             while not sent.done():
                 pace.begin()
-                for note in agent.notes():
+                for note in (notes := agent.notes()):
                     check(pieces.pop(note.decode(), {}))
                     end_s = time.monotonic() + stall_s
                 if time.monotonic() > end_s:
                     raise NixlError(f"nothing arrived for {stall_s:g} s (weights.stall_timeout_s)")
-                pace.wait()
+                if not notes:
+                    pace.wait()
             sent.result()
             for piece in pieces.values():  # written, although their notes are not here yet
                 check(piece)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable
@@ -23,8 +24,13 @@ LANES = 2
 LANE_BYTES = 4 << 20
 """A transfer uses one lane for every so many bytes."""
 
+WRITES_IN_FLIGHT = 2
+"""Per lane: the next piece is copied while the receiver acknowledges the previous one."""
+
 MAX_PEERS = 16
 HANG_S = 60.0
+
+Piece = tuple[str, int, int]
 
 
 class _Lane:
@@ -91,7 +97,7 @@ class Sender:
         request: Send,
         memory: MappedFile,
         held: list[Range],
-        pieces: deque[tuple[str, int, int]],
+        pieces: deque[Piece],
     ) -> str:
         """Write pieces until none is left. Returns an error as text: a traceback would keep the
         agent alive, and with it the failed write."""
@@ -100,16 +106,8 @@ class Sender:
                 self._lanes[index] = _Lane(self._make_agent())
             lane = self._lanes[index]
             lane.register(memory, held)
-            peer = lane.connect(request.agent)
-            while True:
-                try:
-                    note, start, end = pieces.popleft()
-                except IndexError:
-                    return ""
-                local, remote = memory.address + start, request.address + start
-                self._wait(
-                    lane.agent, lane.agent.write(local, remote, end - start, peer, note.encode())
-                )
+            self._write(lane.agent, lane.connect(request.agent), request, memory, pieces)
+            return ""
         except NixlError as e:
             pieces.clear()
             error = str(e)
@@ -117,16 +115,29 @@ class Sender:
             failed.agent.close()
         return error
 
-    def _wait(self, agent: Agent, handle: Any) -> None:
+    def _write(
+        self, agent: Agent, peer: str, request: Send, memory: MappedFile, pieces: deque[Piece]
+    ) -> None:
         """NIXL has no timeout of its own. Raises NixlError."""
-        self._progress_s = time.monotonic()
-        pace, end_s = Pace(POLL_S), self._progress_s + self._stall_timeout_s
+        pace, progress_s = Pace(POLL_S), time.monotonic()
+        handles: deque[Any] = deque()
         try:
-            pace.begin()
-            while not agent.is_done(handle):
-                if time.monotonic() > end_s:
-                    raise NixlError(f"the receiver took nothing for {self._stall_timeout_s:g} s")
-                pace.wait()
+            while True:
                 pace.begin()
+                with contextlib.suppress(IndexError):  # the lanes share the pieces
+                    while len(handles) < WRITES_IN_FLIGHT:
+                        note, start, end = pieces.popleft()
+                        local, remote = memory.address + start, request.address + start
+                        handles.append(agent.write(local, remote, end - start, peer, note.encode()))
+                if not handles:
+                    return
+                if agent.is_done(handles[0]):
+                    agent.release(handles.popleft())
+                    self._progress_s = progress_s = time.monotonic()
+                elif time.monotonic() - progress_s > self._stall_timeout_s:
+                    raise NixlError(f"the receiver took nothing for {self._stall_timeout_s:g} s")
+                else:
+                    pace.wait()
         finally:
-            agent.release(handle)
+            for handle in handles:
+                agent.release(handle)
