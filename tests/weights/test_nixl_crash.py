@@ -13,7 +13,9 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import psutil
@@ -26,6 +28,7 @@ from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.server import messages as m
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
+from torchtitan_rl_ft.weights.server.sender import MAX_PEERS, Sender
 
 pytest.importorskip("nixl_cu13")
 pytestmark = pytest.mark.timeout(180)
@@ -174,6 +177,34 @@ async def test_a_peer_that_dies_between_transfers_does_not_spoil_the_next(tmp_pa
             assert policy.is_in((await nodes[1].receive(policy, nodes[0])).path)
             nodes[step % 2].child.end()
             nodes[step % 2] = await site.start(f"node-{step % 2}")
+
+
+@OVER
+async def test_a_sender_forgets_the_windows_that_receivers_have_revoked(tmp_path, tls):
+    async def lose_the_answer(send: m.Send) -> None:
+        await sender.client.call(send, dict, LIMIT_S)
+        raise ServerError("lost")
+
+    async with server_site(tmp_path, ucx_tls=tls) as site, intercepted(lose_the_answer) as url:
+        sender, receiver = await site.nodes(2)
+        for step in range(MAX_PEERS + 8):
+            await sender.upload(policy := Policy.random(1, step))
+            assert (await receiver.receive(policy, sender, url)).problem == "lost"
+        assert len(psutil.Process(sender.child.pid).net_connections()) < 3 * MAX_PEERS
+
+
+async def test_a_call_into_the_library_that_hangs_fails_the_ping(monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.weights.server.sender.HANG_S", 0.0)
+    released = threading.Event()
+    sender = Sender(lambda: Mock(add_peer=lambda _: released.wait(LIMIT_S)), stall_timeout_s=0.05)
+    request = m.Send("id", "digest", [("note", 0, 1)], b"agent", 0, "nixl")
+    sending = asyncio.create_task(sender.send(request, Mock(address=0), [(0, 1)]))
+    await asyncio.sleep(0.2)
+    with pytest.raises(TimeoutError, match="does not return"):
+        sender.check_progress()
+    released.set()
+    await sending
+    sender.check_progress()
 
 
 # The link -------------------------------------------------------------------------------------
