@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -131,7 +132,10 @@ def test_the_address_of_the_weight_servers(monkeypatch: pytest.MonkeyPatch) -> N
     elsewhere = doctor.address(WeightsSection(host="192.0.2.1"))  # of nobody (RFC 5737)
     assert elsewhere.ok is False
     assert "weights.host = '192.0.2.1' is not an address of this machine" in elsewhere.text
-    assert doctor.address(WeightsSection(host="no.such.invalid")).ok is False
+    with monkeypatch.context() as offline:  # a real bind would ask the name server
+        unknown = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        offline.setattr(socket.socket, "bind", Mock(side_effect=unknown))
+        assert doctor.address(WeightsSection(host="no.such.invalid")).ok is False
     monkeypatch.setattr(doctor, "address_problem", lambda host: None)
     assert doctor.address(WeightsSection(host="192.0.2.1")).ok is None
 

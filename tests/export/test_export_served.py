@@ -40,7 +40,7 @@ def test_export_from_disk_refuses_lost_and_damaged_versions(tmp_path, exporter):
         with open(source / "model.safetensors", "r+b") as file:
             file.seek(-4, os.SEEK_END)
             file.write(bytes(4))
-        with pytest.raises(ExportError, match="differs from its sha256"):
+        with pytest.raises(ExportError, match="differs from its checksum"):
             asyncio.run(replace(exporter, timeout_s=0).export(POLICY, out))
     assert checkpoint_manifest(out).model_digest == read_manifest(source).model_digest
     assert read_record(out).items() >= {"step": 3, "version": 1, "reward": 0.5}.items()

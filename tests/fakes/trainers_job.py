@@ -4,8 +4,7 @@ stand-in with a real ledger (run_host.py).
     python trainers_job.py [--probed] [--section.key VALUE ...]
 
 With `--probed` the ranks obey orders (probed_job.py), under their real launchers. Policies are
-folders: no relay asks for what sources hold, and no serving role looks after their memory when the
-job is killed.
+folders, because there is no serving role to run a weight server.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ TARGET = "supervisor" | "lighthouse" | "serving" | "gateway" | "rollout" | "insp
 PART   = "server" | "scheduler" | "detokenizer"
 MOMENT = ("at step" K | "at rollout" K | "at phase" NAME ["of" WHO]) ["plus" SECONDS "s"]
        | "after" SECONDS "s" ["of training"]
+
+A "relay" is a weight server, and the "source of" a rank is the weight server that it writes to.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """The released import path of `events/log.py`."""
 
-from torchtitan_rl_ft.events.log import Event, EventLog, Kind, read_events
+from torchtitan_rl_ft.events.log import Event, EventList, EventLog, EventSink, Kind, read_events
 
-__all__ = ["Event", "EventLog", "Kind", "read_events"]
+__all__ = ["Event", "EventList", "EventLog", "EventSink", "Kind", "read_events"]

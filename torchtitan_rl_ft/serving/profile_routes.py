@@ -25,6 +25,7 @@ class ProfileRoutes:
         return [web.post("/v1/profile", self.profile)]
 
     async def profile(self, request: web.Request) -> web.Response:
+        """Start or stop the profilers, which write into `folder`. Answers with their `slots`."""
         asked = await read_body(request, Profile)
         act = self._profiles.start if asked.action == "start" else self._profiles.stop
         return web.json_response({"slots": await act(Path(asked.folder))})

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from torchtitan_rl_ft.engines.memory import ReleaseFailed
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
-from torchtitan_rl_ft.rpc.server import RequestError
+from torchtitan_rl_ft.rpc.server import RequestError, read_body
 from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
@@ -70,7 +70,7 @@ class Routes:
 
     async def reserve(self, request: web.Request) -> web.Response:
         """See `ReserveRequest`."""
-        body, servers = await _read(request, ReserveRequest), self._service.weight_servers
+        body, servers = await read_body(request, ReserveRequest), self._service.weight_servers
         assert servers is not None
         self._check_publisher(body.attempt)
         try:
@@ -82,7 +82,7 @@ class Routes:
 
     async def publish(self, request: web.Request) -> web.Response:
         """See `PublishRequest`."""
-        body = await _read(request, PublishRequest)
+        body = await read_body(request, PublishRequest)
         self._check_publisher(body.attempt)
         try:
             published = await self._service.releases.publish(
@@ -135,17 +135,18 @@ class Routes:
         return web.json_response(self._service.weight_servers.directory())
 
     async def status(self, request: web.Request) -> web.Response:
+        """The served version, the state of each engine and weight server, and the session."""
         owned = self._ownership.status() if self._ownership is not None else {}
         return web.json_response({**self._service.status(), **owned})
 
     async def check(self, request: web.Request) -> web.Response:
         """Probe all serving engines now, and retire those that fail."""
-        body = await _read(request, TimedRequest)
+        body = await read_body(request, TimedRequest)
         return web.json_response(await self._service.check(body.timeout_s))
 
     async def release(self, request: web.Request) -> web.Response:
         """Have colocated engines free their device memory for the trainer."""
-        body = await _read(request, TimedRequest)
+        body = await read_body(request, TimedRequest)
         try:
             released = await self._service.release(body.timeout_s)
         except NotColocated as e:
@@ -156,7 +157,7 @@ class Routes:
 
     async def scale(self, request: web.Request) -> web.Response:
         """Set the number of policy engines (null keeps it) and retry all parked processes."""
-        body = await _read(request, ScaleRequest)
+        body = await read_body(request, ScaleRequest)
         try:
             return web.json_response(await self._service.scale(body.engines))
         except ScaleRefused as e:
@@ -166,13 +167,6 @@ class Routes:
         await self._service.close()
         asyncio.get_running_loop().call_soon(self._stop)
         return web.json_response({})
-
-
-async def _read(request: web.Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(await request.read(), type=kind)
-    except (msgspec.DecodeError, RecursionError) as e:
-        raise RequestError(400, f"invalid request: {e}") from e
 
 
 def _read_query(request: web.Request, kind: type[T]) -> T:

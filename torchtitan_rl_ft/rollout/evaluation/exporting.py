@@ -31,7 +31,7 @@ class PolicyExporter:
 
     dtype: str | None
     timeout_s: float
-    """How long to wait for a serving role or relay that is restarting."""
+    """How long to wait for a serving role or weight server that is restarting."""
 
     @classmethod
     def of(cls, resolved: Resolved) -> PolicyExporter:
@@ -76,7 +76,7 @@ class PolicyExporter:
 def _verified_tensors(source: Path, manifest: Manifest) -> Iterator[bytes]:
     with open_tensors(source, manifest) as tensors:
         for name, entry in sorted(manifest.tensors.items()):
-            raw = bytes(tensors.raw(name))  # check a copy: a relay may reuse its memory
+            raw = bytes(tensors.raw(name))  # check a copy: the weight server may reuse its memory
             if not entry.matches(raw):
-                raise WeightsInvalid(f"{source}: tensor {name} differs from its sha256")
+                raise WeightsInvalid(f"{source}: tensor {name} differs from its checksum")
             yield raw
