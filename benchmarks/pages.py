@@ -1,194 +1,195 @@
-"""BENCHMARKS.md, made from benchmarks/results/.
+"""Generates BENCHMARKS.md and the README's headline figures from benchmarks/results/.
 
     python -m benchmarks.pages [--check]
 
-One section per file of results. A JSON file may have `aims` ({name: {value, aim, met, note}}),
-`tables` ([{title, head, rows}]), `figures` or figures at its top, and lists of records; the live
-benchmark's arms are its table; a picture of the same name is shown, a text file as it is. --check
-writes nothing, and fails when the page is not up to date.
+Run it after a benchmark, on the same machine and commit: it records both in provenance.json for
+each result file that has changed. page_sections.py has the text. --check writes nothing, and fails
+if a page is out of date.
 """
 
 from __future__ import annotations
 
 import argparse
 import ast
+import hashlib
 import json
+import os
 import re
-import statistics
+import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+import textwrap
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from benchmarks.live import tables
+from benchmarks.page_sections import HEADLINES, SECTIONS, Result, number
+
+T = TypeVar("T")
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
 PAGE = ROOT / "BENCHMARKS.md"
+README = ROOT / "README.md"
+PROVENANCE = "provenance.json"
+README_BLOCK = re.compile(r"(?<=<!-- benchmarks\.pages -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 HEAD = """# Benchmarks
 
-Made from `benchmarks/results/` by `python -m benchmarks.pages`; not to be edited. Each section
-names the command that measures it anew; `--verify` makes that fail when an aim is missed. Figures
-are of the real thing (TorchTitan, torchft, SGLang) on two CPU cores, but for the simulator's, with
-a model so small that a step is short; what does not depend on the machine is the ratio of two
-figures of one run.
+Nothing here ran on a GPU or on several hosts. Jobs use real TorchTitan, torchft and SGLang with a
+tiny model, so ratios say more than seconds do.
 """
 
-MAX_FIGURES = 40
-ROUNDING = 1e-9
-"""Smaller magnitudes are shown as 0."""
-
-NOT_FIGURES = ("aims", "trials", "cases", "tables", "machine")
+USAGE = """\
+Each script's docstring has its full method, and `--verify` fails on a missed aim. To record a
+result, pass its file as `--out` (the simulator needs none). Then run `python -m benchmarks.pages`,
+which generates this page. A section names the commit that was measured or that stored the result.
+"""
 
 
 def page(results: Path = RESULTS) -> str:
-    """The whole page. Raises ValueError if a result file cannot be read."""
-    sections = [section(path) for path in _files(results)]
-    met = [row for path in _files(results) for row in _aim_rows(path)]
-    overview = markdown_table(("benchmark", "aim", "measured", "wanted", ""), met)
-    return "\n".join([HEAD, "## Aims", "", *overview, "", *sections])
+    """BENCHMARKS.md. Raises ValueError if a result file cannot be read."""
+    files, provenance = _files(results), _provenance(results)
+    sections = [_section(files[n], provenance.get(files[n].name)) for n in SECTIONS if n in files]
+    others = [_link(path.name, path) for name, path in files.items() if name not in SECTIONS]
+    if others:
+        sections.append(f"## Other results\n\n{', '.join(others)}\n")
+    return "\n".join([HEAD, headlines(results, ""), USAGE, *sections])
 
 
-def _files(results: Path) -> list[Path]:
-    return sorted(p for p in results.iterdir() if p.suffix in (".json", ".txt"))
+def readme(results: Path = RESULTS) -> str:
+    """README.md with the current headline figures."""
+    return README_BLOCK.sub(lambda _: headlines(results, PAGE.name), README.read_text())
 
 
-def section(path: Path) -> str:
-    """The section for one result file."""
-    lines = [f"## {path.stem}", "", *_told(path.stem)]
-    if path.suffix == ".txt":
-        kept = [x for x in path.read_text().splitlines() if not x.startswith("{")]
-        return "\n".join([*lines, "```", *kept, "```", ""])
-    found = _read(path)
-    if used := _transports(found):
-        lines += [f"Policies travelled by {used}.", ""]
-    if arms := found.get("arms"):
-        rows = [tables.cells(row) for row in tables.rows(arms)]
-        lines += [*markdown_table(tables.HEAD, rows), ""]
-    for table in found.get("tables", []):
-        lines += [table["title"], "", *markdown_table(table["head"], table["rows"]), ""]
-    for name, value in found.items():
-        if name not in (*NOT_FIGURES, "arms") and (records := _records(value)):
-            lines += [f"{name}:", "", *markdown_table(*records), ""]
-    plain = found.get("figures", {} if "arms" in found or "tables" in found else found)
-    if figures := list(flat(plain))[:MAX_FIGURES]:
-        lines += [*markdown_table(("figure", "value"), figures), ""]
-    if path.with_suffix(".png").exists():
-        lines += [f"![{path.stem}](benchmarks/results/{path.stem}.png)", ""]
-    return "\n".join(lines)
+def headlines(results: Path, page_name: str) -> str:
+    """A list whose items link to their sections in `page_name`."""
+    files = _files(results)
+    items = [
+        f"* [{title}]({page_name}#{name}): {_filled(text, files[name])}"
+        for name, (title, text) in HEADLINES.items()
+        if name in files
+    ]
+    return "".join(_wrap(item, "  ") + "\n" for item in items)
 
 
-def _transports(found: dict[str, Any]) -> str:
-    """The weight transports that the jobs used, if recorded."""
-    told = [*found.get("arms", []), found.get("figures", {})]
-    return ", ".join(sorted({t["transport"] for t in told if t.get("transport")}))
+def _section(path: Path, origin: dict[str, str] | None) -> str:
+    result = _read(path)
+    blocks = [b if b.startswith("|") else _wrap(b) for b in _filled(SECTIONS[path.stem], path)]
+    if missed := [_miss(name, aim) for name, aim in result.aims.items() if not aim["met"]]:
+        blocks.append(_wrap(f"**Missed:** {'; '.join(missed)}."))
+    notes = [f"`{_command(path.stem)}`"]
+    if origin is None or origin["sha256"] != _digest(path):
+        notes.append("commit and hardware not recorded")
+    else:
+        notes += [f"commit {result.commits() or origin['commit']}", origin["hardware"]]
+    if used := result.transports():
+        notes.append(f"weights by {used}")
+    notes.append(_link("results", path))
+    if (plot := path.with_suffix(".png")).exists():
+        notes.append(_link("plot", plot))
+    return "\n\n".join([f"## {path.stem}", *blocks, ", ".join(notes)]) + "\n"
 
 
-def _read(path: Path) -> dict[str, Any]:
-    """The JSON on the last line of a text file, if any."""
+def _filled(text: Callable[[Result], T], path: Path) -> T:
+    try:
+        return text(_read(path))
+    except (KeyError, StopIteration) as e:
+        raise ValueError(f"{path} lacks a figure that the page shows: {e!r}") from e
+
+
+def _miss(name: str, aim: dict[str, Any]) -> str:
+    bound = "≤" if aim["value"] > aim["aim"] else "≥"
+    wanted = aim.get("wanted") or f"{bound}{number(aim['aim'])}"
+    return f"`{name}` {aim['value']:.3g} (aim {wanted})"
+
+
+def _command(name: str) -> str:
+    """The command in the benchmark's docstring, without its options."""
+    script = ROOT / "benchmarks" / f"{name}.py"
+    if not script.exists():
+        script = script.with_suffix("") / "__main__.py"
+    text = ast.get_docstring(ast.parse(script.read_text())) or ""
+    if not (found := re.search(r"^ {4}(python (?:-m )?\S+)", text, re.MULTILINE)):
+        raise ValueError(f"the docstring of {script} has no command")
+    return found[1]
+
+
+def _link(text: str, path: Path) -> str:
+    return f"[{text}](benchmarks/results/{path.name})"
+
+
+def _wrap(text: str, indent: str = "") -> str:
+    """Fill lines. A number stays with its unit, and no line starts like a list item."""
+    glued = re.sub(
+        r" (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b)", "\0", " ".join(text.split())
+    )
+    lines = textwrap.fill(
+        glued, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
+    return lines.replace("\0", " ")
+
+
+def _files(results: Path) -> dict[str, Path]:
+    found = (p for p in sorted(results.iterdir()) if p.suffix in (".json", ".txt"))
+    return {path.stem: path for path in found if path.name != PROVENANCE}
+
+
+def _read(path: Path) -> Result:
+    """A JSON file, or the line of JSON in a text file."""
     text = path.read_text()
     if path.suffix == ".txt":
-        text = next((x for x in text.splitlines() if x.startswith("{")), "{}")
+        text = next((line for line in text.splitlines() if line.startswith("{")), "")
     try:
         found = json.loads(text)
     except ValueError as e:
-        raise ValueError(f"{path} is no JSON: {e}") from None
+        raise ValueError(f"{path} is not valid JSON: {e}") from None
     if not isinstance(found, dict):
-        raise ValueError(f"{path}: an object is expected")
-    return found
+        raise ValueError(f"{path} is not a JSON object")
+    return Result(found)
 
 
-def _aim_rows(path: Path) -> list[tuple[str, ...]]:
-    return [
-        (path.stem, name, number(a["value"]), _wanted(a), _verdict(a))
-        for name, a in _read(path).get("aims", {}).items()
-    ]
+def _digest(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
-def _wanted(aim: dict[str, Any]) -> str:
-    """Whether the aim is an upper or a lower bound. If unstated, infer it from whether it is
-    met."""
-    if wanted := aim.get("wanted"):
-        return str(wanted)
-    value, goal = aim["value"], aim["aim"]
-    if "note" in aim or value == goal:
-        return number(goal)
-    return f"{'<=' if (value < goal) == aim['met'] else '>='} {number(goal)}"
+def _provenance(results: Path) -> dict[str, dict[str, str]]:
+    path = results / PROVENANCE
+    return json.loads(path.read_text()) if path.exists() else {}
 
 
-def _verdict(aim: dict[str, Any]) -> str:
-    told = "met" if aim["met"] else "**missed**"
-    return f"{told}: {note}" if (note := aim.get("note")) else told
+def record_provenance(results: Path, commit: str, hardware: str) -> None:
+    """Attribute the result files that are new or changed to `commit` and `hardware`."""
+    known, current = _provenance(results), {}
+    for path in _files(results).values():
+        new = {"sha256": _digest(path), "commit": commit, "hardware": hardware}
+        old = known.get(path.name, new)
+        current[path.name] = old if old["sha256"] == new["sha256"] else new
+    (results / PROVENANCE).write_text(json.dumps(current, indent=1) + "\n")
 
 
-def _told(name: str) -> list[str]:
-    """The first line and the command from the benchmark's docstring."""
-    for path in (ROOT / f"benchmarks/{name}.py", ROOT / f"benchmarks/{name}/__main__.py"):
-        if path.exists():
-            text = ast.get_docstring(ast.parse(path.read_text())) or ""
-            break
-    else:
-        return []
-    first = text.splitlines()[0] if text else ""
-    command = re.search(r"^ {4}(python .*(?:\n {8,}.*)*)", text, re.MULTILINE)
-    lines = [first, ""] if first else []
-    if command:
-        lines += ["    " + " ".join(command[1].split()), ""]
-    return lines
+def _this_commit() -> str:
+    command = ["git", "rev-parse", "--short", "HEAD"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    return done.stdout.strip() or "unknown"
 
 
-def flat(value: Any, name: str = "") -> Iterator[tuple[str, str]]:
-    """Numbers and lists of numbers by their path. Larger structures are left out."""
-    if isinstance(value, dict):
-        for key, inner in value.items():
-            if key not in NOT_FIGURES:
-                yield from flat(inner, f"{name} / {key}" if name else str(key))
-    elif isinstance(value, bool) or value is None or isinstance(value, str):
-        return
-    elif isinstance(value, int | float):
-        yield name, number(value)
-    elif value and all(isinstance(v, int | float) for v in value):
-        middle = number(statistics.median(value))
-        yield name, f"{middle} ({number(min(value))}..{number(max(value))}, {len(value)} times)"
-
-
-def _records(value: Any) -> tuple[list[str], list[list[str]]] | None:
-    """The header and rows of a list of uniform records, else None."""
-    if not (isinstance(value, list) and value and all(isinstance(v, dict) for v in value)):
-        return None
-    head = list(value[0])
-    return head, [[_cell(v.get(name)) for name in head] for v in value]
-
-
-def _cell(value: Any) -> str:
-    if isinstance(value, dict):
-        return ", ".join(f"{name} {_cell(v)}" for name, v in value.items())
-    plain = isinstance(value, bool) or not isinstance(value, int | float)
-    return str(value) if plain else number(value)
-
-
-def number(value: float) -> str:
-    if float(value).is_integer() or abs(value) < ROUNDING:
-        return f"{round(value)}"
-    return f"{value:.4g}"
-
-
-def markdown_table(head: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
-    lines = [head, ["---"] * len(head), *rows]
-    return ["| " + " | ".join(str(c).replace("|", "\\|") for c in line) + " |" for line in lines]
+def _this_hardware() -> str:
+    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return f"{len(os.sched_getaffinity(0))} {model[1] if model else 'CPU'} cores"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--check", action="store_true")
     args = parser.parse_args()
-    made = page()
     if not args.check:
-        PAGE.write_text(made)
-    elif not PAGE.exists() or PAGE.read_text() != made:
-        print(f"{PAGE.name} is not up to date: python -m benchmarks.pages", file=sys.stderr)
-        return 1
+        record_provenance(RESULTS, _this_commit(), _this_hardware())
+    for path, text in {PAGE: page(), README: readme()}.items():
+        if not args.check:
+            path.write_text(text)
+        elif not path.exists() or path.read_text() != text:
+            print(f"{path.name} is out of date: run python -m benchmarks.pages", file=sys.stderr)
+            return 1
     return 0
 
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import pages, report
+from benchmarks.page_sections import markdown_table
 from benchmarks.soak import growth, storm, summary
 from benchmarks.soak.jobs import SPECS
 from benchmarks.soak.summary import GROWTH, PARTS, Parts
@@ -105,7 +106,7 @@ def main() -> int:
         if args.out:
             save(args.out, parts)
     for table in summary.tables(parts):
-        print("", table["title"], *pages.markdown_table(table["head"], table["rows"]), "", sep="\n")
+        print("", table["title"], *markdown_table(table["head"], table["rows"]), "", sep="\n")
     whole = not args.quick and parts.keys() >= set(PARTS)
     return report.finish("soak", parts, summary.aims(parts, whole=whole), verify=args.verify)
 

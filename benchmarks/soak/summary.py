@@ -1,11 +1,11 @@
-"""Aims and tables from the results of the parts, in the form that benchmarks/pages.py shows."""
+"""Aims and tables from the results of the parts."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import Any
 
-from benchmarks.pages import number
+from benchmarks.page_sections import number
 from benchmarks.report import Aim
 from benchmarks.soak.jobs import SPECS, pairs
 from benchmarks.soak.verdicts import VERDICTS

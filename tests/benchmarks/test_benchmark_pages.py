@@ -1,67 +1,88 @@
-"""BENCHMARKS.md is what the saved results say."""
+"""BENCHMARKS.md and the README's figures say what the saved results say."""
 
 import json
+import shutil
 
 import pytest
 
 from benchmarks import pages
+from benchmarks.page_sections import SECTIONS, markdown_table
 from benchmarks.report import transport_of
 from torchtitan_rl_ft.events.log import Event, Kind
 
 
-def test_the_page_is_up_to_date():
+@pytest.fixture
+def results(tmp_path):
+    for name in ("overhead.json", "packed_rows.txt"):
+        shutil.copy(pages.RESULTS / name, tmp_path)
+    return tmp_path
+
+
+def rerun_overhead(results, percent):
+    found = json.loads((results / "overhead.json").read_text())
+    found["figures"]["transport"] = "nixl"
+    found["aims"]["added_percent"] = {"value": percent, "aim": 2.0, "met": percent <= 2}
+    (results / "overhead.json").write_text(json.dumps(found))
+
+
+def words(text):
+    return " ".join(text.split())
+
+
+def test_the_pages_are_up_to_date():
     assert pages.PAGE.read_text() == pages.page(), "python -m benchmarks.pages"
+    assert pages.README.read_text() == pages.readme(), "python -m benchmarks.pages"
+    assert "not recorded" not in pages.page()
 
 
-def test_a_section_shows_aims_tables_figures_and_the_picture(tmp_path):
-    found = {
-        "figures": {
-            "seconds": {"spare": [1.0, 1.5, 4.0]},
-            "ratio": 0.25,
-            "name": "not a figure",
-            "transport": "nixl",
-        },
-        "tables": [{"title": "Sweep", "head": ["faults", "points"], "rows": [["2 %", "a|b"]]}],
-        "aims": {
-            "ratio": {"value": 0.25, "aim": 0.2, "met": False},
-            "speed": {"value": 3.0, "aim": 2.0, "met": True},
-            "time": {"value": -1e-14, "aim": 0, "wanted": "0 ± 1", "met": True, "note": ""},
-            "hours": {"value": 0.4, "aim": 1.5, "met": False, "note": "contradicts the ratio"},
-        },
-    }
-    (tmp_path / "simulated.json").write_text(json.dumps(found))
-    (tmp_path / "simulated.png").touch()
-    (tmp_path / "soak.txt").write_text("22 faults\n" + json.dumps({"aims": {}}) + "\n")
-    text = pages.page(tmp_path)
-    for line in (
-        "| simulated | ratio | 0.25 | <= 0.2 | **missed** |",
-        "| simulated | speed | 3 | >= 2 | met |",
-        "| simulated | time | 0 | 0 ± 1 | met |",
-        "| simulated | hours | 0.4 | 1.5 | **missed**: contradicts the ratio |",
-        "| seconds / spare | 1.5 (1..4, 3 times) |",
-        "| 2 % | a\\|b |",
-        "![simulated](benchmarks/results/simulated.png)",
-        "22 faults",
-        "Policies travelled by nixl.",
-    ):
-        assert line in text.splitlines(), line
-    assert "not a figure" not in text and '"aims"' not in text
+def test_figures_and_verdicts_follow_the_results(results):
+    rerun_overhead(results, 12.34)
+    for text in (pages.page(results), pages.readme(results)):
+        assert "12.3 % to a step (aim: 2 %, **missed**)" in words(text)
+    assert "**Missed:** `added_percent` 12.3 (aim ≤2)." in pages.page(results)
+    assert "weights by nixl" in pages.page(results)
+
+    rerun_overhead(results, 1.5)
+    assert "1.5 % to a step (aim: 2 %, met)" in words(pages.readme(results))
+    assert "`added_percent`" not in pages.page(results)
 
 
-def test_a_file_that_is_no_json_is_named(tmp_path):
-    (tmp_path / "torn.json").write_text('{"figures": {')
-    with pytest.raises(ValueError, match=r"torn\.json is no JSON"):
+def test_only_a_changed_result_gets_the_new_commit(results):
+    pages.record_provenance(results, "old", "2 cores")
+    rerun_overhead(results, 1.5)
+    assert "overhead`, commit and hardware not recorded" in pages.page(results)
+
+    pages.record_provenance(results, "new", "8 cores")
+    assert "overhead`, commit new, 8 cores" in pages.page(results)
+    assert "packed_rows.py`, commit old, 2 cores" in pages.page(results)
+
+
+def test_a_result_without_a_section_is_linked(results):
+    (results / "other.txt").write_text("22 faults\n")
+    assert "[other.txt](benchmarks/results/other.txt)" in pages.page(results)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"), [('{"figures": {', "is not valid JSON"), ("{}", "lacks a figure")]
+)
+def test_a_damaged_file_is_named(tmp_path, text, problem):
+    (tmp_path / "overhead.json").write_text(text)
+    with pytest.raises(ValueError, match=rf"overhead\.json {problem}"):
         pages.page(tmp_path)
 
 
-def test_every_benchmark_with_results_says_how_to_run_it():
-    commands = [x for x in pages.page().splitlines() if x.startswith("    python ")]
-    partials = "    python benchmarks/partials.py [--rounds 5] [--intervals 16,64,256] [--out FILE]"
-    assert partials in commands
+def test_every_benchmark_with_results_has_a_section_with_its_command():
+    commands = [line.split("`")[1] for line in pages.page().splitlines() if "[results]" in line]
+    assert "python benchmarks/partials.py" in commands
     for path in pages.RESULTS.iterdir():
         scripts = (f"{path.stem}.py", f"{path.stem}/__main__.py")
         if any((pages.ROOT / "benchmarks" / script).exists() for script in scripts):
+            assert path.stem in SECTIONS
             assert any(path.stem in command for command in commands), path.name
+
+
+def test_a_table_escapes_its_separator():
+    assert markdown_table(["name"], [["a|b"]])[-1] == "| a\\|b |"
 
 
 def test_the_transport_is_that_of_the_last_policy():

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import socket
 import sqlite3
 import sys
@@ -164,12 +165,12 @@ def test_the_page_shows_a_leak_and_an_incomplete_soak(tmp_path):
     }
     save(tmp_path / "soak.json", {"growth": part})
     assert load(tmp_path / "soak.json") == {"growth": part}
-    assert {
-        "| descriptors | rollout | 46 | 496 | 450 | 100 |",
-        "| soak | most descriptors added by a role, step 500 to 5000 | 450 | <= 4 | **missed** |",
-        "| soak | step time ratio, step 500 to 5000 | 1 | <= 1.1 | met |",
-        "| soak | faults that hit | 0 | >= 300 | **missed** |",
-    } <= set(pages.page(tmp_path).splitlines())
+    (table,) = json.loads((tmp_path / "soak.json").read_text())["tables"]
+    assert ["descriptors", "rollout", "46", "496", "450", "100"] in table["rows"]
+    missed = " ".join(pages.page(tmp_path).partition("**Missed:**")[2].split())
+    assert "`most descriptors added by a role, step 500 to 5000` 450 (aim ≤4)" in missed
+    assert "`faults that hit` 0 (aim ≥300)" in missed
+    assert "step time ratio" not in missed
 
 
 def test_results_of_another_benchmark_are_refused():

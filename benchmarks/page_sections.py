@@ -1,0 +1,370 @@
+"""The text of BENCHMARKS.md: for each benchmark, its method and main figures in words.
+
+Every measured number comes from the result file. A section is a list of paragraphs and tables;
+pages.py adds the missed aims, the command, the commit and the hardware.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from benchmarks.live import tables as live
+
+ROUNDING = 1e-9
+"""Smaller magnitudes are shown as 0."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """The content of one result file."""
+
+    data: dict[str, Any]
+
+    @property
+    def figures(self) -> dict[str, Any]:
+        return self.data.get("figures", self.data)
+
+    @property
+    def aims(self) -> dict[str, dict[str, Any]]:
+        return self.data.get("aims", {})
+
+    def value(self, aim: str) -> float:
+        """The measured value of the aim whose name starts with `aim`."""
+        return next(a["value"] for name, a in self.aims.items() if name.startswith(aim))
+
+    def verdict(self, aim: str, unit: str = "") -> str:
+        found = self.aims[aim]
+        return f"aim: {number(found['aim'])}{unit}, {'met' if found['met'] else '**missed**'}"
+
+    def records(self, table: int) -> list[dict[str, Any]]:
+        found = self.data["tables"][table]
+        return [dict(zip(found["head"], row, strict=True)) for row in found["rows"]]
+
+    def commits(self) -> str:
+        """The commits that the file itself names. The soak's parts can run at different ones."""
+        return ", ".join(sorted({part["commit"] for part in self.data.get("parts", {}).values()}))
+
+    def transports(self) -> str:
+        """The weight transports that the jobs used, if recorded."""
+        jobs = [*self.data.get("arms", []), self.figures]
+        return ", ".join(sorted({job["transport"] for job in jobs if job.get("transport")}))
+
+
+def number(value: float) -> str:
+    if float(value).is_integer() or abs(value) < ROUNDING:
+        return f"{round(value)}"
+    return f"{value:.4g}"
+
+
+def markdown_table(head: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
+    lines = [head, ["---"] * len(head), *rows]
+    return ["| " + " | ".join(str(c).replace("|", "\\|") for c in line) + " |" for line in lines]
+
+
+def _count(n: int, noun: str) -> str:
+    return f"{n:,} {noun}{'' if n == 1 else 's'}"
+
+
+def _span(values: Iterable[float], form: str) -> str:
+    ordered = sorted(values)
+    return " to ".join(dict.fromkeys(format(v, form) for v in (ordered[0], ordered[-1])))
+
+
+def _added_s(r: Result) -> list[float]:
+    return [float(row["added s"]) for row in r.records(0)]
+
+
+def replica_loss_headline(r: Result) -> str:
+    return f"the other groups lose at most {max(_added_s(r)):.2f} s."
+
+
+def replica_loss(r: Result) -> list[str]:
+    added, layouts = _added_s(r), {row["layout"] for row in r.records(0)}
+    return [
+        f"""A trainer group gets SIGKILL as it enters a phase of its step, with default timeouts.
+        The cost is the survivors' longest interval between commits, less the median before the
+        kill. Over {len(added)} kills in {len(layouts)} layouts of groups and ranks, the median
+        cost is {statistics.median(added):.2f} s."""
+    ]
+
+
+REPLACEMENTS = {
+    "spare": "with a warm standby",
+    "from_rollout": "with a standby in an engine's slot",
+    "inprocess": "with an in-process restart after a failed step",
+    "cold": "with a new process",
+    "job_kept": "with a job restart that keeps the engines",
+    "job": "with a full job restart",
+}
+
+
+def trainer_recovery(r: Result) -> list[str]:
+    medians = r.figures["medians_s"]
+    times = ", ".join(
+        f"{medians[a]:.1f} s {how}" for a, how in REPLACEMENTS.items() if a in medians
+    )
+    return [
+        f"""Time from killing one of two groups to its replacement's first commit
+        ({_count(r.figures["repeats"], "run")} each): {times}. A restarted job is timed until any
+        group commits."""
+    ]
+
+
+def engine_recovery(r: Result) -> list[str]:
+    f = r.figures
+    return [
+        f"""An engine is killed under load. Its slot serves the current version again after
+        {statistics.median(f["promoted_s"]):.1f} s with a standby engine and
+        {statistics.median(f["replaced_s"]):.1f} s without (medians of
+        {len(f["replaced_s"])} kills)."""
+    ]
+
+
+def detection(r: Result) -> list[str]:
+    f = r.figures
+    return [
+        f"""Real and fake engines are probed every {f["interval_s"]:g} s with a timeout of
+        {f["timeout_s"]:g} s, through {f["faults"]} faults and {f["innocents"]} harmless cases such
+        as overload. Precision is {f["precision"]:.2f} and recall {f["recall"]:.2f}. The median exit
+        is detected in {f["exits"]["median_s"]:.1f} s, the median hang in
+        {f["hangs"]["median_s"]:.1f} s."""
+    ]
+
+
+def _short_load(r: Result) -> dict[str, live.Row]:
+    return {row.name: row for row in live.rows(r.data["arms"]) if row.load == "short"}
+
+
+def ettr_live_headline(r: Result) -> str:
+    rows = _short_load(r)
+    restart = max(rows[name].strict for name in live.BASELINES if name in rows)
+    return f"""with a trainer killed every ten steps and a warm standby,
+        {100 * rows[live.OURS].strict:.0f} % of trainer and engine time is useful,
+        against {100 * restart:.0f} %
+        with job restarts and {100 * rows["no_fault"].strict:.0f} % without faults."""
+
+
+STRATEGIES = {
+    "no_fault": "no faults",
+    live.OURS: "warm standby",
+    "role_isolated/trainers/cold": "new process",
+    live.BASELINES[0]: "job restart, saving every step",
+    live.BASELINES[1]: "job restart, saving every 5",
+}
+
+
+def ettr_live(r: Result) -> list[str]:
+    rows = _short_load(r)
+    cells = [
+        (label, f"{row.strict:.2f}", f"{row.paper:.2f}", f"{row.wall_s:.0f}", row.samples_lost)
+        for name, label in STRATEGIES.items()
+        if (row := rows.get(name))
+    ]
+    head = ("recovery", "strict ETTR", "paper ETTR", "seconds", "samples lost")
+    ours = rows[live.OURS]
+    return [
+        f"""Async jobs with two groups and two engines run {ours.steps} steps of {ours.step_s:.1f} s
+        ({_count(len(ours.seeds), "seed")}). Each gets the same trace: one trainer kill per ten
+        steps. A job restart loses the rollouts since its checkpoint and pays nothing for
+        scheduling. Standbys do not count in [ETTR](docs/ettr.md).""",
+        "\n".join(markdown_table(head, cells)),
+    ]
+
+
+def soak_headline(r: Result) -> str:
+    findings = r.value("findings of samples")
+    samples = (
+        "no sample was" if findings == 0 else f"**{findings} audit findings** say samples were"
+    )
+    return f"""under {r.value("faults that hit")} kills, freezes and network faults, {samples} lost
+        or trained twice."""
+
+
+def soak(r: Result) -> list[str]:
+    jobs = [part for part in r.data["parts"].values() if "faults" in part]
+    blocks = []
+    if jobs:
+        blocks.append(
+            f"""Seeded faults hit every role of {_count(len(jobs), "job")} in sync, async and
+            semi-sync mode; {sum(job["overlapping"] for job in jobs)} faults began before the first
+            commit after an earlier one.
+            A job whose supervisor is killed is resubmitted. Jobs that ended
+            early: {r.value("jobs that ended early")}. Hangs: {r.value("hangs")}. Leftover
+            processes, ports and shared memory: {r.value("processes, ports")}. The longest stall was
+            {max(job["longest_stall_s"] for job in jobs):.0f} s."""
+        )
+    if marks := r.data["parts"].get("growth", {}).get("marks"):
+        early, late = marks
+        disk_mb = sum(late["disk_mb"].values()) - sum(early["disk_mb"].values())
+        blocks.append(
+            f"""From step {early["step"]:,} to {late["step"]:,} of a job without faults, step time
+            changes by {100 * (r.value("step time ratio") - 1):+.0f} %, a role's memory by at most
+            {100 * (r.value("largest memory ratio") - 1):+.0f} %, and the job's files by
+            {disk_mb:+.0f} MB."""
+        )
+    return blocks
+
+
+def train_throughput_headline(r: Result) -> str:
+    return f"""a training step takes {r.value("large/added_percent"):.1f} % longer than in plain
+        TorchTitan ({r.verdict("large/added_percent", " %")})."""
+
+
+def train_throughput(r: Result) -> list[str]:
+    f = r.figures
+    return [
+        f"""One replica group, with torchft, ledger and guards, alternates with TorchTitan's base
+        trainer on the same model, rows and loss. It adds {f["small/added_ms"]:.0f} ms to a step of
+        {f["small/plain_ms"]:.0f} ms, and {f["large/added_ms"]:.0f} ms to one of
+        {f["large/plain_ms"]:,.0f} ms. Publishing and waiting for batches are excluded."""
+    ]
+
+
+def overhead_headline(r: Result) -> str:
+    return f"""the journal and all monitoring add {r.value("added_percent"):.1f} % to a step
+        ({r.verdict("added_percent", " %")})."""
+
+
+def overhead(r: Result) -> list[str]:
+    f = r.figures
+    error = "" if f["added_error_ms"] is None else f" ± {f['added_error_ms']:.0f}"
+    return [
+        f"""Jobs alternate for {f["rounds"]} rounds with and without the journal, sample traces,
+        numeric guards, inspector, OpenTelemetry, TensorBoard and a scrape every second. These add
+        {f["added_ms"]:.0f}{error} ms to a step of {r.value("off_ms"):,.0f} ms, and
+        {f["cpu_added_percent"]:.1f} % of CPU time."""
+    ]
+
+
+def _speeds(r: Result, column: str) -> str:
+    return _span((float(row[column]) for row in r.records(0) if row[column]), ".2f")
+
+
+def weight_sync_headline(r: Result) -> str:
+    return f"""a verified copy between two servers on one host runs at
+        {_speeds(r, "hop to socket")} times the speed of a plain socket
+        ({r.verdict("hop_to_socket_at_worst_size")})."""
+
+
+def weight_sync(r: Result) -> list[str]:
+    sizes, stall = _span((int(row["MB"]) for row in r.records(0)), ","), r.figures["stall"]
+    return [
+        f"""Versions of {sizes} MB move between weight servers on one host. Receivers verify every
+        byte; the baselines verify nothing. Forced onto TCP, a hop has
+        {_speeds(r, "tcp hop to socket")} times a socket's speed. Publishing
+        {stall["megabytes"]:,} MB stalls the trainer for
+        {r.value("stall_to_disk") * stall["disk_s"]:.2f} s, against {stall["disk_s"]:.2f} s on
+        disk."""
+    ]
+
+
+def weight_handover(r: Result) -> list[str]:
+    large = r.figures["large"]
+    return [
+        f"""An engine loads {large["megabytes"]:.0f} MB from a file in shared memory, as jobs do, in
+        {large["median_ms"]["from_file"]:.0f} ms. From another process's tensors it takes
+        {large["median_ms"]["from_tensors"]:.0f} ms."""
+    ]
+
+
+def packed_rows(r: Result) -> list[str]:
+    packed, padded = r.figures["packed"], r.figures["padded"]
+    return [
+        f"""Forward and backward of a random model of SmolLM2-135M's width, on one thread, with 8
+        short answers per prompt. Packed rows take {packed["cpu_s"]:.1f} s and
+        {packed["peak_mb"]:,.0f} MB; one sample per row takes {padded["cpu_s"]:.1f} s and
+        {padded["peak_mb"]:,.0f} MB. The gradients' relative difference is
+        {r.value("gradient_difference"):.0e}."""
+    ]
+
+
+def semi_sync(r: Result) -> list[str]:
+    arms = "; ".join(
+        f"{name} {arm['bytes_per_window'] / 1000:.0f} kB, {arm['held_out_reward']:.3f}"
+        for name, arm in r.figures.items()
+    )
+    return [
+        f"""TCP bytes per window and group, and reward on 20 held-out prompts, in jobs of
+        `rl_ft_semi_sync.toml`: {arms}. The streamed jobs use two fragments."""
+    ]
+
+
+def partials(r: Result) -> list[str]:
+    steps = r.data["steps"]
+    rows = [row for row in steps if row["work"] == steps[-1]["work"]]
+    costs = ", ".join(
+        f"{row['rollout_us_per_token'] + row['serving_us_per_token']:.0f} µs "
+        + (
+            "without"
+            if row["interval_tokens"] == "off"
+            else f"every {row['interval_tokens']} tokens"
+        )
+        for row in rows
+    )
+    engines = _span((row["engines_us_per_token"] for row in rows), ".0f")
+    return [
+        f"""CPU time per token in rollout and serving when partial samples are journaled
+        ({rows[0]["work"]} tokens a step): {costs}. The engines use {engines} µs."""
+    ]
+
+
+def data_loading(r: Result) -> list[str]:
+    most = max(file["rows"] for file in r.data["files"])
+    files = [file for file in r.data["files"] if file["rows"] == most]
+    return [
+        f"""A fresh process opens {most:,} rows of JSONL, JSON, CSV or Parquet in
+        {_span((file["first_s"] for file in files), ".0f")} s of CPU time and at most
+        {max(file["private_mb"] for file in files)} MB of private memory. Reopening takes at most
+        {max(file["again_s"] for file in files):.1f} s."""
+    ]
+
+
+def run_trace(r: Result) -> list[str]:
+    whole = r.figures["trace"]["whole"]
+    return [
+        f"""Tracing adds {r.value("us more per prompt group"):.0f} µs to a prompt group of 16
+        samples. `torchtitan report --trace` converts {r.figures["samples"]:,} generated samples in
+        {whole["took_s"]:.1f} s and {whole["peak_mib"]:.0f} MiB."""
+    ]
+
+
+def simulator(r: Result) -> list[str]:
+    f = r.figures
+    gpus = max(row["gpus"] for row in f["scales"])
+    ettr = {
+        row["strategy"]: f"{row['paper']['mean']:.2f}"
+        for row in f["scales"]
+        if (row["gpus"], row["rate"], row["engine_rate_share"]) == (gpus, "3.8", 1.0)
+    }
+    met = sum(target["verdict"] == "met" for target in f["targets"])
+    return [
+        f"""[Simulated](docs/simulator.md), with {f["seeds"]} seeds: at {gpus:,} GPUs and 3.8
+        failures per 1,000 machine-days, paper ETTR is {ettr["full_restart"]} with job restarts,
+        {ettr["role_isolated"]} with role restarts and {ettr["role_isolated, groups"]} with replica
+        groups too. The simulator matches {met} of {len(f["targets"])} published figures, partly by
+        fitting, and `ettr_live` within {r.value("live runs"):.1f} points."""
+    ]
+
+
+HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
+    "replica_loss": ("A killed trainer group", replica_loss_headline),
+    "soak": ("Random faults", soak_headline),
+    "ettr_live": ("Effective training time", ettr_live_headline),
+    "weight_sync": ("Weight transfer", weight_sync_headline),
+    "train_throughput": ("Cost of fault tolerance", train_throughput_headline),
+    "overhead": ("Cost of recording", overhead_headline),
+}
+"""By result file: the title and the text of a headline figure."""
+
+SECTIONS: dict[str, Callable[[Result], list[str]]] = {
+    section.__name__: section
+    for section in (
+        *(replica_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
+        *(train_throughput, overhead, weight_sync, weight_handover, packed_rows, semi_sync),
+        *(partials, data_loading, run_trace, simulator),
+    )
+}
+"""By result file, in the order of the page."""
