@@ -1,9 +1,11 @@
-# make run        create the environment, install, train the main job (a few minutes on 2 cores)
+# make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test       the core tests, with real kills of every role (about 15 minutes)
-# make test-all   the core and the extended tests (about 80 minutes); see docs/development.md
-# make slurm      a job that is preempted and requeued by a real Slurm: 7 minutes, needs its packages
-# make lint       style, types, layers
+# make test-all   the core and the extended tests (about 80 minutes); see CONTRIBUTING.md
+# make soak       long runs with random faults
+# make slurm      a job that a real Slurm preempts and requeues (7 minutes; needs Slurm's packages)
+# make lint       check style, types and import layers; `make format` fixes the style
+# make wheel      build the wheel into dist/
 #
 # The environment is .venv, or what VENV names. ARGS goes to the command: make run ARGS="--rl.seed 1"
 # AREA limits `test` and `test-all` to folders of tests/: make test AREA=serving
@@ -20,7 +22,7 @@ RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 KEY := $(shell ($(PYTHON) --version; sed '/^\[tool\./,$$d' pyproject.toml; cat requirements-*.txt) \
 	| sha256sum | cut -c1-16)
 INSTALLED := $(VENV)/.installed-$(KEY)
-# The editable install points at a checkout: a shared environment is pointed at this one.
+# An editable install points at one checkout, so point a shared environment at this one.
 HERE := $(shell printf '%s' '$(CURDIR)' | sha256sum | cut -c1-16)
 POINTED := $(VENV)/.checkout-$(HERE)
 BIN := $(VENV)/bin
@@ -37,7 +39,7 @@ run: environment
 demo: environment
 	@$(BIN)/python examples/demo.py --run-folder outputs/demo-$(shell date +%Y%m%d-%H%M%S) $(ARGS)
 
-# A library's types without a module are complained of at exit, after pytest's last line.
+# Silence a warning about a library's SWIG types, which would follow pytest's last line.
 QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
 REGULAR := not soak and not slurm
@@ -63,7 +65,7 @@ soak: environment
 	@set -o pipefail; $(BIN)/python -m pytest -m soak -v -rP --durations=0 -p no:warnings $(ARGS) \
 		| sed "s#$(CURDIR)#.#g" | tee benchmarks/results/soak_tests.txt
 
-# A real Slurm of one node, from Debian's packages, started and ended by the test.
+# The test starts and stops a one-node Slurm from Debian's packages.
 slurm: environment
 	@for program in munged slurmctld slurmd sbatch; do \
 		PATH="$$PATH:/usr/sbin" command -v $$program >/dev/null || { \
@@ -92,7 +94,7 @@ environment: $(INSTALLED) $(POINTED)
 environment-key:
 	@echo $(KEY)
 
-# The stamp's name holds the content of the dependency files: times (a fresh clone) do not matter.
+# The stamp's name hashes the dependency files, so their modification times do not matter.
 $(INSTALLED):
 	@echo "installing into $(VENV): about 4 minutes and 11 GB the first time"
 	@$(PYTHON) -m venv $(VENV)
