@@ -121,7 +121,7 @@ def test_the_phases_that_may_be_limited_are_those_that_a_trainer_enters():
     trainer = Path(torchtitan_rl_ft.__file__).parent / "trainer"
     entered = {
         phase
-        for file in trainer.glob("*.py")
+        for file in trainer.rglob("*.py")
         for phase in re.findall(r'enter\("(\w+)"', file.read_text())
     }
     assert entered | {RESTARTING} == set(TRAINER_PHASES)

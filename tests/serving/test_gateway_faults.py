@@ -197,6 +197,6 @@ async def test_an_engine_that_falls_back_behind_the_gateway_is_not_believed(
         engine = pool.service.pool.slots[0].engine
         assert engine is not None
         await engine.client.load(str(path), 1, True, 5.0)
-        with pytest.raises(Exception, match="weight version 1 of before 2"):
+        with pytest.raises(Exception, match="weight version 1 is older than 2"):
             await pool.generate(timeout_s=3.0)
         assert token_of(1) == (await pool.service.wait_version(0, 0.0))["token"]

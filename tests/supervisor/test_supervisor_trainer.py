@@ -162,11 +162,11 @@ def test_role_that_comes_up_is_found(folder):
 REGROUPING = """
     import os, pathlib, sys, time
     from torchtitan_rl_ft.host import regroup
-    from torchtitan_rl_ft.trainer import watch
+    from torchtitan_rl_ft.trainer.process import heartbeat
 
     run = pathlib.Path(os.environ["TORCHTITAN_RL_FT_RUN"])
     rank, generation = os.environ["RANK"], int(os.environ[regroup.GENERATION_ENV])
-    file = watch.begin(run / "phases")
+    file = heartbeat.begin(run / "phases")
     def told(generation, port):
         with open(run / "told", "a") as f:
             f.write(f"{rank} {os.getpid()} {generation} {port}\\n")

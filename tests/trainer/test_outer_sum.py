@@ -14,7 +14,7 @@ def quantized_sums(rows):
     meeting, rows = Meeting(len(rows)), rows.clone()
 
     def one(rank):
-        group = FakeGroup()
+        group = FakeGroup(config=None)
         group.join(meeting, rank)
         start_sum(group, rows[rank], len(rows), quantize=True).wait()
 

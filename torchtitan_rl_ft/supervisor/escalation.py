@@ -1,7 +1,7 @@
 """The escalation ladder: which recovery is tried first after each kind of fault.
 
 Recovery starts at the lowest rung that can fix the fault. It moves to the next rung when that
-rung is disabled or its restart budget is used up.
+rung is disabled or its restart budget is used up. Only then does the whole job restart.
 """
 
 from __future__ import annotations

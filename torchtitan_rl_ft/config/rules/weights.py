@@ -47,7 +47,7 @@ def holders(job: Job) -> Iterator[str]:
         )
     if not section.host or ":" in section.host or section.host == "0.0.0.0":
         yield job.broken(
-            "host must be a name or an IPv4 address under which others reach this machine",
+            "host must be a name or an IPv4 address at which other processes can reach it",
             "weights.host",
         )
     if not section.memory_folder.startswith("/"):

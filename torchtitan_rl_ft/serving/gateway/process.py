@@ -31,7 +31,8 @@ def serve(port: int, metrics_port: int, key: str) -> None:
         api_key=key,
         log_level="warn",
         # Requests with the same key go to one engine, a new key to the one with fewest requests.
-        # This policy looks at headers alone: bodies pass unread and unchanged.
+        # This policy looks at headers alone: bodies pass unread and unchanged. The others drop
+        # sampling parameters that they do not know, and refuse per-sample seeds.
         policy=PolicyType.Manual,
         assignment_mode="min_load",
         max_idle_secs=600,
