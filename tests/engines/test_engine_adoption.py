@@ -235,7 +235,7 @@ def test_an_adopted_engine_that_is_frozen_has_no_start_before_it(tmp_path: Path)
 
 @pytest.mark.timeout(120)
 def test_an_adopted_engine_whose_scheduler_hangs_is_waited_for_once(tmp_path: Path) -> None:
-    """Its server answers. What cannot show what it holds will not install anything either."""
+    """Its server answers. What cannot report its weights will not install anything either."""
     with run_in(tmp_path) as run:
         first = run.started(install_timeout_s=4.0)
         hung, other = first.engines()
@@ -245,7 +245,7 @@ def test_an_adopted_engine_whose_scheduler_hangs_is_waited_for_once(tmp_path: Pa
         second = run.start()
         second.until(lambda: hung["pid"] not in pids(second), timeout_s=40.0)
         [exit_event] = second.events("exit")[-1:]
-        assert exit_event["cause"].startswith("the adopted engine cannot show what it holds")
+        assert exit_event["cause"].startswith("the adopted engine cannot report its weights")
         assert not [e for e in second.events("fault") if "not installed" in (e["cause"] or "")]
         assert other["pid"] in pids(second)
 

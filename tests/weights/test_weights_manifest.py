@@ -87,7 +87,7 @@ def test_a_cut_file_is_refused(tmp_path: Path, keep: int) -> None:
     make_folder(tmp_path / "w")
     file = tmp_path / "w" / "model-0.safetensors"
     file.write_bytes(file.read_bytes()[:keep])
-    with pytest.raises(WeightsInvalid, match=r"cut short|not all there|header"):
+    with pytest.raises(WeightsInvalid, match=r"truncated|header"):
         read_and_verify(tmp_path / "w")
 
 

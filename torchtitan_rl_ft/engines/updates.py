@@ -87,7 +87,7 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         if (problem := await _attempt(engine, target, shared, work)) is None:
             return
         if isinstance(problem, EngineTimeout):  # an install would time out as well
-            raise Retire(f"the adopted engine cannot show what it holds: {problem}")
+            raise Retire(f"the adopted engine cannot report its weights: {problem}")
         cause = f"the adopted engine has to install version {release.version}: {problem}"
         shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
     while True:

@@ -117,8 +117,7 @@ class Session:
         return elsewhere and ours and record.retain_ttl_s <= 0
 
     def transport_in_use(self) -> str | None:
-        """Of the living serving role that would be taken over; None when there is none that
-        tells."""
+        """The weight transport of the session's serving role, or None if none answers."""
         try:
             record = self.folder.read()
         except SessionUnreadable:

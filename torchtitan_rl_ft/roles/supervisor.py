@@ -68,7 +68,7 @@ def main(resolved: Resolved) -> int:
 
 
 def _with_transport(resolved: Resolved, session: Session) -> Resolved:
-    """Says what was chosen for the user, and why. Raises ConfigError."""
+    """Print the transport and the reason, if it was chosen automatically. Raises ConfigError."""
     decided, choice = transport.decide(resolved, session)
     if resolved.sections.rollout.weight_transport != choice.transport:
         with ignore_broken_pipe():

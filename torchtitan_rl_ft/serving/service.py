@@ -152,7 +152,7 @@ class ServingService:
         deadline = time.monotonic() + self._rollout.cleanup_timeout
         ends = (end_recorded(record, deadline) for record, _ in found.rejected)
         for (record, reason), pids in zip(found.rejected, await asyncio.gather(*ends), strict=True):
-            cause = f"engine {record.slot} of an earlier serving is not taken over: {reason}"
+            cause = f"engine {record.slot} of an earlier serving role cannot be adopted: {reason}"
             self._events.emit(Kind.WARN, cause=cause, ended=pids)
         await asyncio.to_thread(self._records.keep, found.adopted.values())
         return found

@@ -62,7 +62,7 @@ class TensorFile:
         with open(path, "rb") as f:
             size = f.seek(0, 2)
             if size < 8:
-                raise TensorFileError(f"{path.name} is cut short: {size} bytes")
+                raise TensorFileError(f"{path.name} is truncated: {size} bytes")
             self._map = mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ)
         self._data = memoryview(self._map)
         try:
@@ -88,7 +88,7 @@ class TensorFile:
 def _read_header(file: str, data: memoryview) -> dict[str, TensorSpan]:
     length = int.from_bytes(data[:8], "little")
     if length > min(MAX_HEADER_BYTES, len(data) - 8):
-        raise TensorFileError(f"{file} is cut short or no safetensors file")
+        raise TensorFileError(f"{file} is truncated or is not a safetensors file")
     try:
         header = json.loads(bytes(data[8 : 8 + length]))
         header.pop("__metadata__", None)
@@ -110,7 +110,7 @@ def _read_header(file: str, data: memoryview) -> dict[str, TensorSpan]:
         if span.end - span.start != count * ITEM_BYTES[span.dtype]:
             raise TensorFileError(f"{file}: tensor {name} has {span.end - span.start} bytes")
         if not 8 + length <= span.start <= span.end <= len(data):
-            raise TensorFileError(f"{file} is cut short: tensor {name} is not all there")
+            raise TensorFileError(f"{file} is truncated: tensor {name} is incomplete")
     return spans
 
 

@@ -105,7 +105,7 @@ class Releases:
             else:
                 self._lost = release.version
             why = str(e) or f"it was not read within {limit_s:g} s"
-            cause = f"version {release.version} of an earlier serving cannot be used: {why}"
+            cause = f"version {release.version} of an earlier serving role cannot be used: {why}"
             self._events.emit(Kind.WARN, cause=cause, version=release.version)
             self._shared.changes.notify()
 
@@ -126,7 +126,9 @@ class Releases:
     async def number_above(self, held: int) -> None:
         """Never assign a number that an adopted engine holds, even if `versions.json` was lost."""
         if held >= self._store.next:
-            cause = f"an adopted engine holds version {held}, unknown here: numbers go on above it"
+            cause = (
+                f"an adopted engine holds the unknown version {held}; numbering continues above it"
+            )
             self._events.emit(Kind.WARN, cause=cause, version=held)
             await asyncio.to_thread(self._store.raise_to, held + 1)
 
@@ -231,7 +233,7 @@ class Releases:
         except (WeightsInvalid, OSError, ValueError) as e:
             raise PublishRefused(f"step {request.step} not published: {e}") from e
         if request.manifest_digest not in ("", manifest.digest):
-            raise PublishRefused(f"{path} holds another manifest than {request.manifest_digest}")
+            raise PublishRefused(f"{path} has a different manifest from {request.manifest_digest}")
         self._check_manifest(manifest, request.version)
         yield manifest, proofs, path
 

@@ -41,7 +41,7 @@ def _check(release: Release, always: bool) -> None:
     path = Path(release.path)
     manifest = read_manifest(path)
     if manifest.digest != release.manifest_digest:
-        raise WeightsInvalid(f"{path} holds another policy than version {release.version}")
+        raise WeightsInvalid(f"{path} does not hold version {release.version}")
     written_ns = (path / MANIFEST_FILE).stat().st_mtime_ns
     files = {t.file for t in manifest.tensors.values()}
     try:
