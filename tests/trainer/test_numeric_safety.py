@@ -9,6 +9,7 @@ import pytest
 from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.run_folder import write_atomic
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -20,8 +21,7 @@ def arm(run: TrainerRun, participants: int, *faults: dict) -> int:
     )
     now = run.metrics()[-1]["step"]
     made = [{**f, "step": now + f.pop("after")} for f in faults]
-    (run.run.path / "faults.json.new").write_text(json.dumps(made))
-    (run.run.path / "faults.json.new").rename(run.run.path / "faults.json")
+    write_atomic(run.run.path / "faults.json", json.dumps(made).encode())
     return now
 
 
@@ -84,7 +84,7 @@ KEEP_ALL = {"checkpoint__interval": 1, "checkpoint__keep_latest_k": 0, "metrics_
 
 def end_at(run: TrainerRun, fault: dict, code: int) -> None:
     """Everything ends by the fault, and nothing of its step or a later one is left."""
-    (run.run.path / "faults.json").write_text(json.dumps([fault]))
+    write_atomic(run.run.path / "faults.json", json.dumps([fault]).encode())
     run.start_all()
     assert run.wait_exit("trainer-0") == [code] * run.ranks, run.logs()
     for made in ("publish", "checkpoint"):

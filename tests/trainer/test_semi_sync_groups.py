@@ -7,6 +7,8 @@ import signal
 import pytest
 from trainer_run import TrainerRun, assert_each_step_once
 
+from torchtitan_rl_ft.run_folder import write_atomic
+
 pytestmark = pytest.mark.timeout(300)
 
 SYNC_STEPS = 4
@@ -51,7 +53,7 @@ def bad_numbers_of_one_group(run):
     """One NaN in an inner step of group 1: left out of the window, healed, equal again."""
     fault = {"kind": "scale", "replica": 1, "step": 0, "factor": float("nan"), "times": 1}
     heals = len(run.events("heal"))
-    (run.run.path / "faults.json").write_text(json.dumps([fault]))
+    write_atomic(run.run.path / "faults.json", json.dumps([fault]).encode())
     refused = []
 
     def seen():
