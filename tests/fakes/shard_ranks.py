@@ -28,6 +28,7 @@ from torch.distributed.tensor.parallel import (
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.shards import local_tensor
 
@@ -107,7 +108,7 @@ def rank_main(folder: Path, rank: int) -> None:
             )
             for transport in ("nixl", "disk")
         }
-        told[f"version {name}"] = publishers["nixl"].publish(1, "ab" * 16)
+        told[f"version {name}"] = publishers["nixl"].publish(Version(1, "ab" * 16))
         wholes = {n: getattr(t, "full_tensor", lambda t=t: t)() for n, t in live.tensors().items()}
         if rank == 0:
             body = [wholes[n].detach().contiguous().numpy().tobytes() for n in sorted(wholes)]
@@ -117,7 +118,7 @@ def rank_main(folder: Path, rank: int) -> None:
             shard.reshape(-1)[-1:] = math.nan
         for transport, publisher in publishers.items():
             try:
-                publisher.publish(2, "cd" * 16)
+                publisher.publish(Version(2, "cd" * 16))
             except NonFiniteWeights as e:
                 told[f"NaN {name} {transport}"] = str(e)
     (folder / f"told.{rank}").write_text(json.dumps(told))

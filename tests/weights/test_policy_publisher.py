@@ -13,6 +13,7 @@ from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
+from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.server import launch
@@ -51,7 +52,7 @@ def rank(tmp_path):
 def test_a_publish_is_two_requests_and_recycled_files_get_the_new_weights(rank):
     for step in range(1, 5):
         rank.weights = {name: tensor + 1 for name, tensor in rank.weights.items()}
-        assert rank.publish(step, "ab" * 16) == step + 6
+        assert rank.publish(Version(step, "ab" * 16)) == step + 6
         torch.testing.assert_close(safetensors.torch.load(rank.image), rank.weights, rtol=0, atol=0)
     assert [route for route, _ in rank.asked] == ["/v1/reserve", "/v1/publish"] * 4
     assert rank.asked[0][1]["nodes"] == [1] and rank.asked[1][1]["writer"] == "trainer-1"
@@ -61,14 +62,14 @@ def test_a_publish_is_two_requests_and_recycled_files_get_the_new_weights(rank):
 @pytest.mark.parametrize("sync, relays", [(True, "all"), (False, "first")])
 def test_a_synchronous_trainer_waits_for_all_weight_servers(tmp_path, sync, relays):
     rank = Rank(tmp_path, sync)
-    rank.publish(1, "t")
+    rank.publish(Version(1, "t"))
     assert rank.asked[-1][1].get("wait_relays", "first") == relays
 
 
 def test_a_nan_is_not_announced(rank):
     rank.weights["layer.3"][1, 1] = math.nan
     with pytest.raises(NonFiniteWeights, match=r"layer\.3"):
-        rank.publish(1, "t")
+        rank.publish(Version(1, "t"))
     assert [route for route, _ in rank.asked] == ["/v1/reserve"]
 
 
@@ -78,9 +79,9 @@ def test_a_full_memory_is_an_error_to_retry_and_no_crash(rank, monkeypatch):
 
     with monkeypatch.context() as patched, pytest.raises(RoleUnreachable, match="No space left"):
         patched.setattr(os, "posix_fallocate", full)
-        rank.publish(1, "t")
+        rank.publish(Version(1, "t"))
     assert len(rank.asked) == 1
-    assert rank.publish(1, "t") == 7
+    assert rank.publish(Version(1, "t")) == 7
 
 
 @pytest.mark.parametrize("route", ["/v1/reserve", "/v1/publish"])
@@ -88,13 +89,13 @@ def test_a_full_memory_is_an_error_to_retry_and_no_crash(rank, monkeypatch):
 def test_late_answers_are_retried_and_refusals_are_not(rank, route, status, error):
     rank.errors[route] = RoleRefused(status, "as serving says")
     with pytest.raises(error, match="as serving says"):
-        rank.publish(1, "t")
-    assert rank.publish(1, "t") == 7
+        rank.publish(Version(1, "t"))
+    assert rank.publish(Version(1, "t")) == 7
 
 
 def test_a_serving_of_the_release_gets_a_folder(rank):
     rank.errors["/v1/reserve"] = RoleRefused(404, "Not Found")
-    assert rank.publish(1, "ab" * 16) == 7
+    assert rank.publish(Version(1, "ab" * 16)) == 7
     folder = rank.run.weights / "step-1-abababab"
     body = rank.asked[-1][1]
     assert (body["path"], body["manifest_digest"]) == (str(folder), read_and_verify(folder).digest)

@@ -68,7 +68,6 @@ from torchtitan_rl_ft.trainer.step.publish import WeightPublisher, build_transpo
 from torchtitan_rl_ft.trainer.step.recovery import Recovery
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
-from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
@@ -466,7 +465,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.load_progress(TrainState().to_json())
         else:
             self.checkpointer.restore(self.run_folder.path / checkpoint.path)
-            found, expected = self.train_state.version, Version(checkpoint.step, checkpoint.token)
+            found, expected = self.train_state.version, checkpoint.version
             if found != expected:
                 raise RuntimeError(
                     f"checkpoint {checkpoint.path} holds {found}, but the ledger expects {expected}"

@@ -26,7 +26,7 @@ class TrainState:
         return self.version.step
 
     def advance(self, record: CommitRecord, tokens: int) -> None:
-        self.version, self.tail = Version(record.step, record.token), record
+        self.version, self.tail = record.version, record
         self.tokens_seen += tokens
         self.batches_committed += record.participants
 

@@ -116,12 +116,12 @@ class PolicyPublisher:
         self._uploader = Uploader(link, settings.buffer_bytes)
         self._nodes: list[int] = []
 
-    def publish(self, step: int, token: str) -> int:
+    def publish(self, version: Version) -> int:
         """Returns the number that serving gave to this version. Does not wait for engines.
 
         Raises NonFiniteWeights, ShardsUnclear, OSError, RoleUnreachable (try again), RoleRefused.
         """
-        version, tensors, settings = Version(step, token), self._weights.tensors(), self._settings
+        tensors, settings = self._weights.tensors(), self._settings
         if settings.transport != "nixl" or not (uploads := self._reserve(version, tensors)):
             return self._publish_folder(version, tensors)
         manifest, written = self._uploader.write(tensors, version, uploads)

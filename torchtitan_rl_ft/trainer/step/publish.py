@@ -39,7 +39,7 @@ class WeightPublisher:
         version = self.ledger.state.version
         self.ledger.phases.enter("publish")
         try:
-            number = self.transport.publish(version.step, version.history_id)
+            number = self.transport.publish(version)
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
             self.ledger.events.emit(Kind.FAULT, cause=cause, step=version.step, subject="serving")
