@@ -1,4 +1,4 @@
-"""Hooks of the whole suite: test tiers, the deadline of CI, and signal handling."""
+"""Hooks of the whole suite: test tiers, time limits, and signal handling."""
 
 import signal
 from pathlib import Path
@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from suite_deadline import Deadline
 from tiers import priority
+
+TIMEOUT = pytest.StashKey()
 
 
 def pytest_addoption(parser) -> None:
@@ -40,6 +42,18 @@ def pytest_collection_modifyitems(config, items):
     yield
     if config.getoption("deadline") is not None:
         items.sort(key=lambda item: order.get(item.path, -1))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(item, settings) -> None:
+    item.stash[TIMEOUT] = settings
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node, call) -> None:
+    """Limit the teardown of a failed test too. pytest-timeout stops its timer at a failure."""
+    if call.when != "teardown" and TIMEOUT in node.stash:
+        node.ihook.pytest_timeout_set_timer(item=node, settings=node.stash[TIMEOUT])
 
 
 def pytest_sessionstart() -> None:

@@ -36,13 +36,13 @@ LIMITS = Limits(
 class Rank:
     def __init__(self, folder: RunFolder, rank: int, manner: str) -> None:
         env = {**os.environ, "RANK": str(rank), "TORCHTITAN_RL_FT_REPLICA_ID": "1"}
-        self.log = folder.path / f"{manner}.log"
+        self.log = folder.path / f"rank-{rank}.log"
         command = [sys.executable, str(FAKE), str(folder.phases), manner]
         with open(self.log, "wb") as log:
             self.process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
 
     async def returncode(self, timeout_s: float) -> int:
-        return await asyncio.wait_for(asyncio.to_thread(self.process.wait), timeout_s)
+        return await asyncio.to_thread(self.process.wait, timeout_s)
 
 
 @pytest.fixture
