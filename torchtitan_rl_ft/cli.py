@@ -31,7 +31,7 @@ from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.commands.status import Target
+    from torchtitan_rl_ft.commands.target import Target
 
 __all__ = ["ROLES", "main", "role_module"]
 
@@ -158,13 +158,13 @@ def _scale(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _stop(args: argparse.Namespace, overrides: list[Override]) -> int:
-    from torchtitan_rl_ft.commands import status
+    from torchtitan_rl_ft.commands import stop
 
     with _session_errors():
         target = _target(args.target, overrides)
         if target is None:
             raise ConfigError("name a run folder or a session id; `torchtitan status` lists them")
-        return status.main_stop(target)
+        return stop.main_stop(target)
 
 
 def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
@@ -244,7 +244,7 @@ def _default_run_folder() -> RunFolder:
 
 def _target(name: str | None, overrides: list[Override]) -> Target | None:
     """The target of `status` or `stop`. None if none is named and the default folder has no job."""
-    from torchtitan_rl_ft.commands.status import Target
+    from torchtitan_rl_ft.commands.target import Target
 
     if name is not None:
         return Target.of(name)

@@ -15,6 +15,7 @@ from config_jobs import GOOD, job, write
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands import status as show_status
+from torchtitan_rl_ft.commands import stop, target
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.roles.session import Session, kept_after, living_processes
@@ -147,7 +148,7 @@ def test_status_names_trainers_and_why_nothing_is_admitted(home, sleeper):
         Trainer(*at(dead, earlier_s=9.0), "a", "trainer-1"),
     ]
     session(owner=Owner(*at(living), "a", "/runs/a"), trainers=tuple(trainers))
-    found = show_status.status(show_status.Target.of("s"))
+    found = show_status.status(target.Target.of("s"))
     assert [(t["name"], t["alive"]) for t in found["trainers"]] == [
         ("trainer-0", True), ("trainer-1", False)
     ]  # fmt: skip
@@ -221,8 +222,8 @@ def test_stop_hits_nobody_elses_process(capsys, sleeper):
 
 
 def test_stop_ends_a_background_job_and_a_stubborn_one_too(capsys, sleeper, monkeypatch):
-    monkeypatch.setattr(show_status, "HURRY_S", 0.3)
-    monkeypatch.setattr(show_status, "CLEANUP_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(stop, "HURRY_S", 0.3)
+    monkeypatch.setattr(target, "CLEANUP_TIMEOUT_S", 0.3)
     background = sleeper("trap '' INT; exec sleep 600")  # as a shell starts it
     stubborn = sleeper("trap '' INT TERM; while :; do sleep 0.1; done")
     for name, started in (("background", background), ("stubborn", stubborn)):

@@ -1,31 +1,26 @@
-"""`torchtitan status` and `torchtitan stop`, for a job and its serving session."""
+"""`torchtitan status`: the state of a job and of its serving session."""
 
 from __future__ import annotations
 
-import asyncio
-import signal
 import time
 from collections import deque
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.session_identity import identify
+from torchtitan_rl_ft.commands.target import Target
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.events.model import Measured, RunModel
-from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.report import SUPERVISOR, is_running
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.status_text import process_text, run_rows
-from torchtitan_rl_ft.roles.session import client_of, end_session
+from torchtitan_rl_ft.roles.session import client_of
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.session_folder import (
     HostProcess,
     SessionFolder,
@@ -35,62 +30,8 @@ from torchtitan_rl_ft.session_folder import (
 )
 
 ANSWER_TIMEOUT_S = 5.0
-CLEANUP_TIMEOUT_S = 60.0
-"""For a session whose job configuration is unknown."""
-HURRY_S = 10.0
 
 INSPECTOR = "inspector"
-
-
-@dataclass(frozen=True)
-class Target:
-    """The serving session and the run folder that a command refers to."""
-
-    session: SessionFolder
-    run_folder: RunFolder | None
-    rule: str
-    cleanup_timeout_s: float
-    end_signal: signal.Signals = signal.SIGTERM  # ends the job at once
-    note: str | None = None  # a warning about its configuration
-
-    @classmethod
-    def of(cls, name: str) -> Target:
-        """`name` is a run folder or a session id. Raises ConfigError."""
-        session = SessionFolder(name)
-        is_session = "/" not in name and session.path.is_dir()
-        # A directory may happen to have a session's name.
-        if RunFolder(name).resolved_config.exists() or (Path(name).is_dir() and not is_session):
-            return cls.of_job(Resolved.read(name, only_to_look=True))
-        if not is_session:
-            known = ", ".join(s.id for s in SessionFolder.all()) or "none"
-            raise ConfigError(
-                f"{name} is neither a run folder nor a session of this machine (sessions: {known})"
-            )
-        record = session.read()
-        if record is None or not record.run_folder:
-            return cls(session, None, record.rule if record is not None else "", CLEANUP_TIMEOUT_S)
-        folder = RunFolder(record.run_folder)
-        if not folder.resolved_config.exists():
-            return cls(session, folder, record.rule, CLEANUP_TIMEOUT_S)
-        job = Resolved.read(folder.path, only_to_look=True)
-        return cls(session, folder, record.rule, *_end_of(job), job.version_note)
-
-    @classmethod
-    def of_job(cls, job: Resolved) -> Target:
-        identity = identify(job)
-        session = SessionFolder(identity.id)
-        return cls(session, job.run_folder, identity.rule, *_end_of(job), job.version_note)
-
-
-def _end_of(job: Resolved) -> tuple[float, signal.Signals]:
-    """How long the job may take to end, and the signal that ends it. SIGTERM is preferred, because
-    shells start background jobs with SIGINT ignored."""
-    graceful = job.sections.recovery.exit_signal_handler  # such a job always handles SIGINT
-    end_signal = signal.SIGINT if graceful else signal.SIGTERM
-    return job.sections.rollout.cleanup_timeout, end_signal
-
-
-# Status ---------------------------------------------------------------------------------------
 
 
 def status(target: Target, run: Run | None = None) -> dict[str, Any]:
@@ -333,64 +274,3 @@ def main_status(target: Target | None, as_json: bool) -> None:
         print("no serving session of this user on this machine")
     for each in [] if as_json else sessions:
         print(f"{each['session']:<32}{each['state']:<24}{each.get('run_folder') or ''}")
-
-
-# Stop -----------------------------------------------------------------------------------------
-
-
-def main_stop(target: Target) -> int:
-    """`torchtitan stop`: end a running job like Ctrl-C, then the rest of its session. Running it
-    twice is harmless. Raises SessionUnreadable."""
-    held = target.session.read() is not None
-    done, left = _stop_job(target)
-    if done and held and target.session.read() is None:
-        done.append(f"session {target.session.id}: ended by its job")
-    ended = asyncio.run(end_session(target.session, target.cleanup_timeout_s))
-    if ended.serving or ended.engines:
-        serving = "its serving role and " if ended.serving else ""
-        done.append(f"session {target.session.id}: ended {serving}{ended.engines} engines")
-    left += ended.left
-    if not done and not left:
-        done.append(f"session {target.session.id}: nothing is running")
-    for line in done:
-        print(line)
-    if left:
-        print("still alive: " + ", ".join(f"process {p.pid}" for p in left))
-        return ExitCode.FAILED
-    return ExitCode.DONE
-
-
-def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:
-    """Returns lines that say what was done, and the processes that are still alive."""
-    supervisor = _supervisor(target)
-    if supervisor is None:
-        return [], []
-    for signum, limit_s in (
-        (target.end_signal, target.cleanup_timeout_s + HURRY_S),
-        (target.end_signal, HURRY_S),  # a second signal ends the grace period
-        (signal.SIGKILL, HURRY_S),
-    ):
-        process.kill(supervisor, signum)
-        end = time.monotonic() + limit_s
-        while time.monotonic() < end:
-            if not supervisor.alive():
-                return [f"ended the job (process {supervisor.pid})"], []
-            time.sleep(0.05)
-    return [], [supervisor]
-
-
-def _supervisor(target: Target) -> ProcessId | None:
-    """The running `torchtitan run`. Raises SessionUnreadable if it is on another host."""
-    record = target.session.read()
-    owner = record.owner if record is not None and not record.by_hand else None
-    if owner is not None and owner.alive() is None:
-        raise SessionUnreadable(
-            f"session {target.session.id} belongs to {owner}; run this command on that host"
-        )
-    if owner is not None and owner.alive():
-        return owner.id
-    role = target.run_folder.role(SUPERVISOR) if target.run_folder is not None else None
-    if role is None:
-        return None
-    here = HostProcess(role.pid, role.start_time, role.host)
-    return here.id if here.alive() else None

@@ -1,0 +1,78 @@
+"""`torchtitan stop`: ends a job and its serving session."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+
+from torchtitan_rl_ft.commands.target import Target
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.reports.report import SUPERVISOR
+from torchtitan_rl_ft.roles.session import end_session
+from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.session_folder import (
+    HostProcess,
+    SessionUnreadable,
+)
+
+HURRY_S = 10.0
+
+
+def main_stop(target: Target) -> int:
+    """`torchtitan stop`: end a running job like Ctrl-C, then the rest of its session. Running it
+    twice is harmless. Raises SessionUnreadable."""
+    held = target.session.read() is not None
+    done, left = _stop_job(target)
+    if done and held and target.session.read() is None:
+        done.append(f"session {target.session.id}: ended by its job")
+    ended = asyncio.run(end_session(target.session, target.cleanup_timeout_s))
+    if ended.serving or ended.engines:
+        serving = "its serving role and " if ended.serving else ""
+        done.append(f"session {target.session.id}: ended {serving}{ended.engines} engines")
+    left += ended.left
+    if not done and not left:
+        done.append(f"session {target.session.id}: nothing is running")
+    for line in done:
+        print(line)
+    if left:
+        print("still alive: " + ", ".join(f"process {p.pid}" for p in left))
+        return ExitCode.FAILED
+    return ExitCode.DONE
+
+
+def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:
+    """Returns lines that say what was done, and the processes that are still alive."""
+    supervisor = _supervisor(target)
+    if supervisor is None:
+        return [], []
+    for signum, limit_s in (
+        (target.end_signal, target.cleanup_timeout_s + HURRY_S),
+        (target.end_signal, HURRY_S),  # a second signal ends the grace period
+        (signal.SIGKILL, HURRY_S),
+    ):
+        process.kill(supervisor, signum)
+        end = time.monotonic() + limit_s
+        while time.monotonic() < end:
+            if not supervisor.alive():
+                return [f"ended the job (process {supervisor.pid})"], []
+            time.sleep(0.05)
+    return [], [supervisor]
+
+
+def _supervisor(target: Target) -> ProcessId | None:
+    """The running `torchtitan run`. Raises SessionUnreadable if it is on another host."""
+    record = target.session.read()
+    owner = record.owner if record is not None and not record.by_hand else None
+    if owner is not None and owner.alive() is None:
+        raise SessionUnreadable(
+            f"session {target.session.id} belongs to {owner}; run this command on that host"
+        )
+    if owner is not None and owner.alive():
+        return owner.id
+    role = target.run_folder.role(SUPERVISOR) if target.run_folder is not None else None
+    if role is None:
+        return None
+    here = HostProcess(role.pid, role.start_time, role.host)
+    return here.id if here.alive() else None

@@ -1,0 +1,66 @@
+"""Finds the job and the serving session that `torchtitan status` or `stop` refers to."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.session_identity import identify
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.session_folder import (
+    SessionFolder,
+)
+
+CLEANUP_TIMEOUT_S = 60.0
+"""For a session whose job configuration is unknown."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """The serving session and the run folder that a command refers to."""
+
+    session: SessionFolder
+    run_folder: RunFolder | None
+    rule: str
+    cleanup_timeout_s: float
+    end_signal: signal.Signals = signal.SIGTERM  # ends the job at once
+    note: str | None = None  # a warning about its configuration
+
+    @classmethod
+    def of(cls, name: str) -> Target:
+        """`name` is a run folder or a session id. Raises ConfigError."""
+        session = SessionFolder(name)
+        is_session = "/" not in name and session.path.is_dir()
+        # A directory may happen to have a session's name.
+        if RunFolder(name).resolved_config.exists() or (Path(name).is_dir() and not is_session):
+            return cls.of_job(Resolved.read(name, only_to_look=True))
+        if not is_session:
+            known = ", ".join(s.id for s in SessionFolder.all()) or "none"
+            raise ConfigError(
+                f"{name} is neither a run folder nor a session of this machine (sessions: {known})"
+            )
+        record = session.read()
+        if record is None or not record.run_folder:
+            return cls(session, None, record.rule if record is not None else "", CLEANUP_TIMEOUT_S)
+        folder = RunFolder(record.run_folder)
+        if not folder.resolved_config.exists():
+            return cls(session, folder, record.rule, CLEANUP_TIMEOUT_S)
+        job = Resolved.read(folder.path, only_to_look=True)
+        return cls(session, folder, record.rule, *_end_of(job), job.version_note)
+
+    @classmethod
+    def of_job(cls, job: Resolved) -> Target:
+        identity = identify(job)
+        session = SessionFolder(identity.id)
+        return cls(session, job.run_folder, identity.rule, *_end_of(job), job.version_note)
+
+
+def _end_of(job: Resolved) -> tuple[float, signal.Signals]:
+    """How long the job may take to end, and the signal that ends it. SIGTERM is preferred, because
+    shells start background jobs with SIGINT ignored."""
+    graceful = job.sections.recovery.exit_signal_handler  # such a job always handles SIGINT
+    end_signal = signal.SIGINT if graceful else signal.SIGTERM
+    return job.sections.rollout.cleanup_timeout, end_signal
