@@ -15,6 +15,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.weights.initial import release_directory
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
+from torchtitan_rl_ft.weights.messages import PublishRequest
 
 PUBLISH_TIMEOUT_S = 60.0
 
@@ -34,11 +35,18 @@ async def announce_initial_policy(
         )
     except WeightsInvalid as e:
         raise RolloutStalled(f"the model in {model_path} cannot be served: {e}") from e
+    request = PublishRequest(
+        step=0,
+        token=GENESIS,
+        deadline_s=PUBLISH_TIMEOUT_S,
+        path=str(target),
+        manifest_digest=digest,
+    )
     end = asyncio.get_running_loop().time() + limit_s
     tries = 0
     while True:
         try:
-            return await client.publish(0, GENESIS, target, digest, PUBLISH_TIMEOUT_S)
+            return await client.publish(request)
         except GenerationFailed as e:
             raise RolloutStalled(f"serving refused the weights in {model_path}: {e}") from e
         except ServingUnavailable as e:

@@ -14,6 +14,7 @@ import msgspec
 
 from torchtitan_rl_ft.samples import NDJSON, GenerateRequest, Sample, SampleChunk
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.messages import PublishRequest
 
 GRACE_S = 10.0
 """Added to a request's own timeout, for the response to arrive."""
@@ -105,19 +106,10 @@ class ServingClient:
         body = {"action": action, "folder": str(folder)}
         return (await self._request("/v1/profile", body, PROFILE_TIMEOUT_S))["slots"]
 
-    async def publish(
-        self, step: int, token: str, path: Path, manifest_digest: str, timeout_s: float
-    ) -> int:
-        """Publish the weights in `path`. Returns their version number."""
-        body = {
-            "step": step,
-            "token": token,
-            "path": str(path),
-            "manifest_digest": manifest_digest,
-            "wait": "none",
-            "deadline_s": timeout_s,
-        }
-        return (await self._request("/v1/publish", body, timeout_s + GRACE_S))["version"]
+    async def publish(self, request: PublishRequest) -> int:
+        """Publish weights, and return their version number."""
+        answer = await self._request("/v1/publish", request, request.deadline_s + GRACE_S)
+        return answer["version"]
 
     async def _request(
         self, path: str, body: object, timeout_s: float, on_chunks: OnChunks = ignore_chunks
