@@ -253,7 +253,7 @@ def test_shares_are_a_partition(begin, n, copies, turn, least):
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("at", [0, 1, -1])
 def test_no_number_that_is_not_finite_goes_unnoticed(dtype, bad, at):
-    values = torch.ones(700_000, dtype=dtype)  # several chunks
+    values = torch.ones(700_000, dtype=dtype)
     target = torch.zeros(values.numel() * values.element_size(), dtype=torch.uint8)
     assert finite_copy(values, target)
     values[at * 699_999 if at == 1 else at] = bad
