@@ -112,6 +112,12 @@ async def test_engines_load_the_file_that_the_trainer_wrote(tmp_path, model):
         assert pool.service.status()["transport"] == "nixl" and servers(pool)[0]["holds"] == [3, 4]
         directory = await get(pool, "/v1/holders")
         assert [(w["step"], w["relays"]) for w in directory["wanted"]] == [(4, ["relay-0"])]
+        (holder,) = directory["holders"]
+        assert holder.keys() >= {"name", "kind", "url", "pid", "start_time", "host", "silent_s"}
+        assert (holder["used"], holder["gives_to"], holder["failing"]) == (0, None, [])
+        nbytes = sum(tensor.nbytes for tensor in policy(pool, 4).manifest.tensors.values())
+        held = [(h["step"], h["whole"], h["nbytes"], h["conflict"]) for h in holder["held"]]
+        assert held == [(3, True, nbytes, False), (4, True, nbytes, False)]
         assert (await publish(pool, 1))["version"] == 5, "a trainer went back to a checkpoint"
         assert await pool.publish(6) == (6, [0, 1]), "folders are still accepted"
         assert pool.seen("install")[-1]["transport"] == "disk"
@@ -257,6 +263,7 @@ async def test_each_node_gets_a_version_once_and_relays_it(tmp_path, model):
         origins = {e["subject"]: set(e["bytes_from"]) for e in pool.seen("fetch")}
         assert origins.pop("relay-0") == {"trainer"} and len(origins) == 3
         assert set().union(*origins.values()) > {"relay-0"}, "a receiver became a sender"
+        assert sum(h["used"] for h in (await get(pool, "/v1/holders"))["holders"]) == 3
 
         # The ranks of a group are on two nodes, so no server has the whole version at first.
         answer = await publish(pool, 2, nodes=(2, 3), wait_relays="all")

@@ -154,6 +154,10 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
         spans = self.image.tensors.items()
         return [c for name, span in spans for c in self.tensors[name].chunks(name, span.start)]
 
+    def bytes_in(self, chunks: Iterable[int]) -> int:
+        """The total size of the chunks with these indices."""
+        return sum(self.chunks[i].end - self.chunks[i].start for i in chunks)
+
     def to_bytes(self) -> bytes:
         """Canonical JSON: equal manifests have equal bytes."""
         step, history_id = self.version.step, self.version.history_id

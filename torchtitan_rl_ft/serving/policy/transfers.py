@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
@@ -57,6 +58,20 @@ class Transfers:
         self._backoff: dict[tuple[WeightServer, WeightServer], tuple[float, float]] = {}
         """(sender, receiver) -> length and end of the pause after their last failure."""
 
+        self._sent = Counter[WeightServer]()
+
+    def describe(self, sender: WeightServer) -> dict[str, Any]:
+        """How many transfers a server has begun, whom it sends to, and whom it has just failed."""
+        sends_to = (r.name for r, transfer in self.running.items() if transfer.sender is sender)
+        return {
+            "used": self._sent[sender],
+            "gives_to": next(sends_to, None),
+            "failing": sorted(r.name for r in self._servers if self._backing_off(sender, r)),
+        }
+
+    def _backing_off(self, sender: WeightServer, receiver: WeightServer) -> bool:
+        return self._backoff.get((sender, receiver), (0.0, 0.0))[1] > time.monotonic()
+
     async def follow(self, receiver: WeightServer) -> None:
         """Keep one server up to date until cancelled. A transfer that has begun is finished even
         if a newer version appears, so a slow node still makes progress."""
@@ -69,11 +84,12 @@ class Transfers:
             if digest != manifest.digest:
                 digest, seconds, bytes_from = manifest.digest, 0.0, Counter[str]()
             self.running[receiver] = transfer
+            self._sent[transfer.sender] += 1
             try:
                 copy = await self._receive(receiver, transfer)
                 seconds += time.monotonic() - began_s
-                arrived = (manifest.chunks[i] for i in copy.chunks & transfer.chunks)
-                bytes_from += {transfer.sender.name: sum(c.end - c.start for c in arrived)}
+                arrived = manifest.bytes_in(copy.chunks & transfer.chunks)
+                bytes_from += {transfer.sender.name: arrived}
                 receiver.record(copy, seconds, bytes_from)
                 await self._finish(receiver, transfer, copy.problem)
                 digest = "" if copy.complete else digest
@@ -95,7 +111,7 @@ class Transfers:
             if s is not receiver
             and s.responsive
             and s not in busy
-            and self._backoff.get((s, receiver), (0.0, 0.0))[1] <= time.monotonic()
+            and not self._backing_off(s, receiver)
         ]
         for manifest in self._wanted():
             held = own.chunks if (own := receiver.copy_of(manifest.digest)) else set()

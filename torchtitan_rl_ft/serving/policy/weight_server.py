@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import socket
 import time
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
@@ -77,7 +78,7 @@ class WeightServer(Sidecar):
         """Why the last transfer to this server failed, until one succeeds."""
 
         self._starting_url = self._failure = ""
-        self._answered_s = 0.0
+        self._answered_s = time.monotonic()
 
     # The process ----------------------------------------------------------------------------
 
@@ -203,3 +204,19 @@ class WeightServer(Sidecar):
             "holds": sorted({c.version.step for c in self.copies.values() if c.complete}),
             "problem": self.problem,
         }
+
+    def describe(self) -> dict[str, Any]:
+        """The entry in `GET /v1/holders`. Copies are told apart by digest, so none conflicts."""
+        held = [
+            {
+                **copy.version.to_json(),
+                "whole": copy.complete,
+                "nbytes": copy.nbytes,
+                "conflict": False,
+                "path": copy.path,
+            }
+            for copy in self.copies.values()
+        ]
+        silent_s = round(time.monotonic() - self._answered_s, 3)
+        where = {"kind": "relay", "host": socket.gethostname()}
+        return {**self.to_json(), **where, "silent_s": silent_s, "held": held}

@@ -153,8 +153,7 @@ class WeightServers:
                 if (server := servers.get(upload.server)) is None:
                     raise ServerError(f"there is no weight server {upload.server}")
                 answer = await self._commit(server, Commit(upload.id, manifest, chunks), at_once)
-                nbytes = sum(c.end - c.start for c in map(manifest.chunks.__getitem__, chunks))
-                server.record(answer.copy, bytes_from={request.writer: nbytes})
+                server.record(answer.copy, bytes_from={request.writer: manifest.bytes_in(chunks)})
                 if answer.copy.complete and at_once == layouts:
                     return _proofs(manifest, layouts, answer)
         finally:
@@ -235,7 +234,6 @@ class WeightServers:
 
     def directory(self) -> dict[str, Any]:
         """The answer of `GET /v1/holders`."""
-        sends_to = {t.sender: receiver.name for receiver, t in self._transfers.running.items()}
         wanted = [
             {
                 **manifest.version.to_json(),
@@ -245,18 +243,7 @@ class WeightServers:
             }
             for manifest in reversed(self._wanted())
         ]
-        holders = [
-            {
-                **server.to_json(),
-                "kind": "relay",
-                "gives_to": sends_to.get(server),
-                "held": [
-                    {**copy.version.to_json(), "whole": copy.complete, "path": copy.path}
-                    for copy in server.copies.values()
-                ],
-            }
-            for server in self.all
-        ]
+        holders = [server.describe() | self._transfers.describe(server) for server in self.all]
         return {"wanted": wanted, "holders": holders}
 
 

@@ -22,6 +22,7 @@ class Copy(msgspec.Struct):
     version: Version
     digest: str
     chunks: set[int]
+    nbytes: int
     complete: bool
     problem: str = ""
 

@@ -74,9 +74,10 @@ class Buffer:
 
     def describe(self, problem: str = "") -> Copy:
         assert self.manifest is not None
-        version, digest = self.manifest.version, self.manifest.digest
+        version, digest, path = self.manifest.version, self.manifest.digest, str(self.folder)
         chunks = set(self.chunks)
-        return Copy(self.id, str(self.folder), version, digest, chunks, self.complete, problem)
+        nbytes = self.manifest.bytes_in(chunks)
+        return Copy(self.id, path, version, digest, chunks, nbytes, self.complete, problem)
 
 
 class Store:
