@@ -46,6 +46,24 @@ def test_size_and_figures_of_a_long_run(small_limits):
     assert live.outages.totals()["trainer"]["closed"] == len(exact.outages) == 60
 
 
+def test_short_steps_are_summed_up_before_they_are_old(monkeypatch):
+    monkeypatch.setattr(model, "MAX_DETAILED_STEPS", 20)
+    log, live = Log(groups=2, engines=2), RunModel(Job(ettr_sample_s=1e6))
+    log.start()
+    for step in range(1, 201):
+        log.rollout(2.0)
+        if step % 30 == 0:
+            log.kill_trainer(1, after_s=0.5, restart_s=4.0, reconnect_s=2.0)
+        log.train(3.0)
+    for event in decode_all(log.events):
+        live.add(event)
+    assert 0 < len(live.balance().steps) < 20
+    found, exact = live.measure().ettr, measure(log.events)
+    assert found.steps == exact.steps == 200
+    assert found.strict.ratio == pytest.approx(exact.strict.ratio)
+    assert found.paper.lost_s["trainer"] == pytest.approx(exact.paper.lost_s["trainer"])
+
+
 def test_a_set_of_steps():
     steps = bounded.StepSet()
     for step in (1, 2, 3, 7, 8, 2):

@@ -117,11 +117,13 @@ class Accounts:
         durations = self._steps.plus(b - a for a, b, _ in steps)
         return durations, [sum(column) for column in zip(*sums, strict=True)]
 
-    def compact(self, keep_s: float, min_s: float) -> None:
+    def compact(self, keep_s: float, min_s: float, max_steps: float = math.inf) -> None:
         """Sum up the steps older than `keep_s` once they span `min_s`, and forget their details.
-        A later rewind does not change those sums."""
+        At `max_steps` steps, sum up the older half. A later rewind does not change the sums."""
         count = bisect.bisect_right(self._commits_s, self._last_s - keep_s)
-        if count <= self._compacted or self._commits_s[count - 1] - self._compacted_s < min_s:
+        if len(self._commits_s) >= max_steps:
+            count = max(count, len(self._commits_s) // 2)
+        elif count <= self._compacted or self._commits_s[count - 1] - self._compacted_s < min_s:
             return
         since_s, until_s = self._compacted_s, self._commits_s[count - 1]
         balance = self.balance(until_s)

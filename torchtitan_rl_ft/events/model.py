@@ -26,6 +26,7 @@ from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.events.processes import UPDATING, Processes, role_of
 
 MAX_SAMPLES = 200
+MAX_DETAILED_STEPS = 400
 MAX_OUTAGES = 1000
 MAX_NOTABLE = 500
 MAX_ROUTINE = 60
@@ -76,9 +77,9 @@ class Measured:
 class RunModel:
     """Feed it events in clock order, and the rows of `metrics.jsonl`.
 
-    Its memory is bounded: ETTR details older than two sampling intervals are summed up. With
-    `detail_s` the model is one for a report instead, which keeps that many seconds of details, all
-    outages, and `segments`. With `whole_run`, ETTR spans all run segments.
+    Its memory is bounded: ETTR details older than two sampling intervals are summed up, or sooner
+    if steps are short. With `detail_s` the model is one for a report instead, which keeps that many
+    seconds of details, all outages, and `segments`. With `whole_run`, ETTR spans all run segments.
     """
 
     def __init__(self, job: Job, *, detail_s: float | None = None, whole_run: bool = False) -> None:
@@ -132,8 +133,14 @@ class RunModel:
         if self._accounts is not None:
             self._accounts.add(event)
             if isinstance(event, ev.Commit):
-                every_s = self._detail_s or self.job.ettr_sample_s
-                self._accounts.compact(self._detail_s or max(10.0, 2 * every_s), every_s)
+                self._compact(self._accounts)
+
+    def _compact(self, accounts: Accounts) -> None:
+        if self._detail_s is not None:
+            accounts.compact(self._detail_s, self._detail_s)
+        else:
+            every_s = self.job.ettr_sample_s
+            accounts.compact(max(10.0, 2 * every_s), every_s, MAX_DETAILED_STEPS)
 
     def add_metrics(self, row: Row) -> None:
         self.metrics = row
