@@ -37,7 +37,10 @@ from torchtitan_rl_ft.serving.service import ServingService  # noqa: E402
 
 INTERVAL_S, TIMEOUT_S = 1.0, 2.0
 LONG_PROMPT = 30_000
-"""Tokens: read in one silent pass of some 8 s on one core."""
+"""Tokens: read in one silent pass, which takes 8 to 70 s on one core and 8 GB of memory."""
+
+REQUEST_TIMEOUT_S = 300.0
+"""Longer than that pass. A request that times out is sent again, which starts another pass."""
 
 
 @dataclass
@@ -83,7 +86,9 @@ class Bench:
         sampling: dict[str, object] = {"max_new_tokens": tokens, "ignore_eos": True}
         with contextlib.suppress(RequestFailed, RequestRejected):
             await self.service.sampler.generate(
-                GenerateRequest(f"r{self.asked}", list(prompt), n, sampling, None, 60.0)
+                GenerateRequest(
+                    f"r{self.asked}", list(prompt), n, sampling, None, REQUEST_TIMEOUT_S
+                )
             )
 
     @contextlib.asynccontextmanager
