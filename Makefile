@@ -1,7 +1,7 @@
 # make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
-# make test       the core tests, with real kills of every role (about 15 minutes)
-# make test-all   the core and the extended tests (about 80 minutes); see CONTRIBUTING.md
+# make test       the core tests, with real kills of every role (15 to 25 minutes)
+# make test-all   the core and the extended tests (80 to 100 minutes); see CONTRIBUTING.md
 # make soak       long runs with random faults
 # make slurm      a job that a real Slurm preempts and requeues (7 minutes; needs Slurm's packages)
 # make lint       check style, types and import layers; `make format` fixes the style

@@ -244,16 +244,21 @@ def _speeds(r: Result, column: str) -> str:
 
 
 def weight_sync_headline(r: Result) -> str:
-    return f"""a verified copy between two servers on one host runs at
-        {_speeds(r, "hop to socket")} times the speed of a plain socket
-        ({r.verdict("hop_to_socket_at_worst_size")})."""
+    small, *_, large = r.records(0)
+    return f"""a verified copy between two servers on one host runs at {large["hop to socket"]}
+        times the speed of a plain socket at {int(large["MB"]):,} MB, and {small["hop to socket"]}
+        times at {int(small["MB"]):,} MB ({r.verdict("hop_to_socket_at_worst_size")})."""
 
 
 def weight_sync(r: Result) -> list[str]:
-    sizes, stall = _span((int(row["MB"]) for row in r.records(0)), ","), r.figures["stall"]
+    receivers = " ".join(map(str, sorted({int(row["receivers"]) for row in r.records(1)})))
+    speeds = ", ".join(f"{row['hop to socket']} at {int(row['MB']):,} MB" for row in r.records(0))
+    stall = r.figures["stall"]
     return [
-        f"""Versions of {sizes} MB move between weight servers on one host. Receivers verify every
-        byte; the baselines verify nothing. Forced onto TCP, a hop has
+        f"""Versions move between weight servers on one host (`--receivers {receivers}`). Receivers
+        verify every byte; the baselines verify nothing. A hop's speed as a multiple of a socket's
+        is {speeds}. At small sizes, its two HTTP requests and its thread switches dominate. Forced
+        onto TCP, a hop has
         {_speeds(r, "tcp hop to socket")} times a socket's speed. Publishing
         {stall["megabytes"]:,} MB stalls the trainer for
         {r.value("stall_to_disk") * stall["disk_s"]:.2f} s, against {stall["disk_s"]:.2f} s on
