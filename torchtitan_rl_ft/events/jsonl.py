@@ -9,7 +9,8 @@ from typing import Any, Generic, TypeVar
 
 from torchtitan_rl_ft.events import json_text
 
-BLOCK_BYTES = 2**20
+BLOCK_BYTES = 2**17
+"""A block is decoded at once, and its events take about 15 times its size."""
 
 T = TypeVar("T")
 

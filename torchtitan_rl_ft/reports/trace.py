@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import StepSet
 from torchtitan_rl_ft.events.log import Kind, first_line
@@ -105,7 +107,7 @@ class _RunTrace:
             nonlocal upcoming
             while upcoming is not None:
                 self._draw(upcoming)
-                yield upcoming
+                yield _without_timing(upcoming)
                 upcoming = next(remaining, None)
                 if upcoming is not None and self._timeline.rebooted(upcoming):
                     return
@@ -276,6 +278,11 @@ class _RunTrace:
         for counter, keys in COUNTERS.items():
             if values := _known({key: row.get(key) for key in keys}):
                 self._job.counter(at_us, counter, values)
+
+
+def _without_timing(event: ev.TypedEvent) -> ev.TypedEvent:
+    """Outages do not need the timing of samples, which is most of what `in_order` would hold."""
+    return replace(event, trace=None, raw=None) if isinstance(event, ev.Accept) else event
 
 
 def _known(args: Mapping[str, Any]) -> dict[str, Any]:
