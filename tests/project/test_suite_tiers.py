@@ -32,15 +32,16 @@ def test_next(): pass
 """
 
 
-def passed_tests(folder, *arguments):
-    output = subprocess.run(
+def passed_tests(folder, *arguments, exit_code=0):
+    done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "pytest_timeout", "-rp", *arguments],
         env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         cwd=folder,
         text=True,
         stdout=subprocess.PIPE,
-    ).stdout
-    return [line.split()[1] for line in output.splitlines() if line.startswith("PASSED")]
+    )
+    assert done.returncode == exit_code, done.stdout
+    return [line.split()[1] for line in done.stdout.splitlines() if line.startswith("PASSED")]
 
 
 @pytest.fixture
@@ -74,4 +75,4 @@ def test_a_deadline_runs_what_fits_by_priority_and_reports_the_rest(suite):
 
 def test_the_suite_continues_if_the_teardown_of_a_failed_test_hangs(suite):
     (suite / "test_a.py").write_text(HANGS_AFTER_FAILING)
-    assert passed_tests(suite) == ["test_a.py::test_next"]
+    assert passed_tests(suite, exit_code=1) == ["test_a.py::test_next"]
