@@ -244,7 +244,7 @@ def _speeds(r: Result, column: str) -> str:
 
 
 def weight_sync_headline(r: Result) -> str:
-    small, *_, large = r.records(0)
+    small, large = r.records(0)[0], r.records(0)[-1]
     return f"""a verified copy between two servers on one host runs at {large["hop to socket"]}
         times the speed of a plain socket at {int(large["MB"]):,} MB, and {small["hop to socket"]}
         times at {int(small["MB"]):,} MB ({r.verdict("hop_to_socket_at_worst_size")})."""
