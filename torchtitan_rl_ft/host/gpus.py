@@ -1,0 +1,113 @@
+"""Lists the GPUs that this process may use, without importing torch or creating a CUDA context."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import subprocess
+from collections.abc import Generator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+QUERY_TIMEOUT_S = 30.0
+_QUERY = ("nvidia-smi", "--query-gpu=uuid,memory.total,name", "--format=csv,noheader,nounits")
+
+
+@dataclass(frozen=True)
+class Gpu:
+    id: str
+    """How CUDA_VISIBLE_DEVICES names it: an index or a UUID."""
+
+    memory_bytes: int | None = None
+    """None if the driver does not say."""
+
+    name: str = "GPU"
+    uuid: str = ""
+
+
+_assumed: ContextVar[tuple[Gpu, ...] | None] = ContextVar("assumed_gpus", default=None)
+
+
+def visible_gpus() -> tuple[Gpu, ...]:
+    """The GPUs in the order of their CUDA device numbers. Empty if the job runs on the CPU."""
+    if (assumed := _assumed.get()) is not None:
+        return assumed
+    return select(_installed(), os.environ)
+
+
+@contextlib.contextmanager
+def assume_gpus(gpus: Sequence[Gpu]) -> Generator[None]:
+    """Make `visible_gpus` describe another machine, in order to plan a job for it."""
+    token = _assumed.set(tuple(gpus))
+    try:
+        yield
+    finally:
+        _assumed.reset(token)
+
+
+def mask_variable(environ: Mapping[str, str]) -> str:
+    """The variable that selects GPUs. ROCm reads CUDA's unless its own is set."""
+    return "HIP_VISIBLE_DEVICES" if "HIP_VISIBLE_DEVICES" in environ else "CUDA_VISIBLE_DEVICES"
+
+
+def only(gpus: Sequence[Gpu]) -> dict[str, str]:
+    """The environment in which a child process sees exactly `gpus`, as devices 0, 1, ..."""
+    return {mask_variable(os.environ): ",".join(gpu.id for gpu in gpus)}
+
+
+def select(installed: Sequence[Gpu], environ: Mapping[str, str]) -> tuple[Gpu, ...]:
+    """Apply the mask as CUDA does: the list ends before the first entry that names no GPU, and a
+    list that repeats a GPU is empty."""
+    if (outer := environ.get("ROCR_VISIBLE_DEVICES")) and not any(g.uuid for g in installed):
+        installed = installed[: len(outer.split(","))]  # ROCm renumbers these from 0
+    mask = environ.get(mask_variable(environ))
+    if mask is None or not installed:
+        return tuple(installed)
+    found: list[Gpu] = []
+    for entry in (part.strip() for part in mask.split(",")):
+        if (gpu := _named(installed, entry)) is None:
+            break
+        if any(gpu.id == other.id or (gpu.uuid and gpu.uuid == other.uuid) for other in found):
+            return ()
+        found.append(gpu)
+    return tuple(found)
+
+
+def _named(installed: Sequence[Gpu], entry: str) -> Gpu | None:
+    if entry.isdecimal():
+        return installed[int(entry)] if int(entry) < len(installed) else None
+    if entry.startswith("MIG-") or (entry.startswith("GPU-") and not installed[0].uuid):
+        return Gpu(entry)  # the driver's list does not describe it
+    matches = [gpu for gpu in installed if entry.startswith("GPU-") and gpu.uuid.startswith(entry)]
+    return replace(matches[0], id=entry) if len(matches) == 1 else None
+
+
+@functools.cache
+def _installed() -> tuple[Gpu, ...]:
+    with contextlib.suppress(OSError, subprocess.SubprocessError, ValueError):
+        listed = subprocess.run(
+            _QUERY, capture_output=True, text=True, check=True, timeout=QUERY_TIMEOUT_S
+        )
+        return tuple(_parse(i, line) for i, line in enumerate(listed.stdout.splitlines()))
+    return tuple(Gpu(str(i)) for i in range(_count_device_files()))
+
+
+def _parse(index: int, line: str) -> Gpu:
+    uuid, mib, name = (field.strip() for field in line.split(",", 2))
+    return Gpu(str(index), int(mib) << 20 if mib.isdecimal() else None, name, uuid)
+
+
+def _count_device_files() -> int:
+    if Path("/dev/kfd").exists():  # AMD: CPUs are nodes too, with the id 0
+        nodes = Path("/sys/class/kfd/kfd/topology/nodes").glob("*/gpu_id")
+        return sum(_readable_id(node) != "0" for node in nodes)
+    return len(list(Path("/dev").glob("nvidia[0-9]*")))
+
+
+def _readable_id(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:  # a GPU that is not given to this container
+        return "0"
