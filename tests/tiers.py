@@ -8,6 +8,7 @@ from pathlib import Path
 
 EXTENDED = [
     # Whole jobs.
+    "test_smoke.py::test_every_check_passes_and_leaves_no_files",
     "test_poisoned_job.py",
     "test_elastic_job.py::test_below_a_minimum_the_job_saves_and_ends",
     "test_elastic_job.py::test_a_repeated_error_ends_the_job_which_resumes_from_its_last_commit",
@@ -33,6 +34,7 @@ EXTENDED = [
     "test_supervisor_by_hand.py",
     "test_supervisor_stop.py",
     "test_transport_of_job.py",
+    "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault",
     # Real trainers.
     "test_ended_groups.py",
     "test_trainer_isolation.py",

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import importlib
 import io
+import itertools
 import json
 import os
 import shlex
@@ -222,11 +223,18 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     if args.file is not None:
         overrides = [Override("job.config_file", args.file), *overrides]
+    if args.smoke and any(o.path == "job.config_file" for o in overrides):
+        raise ConfigError("--smoke runs its own job: leave out the file, or pass --section.key")
     resolved = resolve_overrides(overrides)
     if problems := checks.check_weights(resolved):
         raise ConfigError(problems)
+    findings = doctor.examine(resolved)
+    if args.smoke:
+        from torchtitan_rl_ft.commands.smoke.checks import run_smoke_test
+
+        findings = itertools.chain(findings, run_smoke_test(overrides))
     with ignore_broken_pipe():
-        return doctor.main(resolved, args.json)
+        return doctor.main(findings, args.json)
 
 
 @contextlib.contextmanager

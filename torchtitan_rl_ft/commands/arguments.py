@@ -134,6 +134,12 @@ def _setup_commands(commands: Any) -> None:
     )
     _add_file(doctor)
     _add_json(doctor)
+    doctor.add_argument(
+        "--smoke",
+        action="store_true",
+        help="also run a short job on this machine's devices: train, publish, KL, kill and heal, "
+        "resume, export (a few minutes)",
+    )
 
     keys = commands.add_parser("help", help="explain the configuration keys of a section")
     keys.add_argument("section", nargs="?", metavar="SECTION", help="default: list all keys")

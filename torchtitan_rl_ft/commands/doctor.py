@@ -3,20 +3,24 @@ only two weight servers, for a trial transfer."""
 
 from __future__ import annotations
 
+import contextlib
 import json
+import platform
 import re
 import socket
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict
 from importlib import metadata
 from pathlib import Path
 
 import psutil
 
+from torchtitan_rl_ft.commands.findings import Finding
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.engines.launch import has_accelerator
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
 from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
 from torchtitan_rl_ft.weights.server.memory import free_bytes
@@ -31,6 +35,7 @@ from torchtitan_rl_ft.weights.transports.probe import Probe, probe
 
 PACKAGE = "torchtitan_rl_ft"
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
+NVIDIA_DRIVER = Path("/sys/module/nvidia/version")
 INFINIBAND = Path("/sys/class/infiniband")
 IN_MEMORY = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
@@ -39,36 +44,24 @@ _NEEDED = ("torch", "torchtitan")
 _PINNED = re.compile(r"([A-Za-z0-9_.-]+)==([^\s;]+)")
 
 
-@dataclass(frozen=True)
-class Finding:
-    """`ok` is None for a note that is not a fault. `mend` is the remedy."""
-
-    name: str
-    ok: bool | None
-    text: str
-    mend: str = ""
-
-    def line(self) -> str:
-        mark = {True: "ok", False: "FAULT", None: "note"}[self.ok]
-        return f"{mark:<7}{self.name:<12}{self.text}" + (f": {self.mend}" if self.mend else "")
-
-
-def main(resolved: Resolved, as_json: bool) -> int:
-    """Print all findings. The exit code is FAILED if one is a fault."""
-    findings = list(examine(resolved))
-    good = all(f.ok is not False for f in findings)
+def main(findings: Iterable[Finding], as_json: bool) -> int:
+    """Print each finding as it comes. The exit code is FAILED if one is a fault."""
+    found = []
+    for finding in findings:
+        found.append(finding)
+        if not as_json:
+            print(finding.line(), flush=True)
+    good = all(f.ok is not False for f in found)
     if as_json:
-        print(json.dumps({"ok": good, "findings": [asdict(f) for f in findings]}, indent=1))
-    else:
-        print("\n".join(f.line() for f in findings))
+        print(json.dumps({"ok": good, "findings": [asdict(f) for f in found]}, indent=1))
     return ExitCode.DONE if good else ExitCode.FAILED
 
 
 def examine(resolved: Resolved) -> Iterator[Finding]:
     weights = resolved.sections.weights
+    yield system()
     yield from libraries()
-    accelerator = "an accelerator" if has_accelerator() else "no accelerator: engines on the CPU"
-    yield Finding("devices", None, accelerator)
+    yield devices()
     tried = probe(weights)
     yield from transports(resolved, tried)
     yield address(weights)
@@ -80,6 +73,30 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
 
 
 # Parts ------------------------------------------------------------------------------------------
+
+
+def system() -> Finding:
+    cores, memory_gb = len(psutil.Process().cpu_affinity()), psutil.virtual_memory().total / 1e9
+    return Finding(
+        "system",
+        None,
+        f"{PACKAGE} {metadata.version(PACKAGE)}, Python {platform.python_version()}, "
+        f"{platform.system()} {platform.release()} on {platform.machine()}, {cores} cores, "
+        f"{memory_gb:.0f} GB",
+    )
+
+
+def devices() -> Finding:
+    kinds = Counter((gpu.name, gpu.memory_bytes) for gpu in visible_gpus())
+    if not kinds:
+        return Finding("devices", None, "no accelerator: engines on the CPU")
+    parts = [
+        f"{count} x {name or 'GPU'}" + (f" ({size / 2**30:.0f} GiB)" if size else "")
+        for (name, size), count in kinds.items()
+    ]
+    with contextlib.suppress(OSError):
+        parts.append(f"driver {NVIDIA_DRIVER.read_text().strip()}")
+    return Finding("devices", None, ", ".join(parts))
 
 
 def libraries() -> Iterator[Finding]:

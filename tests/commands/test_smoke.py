@@ -1,0 +1,67 @@
+"""`torchtitan doctor --smoke`, as a user runs it."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from job_run import COMMAND
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.commands.smoke.checks import CHECKS
+from torchtitan_rl_ft.exit_codes import ExitCode
+
+
+def smoke(tmp_path, *arguments):
+    """Returns the exit code, and the findings by name."""
+    (tmp_path / "tmp").mkdir()
+    env = {**os.environ, "TMPDIR": str(tmp_path / "tmp"), "XDG_STATE_HOME": str(tmp_path / "state")}
+    command = [*COMMAND, "doctor", "--smoke", "--json", *arguments]
+    done = subprocess.run(command, env=env, capture_output=True, text=True)
+    assert done.stdout, done.stderr
+    return done.returncode, {f["name"]: f for f in json.loads(done.stdout)["findings"]}
+
+
+@pytest.mark.timeout(420)
+def test_every_check_passes_and_leaves_no_files(tmp_path):
+    code, found = smoke(tmp_path)
+    assert {name: found[name]["ok"] for name in CHECKS} == dict.fromkeys(CHECKS, True), found
+    assert code == ExitCode.DONE
+    assert "healed from its peer" in found["heal"]["text"]
+    assert not list((tmp_path / "tmp").glob("smoke-*"))
+
+
+@pytest.mark.timeout(480)
+def test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault(tmp_path):
+    one_gpu = ["--fault_tolerance.replica_groups=1", "--rollout.placement=colocated"]
+    one_gpu += [
+        "--training.mixed_precision_param=bfloat16",
+        '--rollout.engine_args=["--dtype=bfloat16"]',
+    ]
+    code, found = smoke(tmp_path, *one_gpu, "--rl.kl_coef=0")
+    assert [name for name in CHECKS if not found[name]["ok"]] == ["KL"], found
+    assert code == ExitCode.FAILED
+    assert "loaded a checkpoint" in found["heal"]["text"]
+
+
+def test_a_job_that_fails_shows_its_error_and_keeps_its_files(tmp_path):
+    code, found = smoke(tmp_path, "--rollout.engine_python=/no/such/python")
+    assert code == ExitCode.FAILED
+    assert found["train"]["ok"] is False and "exit code 2" in found["train"]["text"]
+    assert {found[name]["text"] for name in list(CHECKS)[1:]} == {"not run"}
+    kept, *output = found["files"]["text"].splitlines()
+    assert (Path(kept.removeprefix("kept in ")) / "console.log").exists()
+    assert any("/no/such/python" in line for line in output)
+
+
+def test_a_job_file_is_refused(capsys):
+    assert cli.main(["doctor", "--smoke", "rl_ft.toml"]) == ExitCode.CONFIG
+    assert "--smoke runs its own job" in capsys.readouterr().err
+
+
+def test_a_folder_that_cannot_be_made_is_refused(tmp_path):
+    (tmp_path / "file").touch()
+    code, found = smoke(tmp_path, f"--job.dump_folder={tmp_path}/file/runs")
+    assert code == ExitCode.FAILED
+    assert "--job.dump_folder" in found["files"]["mend"]
