@@ -24,6 +24,7 @@ from torchtitan_rl_ft.journal.dump_files import (
     write_dump,
 )
 from torchtitan_rl_ft.journal.records import ARRAYS, SealedBatch, digest
+from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 
 KIND = "rollout"
@@ -45,7 +46,7 @@ class ModelIdentity:
         entries = sorted(tokenizer.get_vocab(with_added_tokens=True).items())
         return cls(
             str(config["model_type"]),
-            int(config["vocab_size"]),
+            vocabulary_size(model_path),
             hashlib.sha256(json.dumps(entries).encode()).hexdigest(),
         )
 

@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.progress import stream_limits
 
@@ -98,7 +99,7 @@ def stop_tokens(model: Path) -> frozenset[int]:
     configuration and tokenizer files. Raises OSError, ValueError."""
     stops: set[int] = set()
     for name in ("config.json", "generation_config.json"):
-        found = _read(model / name).get("eos_token_id")
+        found = text_config(_read(model / name)).get("eos_token_id")
         stops.update(found if isinstance(found, list) else [] if found is None else [found])
     eos = _read(model / "tokenizer_config.json").get("eos_token")
     text = eos.get("content") if isinstance(eos, dict) else eos

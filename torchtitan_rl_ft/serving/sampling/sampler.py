@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import random
 from collections.abc import Sequence
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -13,6 +11,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.samples import GenerateRequest, RequestRejected, Sample
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.continuation import can_continue, stop_tokens
@@ -35,7 +34,7 @@ class Sampler:
         self.stream_interval_tokens = rollout.stream_interval_tokens
         self._groups = engine_groups(rollout)
         self._random = randomness or random.SystemRandom()
-        self._vocabularies = {g.name: _vocabulary(launcher.model_path(g)) for g in self._groups}
+        self._vocabularies = {g.name: vocabulary_size(launcher.model_path(g)) for g in self._groups}
         self._router = Router(
             pool,
             shared.changes,
@@ -91,8 +90,3 @@ def _check_tokens(field: str, tokens: Sequence[int], vocabulary: int) -> None:
             f"{field} has token {low if low < 0 else high}; the model's vocabulary is "
             f"0..{vocabulary - 1}"
         )
-
-
-def _vocabulary(model_path: Path) -> int:
-    """Number of tokens of the model in `model_path`. Raises OSError, ValueError, KeyError."""
-    return int(json.loads((model_path / "config.json").read_bytes())["vocab_size"])
