@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.rules import engine_arguments
 from torchtitan_rl_ft.config.rules.job import Job
 
 EXTERNALS = "rollout.external_urls"
@@ -24,18 +25,12 @@ def serving(job: Job) -> Iterator[str]:
             "letter or digit",
             "rollout.session_id",
         )
+    yield from engine_arguments.problems(job)
 
 
 def secrets(job: Job) -> Iterator[str]:
     """The configuration is stored in the run folder. These messages do not repeat the value."""
     sections = job.resolved.sections
-    arguments = {"rollout.engine_args": sections.rollout.engine_args}
-    for i, group in enumerate(sections.rollout.groups):
-        arguments[f"rollout.groups[{i}].engine_args"] = group.engine_args
-    for path, words in arguments.items():
-        for name in (word.partition("=")[0] for word in words):
-            if name in ("--api-key", "--admin-api-key"):
-                yield f"{path} contains {name}: {NO_SECRETS}; the job sets the engines' key"
     if "@" in urlsplit(sections.otel.endpoint).netloc:
         yield (
             f"otel.endpoint contains a user or password: {NO_SECRETS}; set "

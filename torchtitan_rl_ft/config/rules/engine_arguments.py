@@ -1,0 +1,48 @@
+"""SGLang arguments that the job's engines cannot run with."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
+from torchtitan_rl_ft.config.rules.job import Job
+
+SHARED = "rollout.engine_args"
+
+
+def problems(job: Job) -> Iterator[str]:
+    """These messages do not repeat the arguments, which may hold a secret."""
+    rollout, origins = job.resolved.sections.rollout, job.resolved.origins
+    found = []
+    for i, group in enumerate(engine_groups(rollout)):
+        updated = takes_versions(group)
+        shared = list(_problems(rollout.engine_args, updated))
+        for problem in _problems([*rollout.engine_args, *group.engine_args], updated):
+            path = SHARED if problem in shared else f"rollout.groups[{i}].engine_args"
+            found.append(f"{path} {problem} ({origins[path.partition('[')[0]]})")
+    yield from dict.fromkeys(found)
+
+
+def _problems(words: Sequence[str], takes_versions: bool) -> Iterator[str]:
+    try:
+        arguments = SGLangArguments(words)
+    except ValueError as e:
+        yield f"is invalid: {e}"
+        return
+    for name in ("--api-key", "--admin-api-key"):
+        if arguments.value(name) is not None:
+            yield (
+                f"contains {name}: secrets do not belong in a configuration; the job sets the "
+                "engines' key"
+            )
+    if takes_versions and (option := arguments.quantization()):
+        yield (
+            f"contains {option}: FP8 and other quantized engines cannot load new policy versions; "
+            "remove it, or give it only to a frozen group"
+        )
+    if takes_versions and (option := arguments.draft_model()):
+        yield (
+            f"contains {option}: engines with a draft model cannot load new policy versions; "
+            "remove it, or use --speculative-algorithm NGRAM"
+        )
