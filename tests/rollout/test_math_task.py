@@ -14,6 +14,7 @@ from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerTimeout
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.rollout.tasks.math import MathProblems, MathReward, read_problems
+from torchtitan_rl_ft.rollout.tasks.math_worker import score
 
 pytestmark = pytest.mark.timeout(120)  # a worker imports sympy
 
@@ -53,6 +54,21 @@ async def test_answers_are_compared_by_meaning(tmp_path):
     finally:
         await reward.close()
     assert found == [1.0, 1.0, 1.0, 0.0, 0.0, 0.0, 1.0]
+
+
+async def test_only_the_last_box_after_thinking_counts(tmp_path):
+    """In the plug-in class, and in the function at its released import path."""
+    expected = {
+        r"<think>maybe \boxed{7}... no. Let me redo: it is 9, hmm": 0,
+        r"try \boxed{3}? no, wait</think> The answer is \boxed{7}": 1,
+        r"The format is \boxed{answer}. ... so \boxed{7}": 1,
+    }
+    reward = MathReward(context(tmp_path, workers="1"))
+    try:
+        assert await scores(reward, *(("7", text) for text in expected)) == [*expected.values()]
+    finally:
+        await reward.close()
+    assert {text: score("7", text) for text in expected} == expected
 
 
 async def test_workers_end_with_the_reward(tmp_path):
@@ -153,6 +169,20 @@ def test_chat_template_of_the_model_is_used(tmp_path):
     (prompt,) = source.next(1)
     assert prompt.text.startswith("<|im_start|>user\nWhat is ")
     assert prompt.text.endswith("<|im_start|>assistant")
+
+
+def test_thinking_can_be_turned_off(tmp_path):
+    template = "{% if enable_thinking is false %}<think></think>{% else %}free{% endif %}"
+    (tmp_path / "chat_template.jinja").write_text(template)
+
+    def text(**options):
+        source = MathProblems(context(tmp_path, path=str(problem_file(tmp_path)), **options))
+        return source.next(1)[0].text
+
+    assert text() == text(enable_thinking="true") == "free"
+    assert text(enable_thinking="false") == "<think></think>"
+    with pytest.raises(ValueError, match="must be true or false"):
+        text(enable_thinking="no")
 
 
 @pytest.mark.timeout(120)

@@ -75,9 +75,9 @@ class ChatTemplate:
         """No template: the messages' text, after BOS if the tokenizer adds one."""
         return cls(None, prefix=_added_prefix(tokenizer))
 
-    def user_turn(self, text: str) -> str:
+    def user_turn(self, text: str, arguments: Mapping[str, Any] | None = None) -> str:
         """One question, ready for the model's answer."""
-        return self.render([{"role": "user", "content": text}])
+        return self.render([{"role": "user", "content": text}], arguments)
 
     def render(
         self, messages: Sequence[dict[str, Any]], arguments: Mapping[str, Any] | None = None

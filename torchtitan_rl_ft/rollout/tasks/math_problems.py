@@ -62,6 +62,7 @@ class MathProblems:
         if all(p.fault for p in self._train):
             raise DataError(f"{self._train[0].place}: {self._train[0].fault}")
         self._chat = ChatTemplate.of(context.model_path, context.tokenizer)
+        self._chat_arguments = _chat_arguments(context.options.get("enable_thinking"))
 
     def next(self, n: int) -> Sequence[Prompt]:
         prompts: list[Prompt] = []
@@ -81,8 +82,16 @@ class MathProblems:
         self._visits.load_state_dict(state)
 
     def _prompt(self, problem: _Problem, epoch: int, index: int) -> Prompt:
-        text = self._chat.user_turn(f"{problem.text}\n{INSTRUCTION}")
+        text = self._chat.user_turn(f"{problem.text}\n{INSTRUCTION}", self._chat_arguments)
         return Prompt(text, problem.answer, epoch, index)
+
+
+def _chat_arguments(enable_thinking: str | None) -> dict[str, bool]:
+    if enable_thinking is None:
+        return {}
+    if enable_thinking.lower() not in ("true", "false"):
+        raise ValueError(f"enable_thinking must be true or false, not {enable_thinking!r}")
+    return {"enable_thinking": enable_thinking.lower() == "true"}
 
 
 def read_problems(path: Path) -> list[tuple[str, Any]]:
