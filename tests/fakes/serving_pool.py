@@ -17,11 +17,11 @@ from policies import token_of, write_policy
 
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.engines.environment import make_scratch
 from torchtitan_rl_ft.engines.groups import slot_plan
 from torchtitan_rl_ft.engines.launch import (
     EngineCommand,
     fingerprint,
-    make_scratch,
     stream_arguments,
 )
 from torchtitan_rl_ft.events.log import EventList

@@ -6,7 +6,6 @@ import hashlib
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,10 @@ from typing import Protocol
 
 from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.placement import engine_ranks, option
+from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.engines.context_length import widened_context
+from torchtitan_rl_ft.engines.environment import compiler_problem, host_variables, make_scratch
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform import sglang_cpu, sglang_server
@@ -23,8 +25,6 @@ from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
 _ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd")
-_LONGEST_SCRATCH = 80
-"""SGLang puts sockets into its TMPDIR; a socket's path has at most 107 characters."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +74,10 @@ class SGLangCommands:
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
         dtype = option(fixed, ("--dtype",)) or "auto"
+        if not takes_versions(group):
+            given = SGLangArguments(fixed)
+            if given.quantization() or given.draft_model():
+                dtype = "auto"  # such an engine's checksums do not follow from its files
         return EngineLayout(dtype, engine_ranks(fixed), cpu_hash if self._on_cpu else gpu_hash)
 
     def seeded(self, group: EngineGroup) -> bool:
@@ -99,13 +103,16 @@ class SGLangCommands:
         bootstrap_port = bootstrap if plan.group.role == "prefill" else None
         if bootstrap_port is not None:
             shared.append(f"--disaggregation-bootstrap-port={bootstrap_port}")
+        model = self.model_path(plan.group)
+        wider, variables = widened_context(self._rollout, self._fixed(plan.group), model)
+        shared += wider
         nodes = tuple(
             [*self._program(), *self._arguments(plan, node), *shared, f"--port={port}"]
             for node, port in enumerate(ports)
         )
         scratch = make_scratch(self._folder, slot)
         url = f"http://{HOST}:{ports[0]}"
-        return EngineCommand(nodes, self._env(scratch), url, scratch, bootstrap_port)
+        return EngineCommand(nodes, self._env(scratch) | variables, url, scratch, bootstrap_port)
 
     def fingerprint(self, slot: int) -> str:
         program = self._program()
@@ -145,6 +152,10 @@ class SGLangCommands:
             # Running requests keep their cache, so an update cannot flush it, and new requests
             # would reuse entries from old weights.
             fixed.append("--disable-radix-cache")
+            if "--disable-overlap-schedule" not in fixed:
+                # The pass in flight at a pause uses the old weights, but its token would be
+                # recorded under the new version.
+                fixed.append("--disable-overlap-schedule")
         if rollout.placement == "colocated":
             fixed.append("--enable-memory-saver")
             if not takes_versions(group):
@@ -156,6 +167,7 @@ class SGLangCommands:
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
         if self._on_cpu:
             env |= sglang_cpu.ENVIRONMENT
+        env |= host_variables(env, self._rollout.engine_python)
         env["TMPDIR"] = str(scratch)
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
@@ -183,17 +195,6 @@ def has_accelerator() -> bool:
     return any(Path(p).exists() for p in _ACCELERATORS)
 
 
-def make_scratch(folder: RunFolder, slot: int) -> Path:
-    """Create an empty folder for an engine's sockets, in the run folder if that path is short
-    enough."""
-    path = folder.path / "serving" / f"engine-{slot}"
-    if len(str(path)) > _LONGEST_SCRATCH:
-        return Path(tempfile.mkdtemp(prefix="rl_ft-"))
-    shutil.rmtree(path, ignore_errors=True)
-    path.mkdir(parents=True)
-    return path
-
-
 def check_model_folder(path: Path) -> str | None:
     """Why no engine can start from `path`, or None."""
     if not (path / "config.json").is_file():
@@ -206,8 +207,11 @@ def check_model_folder(path: Path) -> str | None:
 
 
 def interpreter_problem(rollout: RolloutSection, environ: Mapping[str, str]) -> str | None:
-    """Why `rollout.engine_python` cannot run, or None."""
+    """Why SGLang cannot run, or None. Another interpreter may bring its own compilers."""
     python = rollout.engine_python
     if python and shutil.which(python, path=environ.get("PATH")) is None:
         return f"rollout.engine_python = {python!r} is not a program"
+    starts_engines = rollout.engines or rollout.groups
+    if starts_engines and not python and has_accelerator() and not Path("/dev/kfd").exists():
+        return compiler_problem(environ)
     return None

@@ -189,8 +189,8 @@ class RolloutSection:
 
     pause_mode: Literal["retract", "in_place", "abort"] = "retract"
     """What happens to running requests when an engine loads new weights. retract: their KV cache is
-    recomputed. in_place: they keep their KV cache, and engines run without a prefix cache. abort:
-    they are aborted, then continued from their tokens."""
+    recomputed. in_place: they keep their KV cache, and engines run without a prefix cache and the
+    overlap schedule. abort: they are aborted, then continued from their tokens."""
 
     install_timeout_s: PositiveFloat = 120.0
     """Seconds that one engine may take to load a policy version."""

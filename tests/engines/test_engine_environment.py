@@ -1,0 +1,104 @@
+"""What an engine gets from its host, and the room in its context."""
+
+from __future__ import annotations
+
+import errno
+import json
+import shutil
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+from requests.utils import should_bypass_proxies
+
+from torchtitan_rl_ft.config.derived.placement import option
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.engines import launch
+from torchtitan_rl_ft.engines.environment import compiler_problem, make_scratch
+from torchtitan_rl_ft.engines.launch import SGLangCommands
+from torchtitan_rl_ft.run_folder import RunFolder
+
+
+def commands(tmp_path: Path, **rollout) -> SGLangCommands:
+    return SGLangCommands(RolloutSection(**rollout), tmp_path, RunFolder(tmp_path), on_cpu=False)
+
+
+def test_sockets_leave_a_run_folder_that_cannot_hold_them(tmp_path_factory, monkeypatch):
+    run = tmp_path_factory.mktemp("r")
+    assert make_scratch(RunFolder(run), 0).is_relative_to(run)
+    bind = socket.socket.bind
+
+    def mounted(self, address):
+        if str(address).startswith(str(run)):
+            raise OSError(errno.EOPNOTSUPP, "Operation not supported")
+        bind(self, address)
+
+    monkeypatch.setattr(socket.socket, "bind", mounted)
+    monkeypatch.setattr("tempfile.tempdir", str(run))  # schedulers put TMPDIR there too
+    scratch = make_scratch(RunFolder(run), 0)
+    scratch.rmdir()
+    assert scratch.parent == Path("/tmp")
+    assert [p.name for p in run.rglob("*")] == ["serving"]
+
+
+def test_ninja_is_found_without_an_activated_environment(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    path = commands(tmp_path).prepare(0).env["PATH"]
+    assert shutil.which("ninja", path=path) == str(Path(sys.executable).with_name("ninja"))
+
+
+@pytest.mark.parametrize("listed", ["example.org", "*"])
+def test_the_warm_up_request_bypasses_a_proxy(tmp_path, monkeypatch, listed):
+    monkeypatch.delenv("no_proxy", raising=False)
+    monkeypatch.setenv("NO_PROXY", listed)
+    command = commands(tmp_path).prepare(0)
+    for url in (command.url, "http://example.org"):
+        assert should_bypass_proxies(url, command.env["no_proxy"])
+
+
+def test_missing_compilers_are_named(tmp_path, monkeypatch):
+    (programs := tmp_path / "bin").mkdir()
+    environ = {"CUDA_HOME": str(tmp_path), "PATH": str(programs)}
+    assert f"{programs}/nvcc does not exist: install the CUDA" in compiler_problem(environ)
+    monkeypatch.setattr(launch, "has_accelerator", lambda: True)
+    assert launch.interpreter_problem(RolloutSection(), environ) == compiler_problem(environ)
+    assert launch.interpreter_problem(RolloutSection(engines=0), environ) is None
+    (programs / "nvcc").touch(0o755)
+    assert "c++ is not a program" in compiler_problem(environ)
+    (programs / "c++").touch(0o755)
+    assert compiler_problem(environ) is None
+    assert compiler_problem({"PATH": str(programs)}) is None
+
+
+@pytest.mark.parametrize(
+    ("given", "positions", "context", "beyond_model"),
+    [
+        ("--context-length 9216", 40960, "9218", False),
+        ("--context-len=9Ki", 40960, "9218", False),
+        ("--context-length 9217", 9217, "9218", True),
+        ("", 9216, "9218", True),
+        ("--context-length 9216", 4096, "9218", False),  # SGLang must still refuse this
+        ("--context-length 9218", 40960, "9218", False),
+        ("--context-length 4096", 40960, "4096", False),
+        ("", 40960, None, False),
+    ],
+)
+def test_a_full_context_gets_two_more_tokens(tmp_path, given, positions, context, beyond_model):
+    (tmp_path / "config.json").write_text(json.dumps({"max_position_embeddings": positions}))
+    limits = {"max_prompt_tokens": 1024, "max_response_tokens": 8192}
+    command = commands(tmp_path, engine_args=given.split(), **limits).prepare(0)
+    assert option(command.nodes[0], ("--context-length",)) == context
+    assert ("SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN" in command.env) == beyond_model
+
+
+@pytest.mark.parametrize("mode", ["in_place", "retract", "abort"])
+def test_only_in_place_updates_turn_the_overlap_schedule_off(tmp_path, mode):
+    argv = commands(tmp_path, pause_mode=mode).prepare(0).nodes[0]
+    assert ("--disable-overlap-schedule" in argv) == (mode == "in_place")
+
+
+@pytest.mark.parametrize("word", ["--quantization=fp8", "--speculative-algorithm=EAGLE3"])
+def test_a_frozen_engine_with_other_parameters_has_no_exact_checksums(tmp_path, word):
+    group = EngineGroup(name="judge", role="frozen", model="/m", engine_args=[word])
+    assert commands(tmp_path, groups=[group]).layout(group).dtype == "auto"

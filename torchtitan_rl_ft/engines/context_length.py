@@ -1,0 +1,33 @@
+"""Makes room in an engine's context for the job's longest sample."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.models.hf_config import read_hf_config
+from torchtitan_rl_ft.models.served_model import text_config
+
+UNUSED_TOKENS = 2
+"""SGLang ends a response this many tokens before the end of its context."""
+
+
+def widened_context(
+    rollout: RolloutSection, arguments: Sequence[str], model: Path
+) -> tuple[list[str], dict[str, str]]:
+    """The arguments and variables to add if the longest sample fits the context, but SGLang would
+    cut it short. The added positions are never computed, so they may exceed the model's."""
+    try:
+        positions = text_config(read_hf_config(model)).get("max_position_embeddings")
+        context = SGLangArguments(arguments).context_length() or positions
+    except ValueError:  # SGLang reports an unreadable file
+        return [], {}
+    longest = rollout.max_prompt_tokens + rollout.max_response_tokens
+    needed = longest + UNUSED_TOKENS
+    if context is None or not longest <= context < needed:
+        return [], {}
+    beyond_model = positions is not None and longest <= positions < needed
+    variables = {"SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN": "1"} if beyond_model else {}
+    return [f"--context-length={needed}"], variables
