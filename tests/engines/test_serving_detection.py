@@ -16,6 +16,7 @@ import pytest
 from policies import tiny_model, token_of, write_policy
 from serving_pool import Pool, open_pool
 
+from torchtitan_rl_ft.engines import health_times
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, exclusive
@@ -302,6 +303,33 @@ async def test_a_silent_prefill_is_never_taken_for_a_hang(tmp_path: Path, model:
         # The same silence of a worker that does nothing is a hang.
         await pool.fault(0, freeze=True)
         assert await retired(pool) < 0.3 + t + 2.0
+
+
+async def test_a_scheduler_that_spins_on_a_hung_gpu_is_retired(tmp_path, model, monkeypatch):
+    monkeypatch.setattr(health_times, "has_accelerator", lambda: True)
+    monkeypatch.setattr(health_times, "LONGEST_GPU_PASS_S", 2.0)
+    async with open_pool(tmp_path, model, engines=1, **health(0.0, 0.3, 0.5)) as pool:
+        await pool.publish(0)
+        await pool.fault(0, prefill_s=NEVER)
+        [sample] = await pool.generate(n=1, timeout_s=30.0)  # from the replacement
+        assert len(sample.output_ids) == 8
+        [fault] = pool.seen("fault")
+        assert float(fault["cause"].removeprefix("no token progress for ").split()[0]) >= 2.0
+
+
+async def test_an_engine_gets_no_version_during_its_warm_up(tmp_path, model):
+    async with open_pool(tmp_path, model, engines=1, faults={0: [{"warming_up": True}]}) as pool:
+        await pool.until(lambda: pool.states() == ["starting"])
+        async with asyncio.timeout(15):
+            while True:
+                with contextlib.suppress(aiohttp.ClientError):
+                    async with pool.http.get(engine(pool).client.url + "/calls") as calls:
+                        if (await calls.text()).count("/ready") >= 3:
+                            break
+                await asyncio.sleep(0.05)
+        assert pool.states() == ["starting"]
+        await pool.fault(0, warming_up=False)
+        assert await pool.publish(0) == (1, [0])
 
 
 async def test_tokens_outweigh_probes(tmp_path: Path, model: Path) -> None:

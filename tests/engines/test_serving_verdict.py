@@ -139,3 +139,12 @@ def test_what_shows_that_an_engine_computes(after: Figures | None, shown: str) -
 
 def test_without_first_figures_nothing_is_shown() -> None:
     assert computes(None, BEFORE, 1.0, 2) == ""
+
+
+def test_an_overdue_pass_is_no_proof_but_other_work_is() -> None:
+    def shown(after: Figures) -> str:
+        return computes(BEFORE, after, 1.0, 2, pass_overdue=True)
+
+    assert shown(Figures(100.0, 40, 6.0, 70)) == ""
+    assert "prompt tokens" in shown(Figures(100.9, 2088, 6.0, 70))
+    assert "compiles" in shown(Figures(100.0, 40, 5.0, 70, compiling=True))

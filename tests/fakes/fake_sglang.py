@@ -29,6 +29,7 @@ Faults are set by `POST /fault {name: value}` or, from the start, by FAKE_SGLANG
     poison=[ids]      the server kills itself on that prompt
     drop_task=N       every N-th request fails with 500
     break_streams     running answers break off
+    warming_up        /ready answers 503
     die_at_start      exit code 3 before anything is served
     orphan            the worker survives the server, in a session of its own
     ignore_abort      requests that are to be aborted go on
@@ -70,6 +71,9 @@ class FakeEngine(Generation):
 
     async def health(self, request: web.Request) -> web.Response:
         return web.Response()
+
+    async def ready(self, request: web.Request) -> web.Response:
+        return web.Response(status=503 if self.faults.get("warming_up") else 200)
 
     async def health_generate(self, request: web.Request) -> web.Response:
         if status := self.faults.get("probe_status"):
@@ -260,12 +264,14 @@ class FakeEngine(Generation):
 
     def app(self) -> web.Application:
         key = os.environ.get("TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY")
+        api_key = os.environ.get("FAKE_SGLANG_API_KEY")
 
         @web.middleware
         async def note(request: web.Request, handler: Any) -> web.StreamResponse:
             self.calls.append((time.monotonic(), request.path))
             admin = request.method == "POST" and request.path not in ("/generate", "/fault")
-            if key and admin and request.headers.get("Authorization") != f"Bearer {key}":
+            needed = None if request.path == "/health" else (admin and key) or api_key
+            if needed and request.headers.get("Authorization") != f"Bearer {needed}":
                 return web.json_response({"error": "Unauthorized"}, status=401)
             try:
                 return await handler(request)
@@ -278,6 +284,7 @@ class FakeEngine(Generation):
 
         app = web.Application(middlewares=[note], client_max_size=1 << 28)
         app.router.add_get("/health", self.health)
+        app.router.add_get("/ready", self.ready)
         app.router.add_get("/health_generate", self.health_generate)
         app.router.add_get("/model_info", self.model_info)
         app.router.add_get("/v1/loads", self.loads)

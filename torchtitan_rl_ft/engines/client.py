@@ -56,15 +56,18 @@ class EngineClient:
         *,
         half: bool = False,
         admin_key: str = "",
+        api_key: str = "",
     ) -> None:
-        """`half` marks a prefill or decode engine, which needs a room in every request."""
+        """`half` marks a prefill or decode engine, which needs a room in every request. `admin_key`
+        opens the admin routes, and `api_key` all others; alone, it opens both."""
         self._http, self.url, self.name = http, url, name
         self._half = half
-        self._admin_headers = {"Authorization": f"Bearer {admin_key}"} if admin_key else {}
+        self._admin_headers = _bearer(admin_key or api_key)
+        self._headers = _bearer(api_key)
         self._fenced = False
         self.released: set[str] = set()
         """Kinds of memory that the engine has freed."""
-        self.stream_headers = {"Connection": "close"}
+        self.stream_headers = {"Connection": "close", **self._headers}
 
     def fence(self) -> None:
         """Stop using a retired engine. Another process may take over its address, so later requests
@@ -73,6 +76,14 @@ class EngineClient:
 
     async def model_info(self, timeout_s: float) -> dict[str, Any]:
         return await self._json("GET", "/model_info", timeout_s=timeout_s)
+
+    async def warming_up(self, timeout_s: float) -> bool:
+        """Whether SGLang's own first request is unfinished. Also true while it is paused."""
+        try:
+            await self._bytes("GET", "/ready", None, timeout_s)
+        except EngineRefused as e:
+            return e.status == 503
+        return False
 
     async def generate(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
         """Call /generate and pass each message to `take`. A response that is not streamed has one
@@ -262,8 +273,8 @@ class EngineClient:
     ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
         self._check_fence(path)
-        # Readiness polls carry no key: another program may have taken the port.
-        headers = self._admin_headers if method == "POST" else None
+        # Readiness polls carry no admin key: another program may have taken the port.
+        headers = self._admin_headers if method == "POST" and path != "/generate" else self._headers
         try:
             async with self._http.request(
                 method, self.url + path, json=body, headers=headers, timeout=limit
@@ -281,6 +292,10 @@ class EngineClient:
     def _check_fence(self, path: str) -> None:
         if self._fenced:
             raise EngineUnreachable(f"{self.name} {path}: this engine is retired")
+
+
+def _bearer(key: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {key}"} if key else {}
 
 
 async def _message(response: aiohttp.ClientResponse) -> str:

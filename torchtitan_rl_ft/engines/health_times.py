@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.verdict import Limits
+from torchtitan_rl_ft.engines.launch import has_accelerator
+from torchtitan_rl_ft.engines.verdict import LONGEST_GPU_PASS_S, LONGEST_PASS_S, Limits
 
 
 @dataclass(frozen=True)
@@ -30,4 +31,5 @@ def limits_of(rollout: RolloutSection) -> Limits:
         failures=rollout.health_check_failure_threshold,
         start_s=rollout.engine_start_timeout_s,
         install_s=rollout.install_timeout_s,
+        pass_s=LONGEST_GPU_PASS_S if has_accelerator() else LONGEST_PASS_S,
     )

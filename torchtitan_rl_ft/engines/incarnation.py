@@ -145,9 +145,7 @@ class Incarnation:
             if now - observed >= OBSERVE_S:
                 observed = now
                 await engine.process.observe()
-            try:
-                await engine.client.model_info(timeout_s=2.0)
-            except (EngineUnreachable, EngineRefused, AnswerInvalid):
+            if not await self._has_started():
                 await asyncio.sleep(READY_POLL_S)
                 continue
             await engine.process.observe()
@@ -163,6 +161,16 @@ class Incarnation:
             start_s = round(time.monotonic() - began, 3)
             self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
             return
+
+    async def _has_started(self) -> bool:
+        """SGLang answers before its warm-up request has ended. That request may compile kernels
+        for longer than an install may take, and freeing memory under it ends the engine."""
+        engine = self.engine
+        try:
+            await engine.client.model_info(timeout_s=2.0)
+            return engine.was_up or not await engine.client.warming_up(timeout_s=2.0)
+        except (EngineUnreachable, EngineRefused, AnswerInvalid):
+            return False
 
     async def _record(self) -> None:
         await asyncio.to_thread(self._shared.records.put, self.engine.record())

@@ -191,8 +191,9 @@ class _Check:
             after = await self._figures(min(LONGEST_FIGURES_S, self._limits.timeout_s))
         now = time.monotonic()
         elapsed_s = now - self._before_mono_s
-        computing = computes(self._before, after, elapsed_s, probes=self._accepted)
         silent_s = now - self._engine.history.progress_mono_s
+        overdue = silent_s >= self._limits.pass_s
+        computing = computes(self._before, after, elapsed_s, self._accepted, pass_overdue=overdue)
         verdict = conclude(self._failures(), silent_s, computing, self._limits)
         if verdict.health is Health.DEAD and (stopped := self._engine.process.stopped()):
             return replace(verdict, reason=f"{verdict.reason}; stopped: {', '.join(stopped)}")
@@ -203,7 +204,8 @@ class _Check:
             published_s, prefilled = await self._engine.client.load_figures(limit_s)
         except (EngineUnreachable, EngineRefused, AnswerInvalid):
             return None
-        return Figures(published_s, prefilled, *self._engine.process.work())
+        process = self._engine.process
+        return Figures(published_s, prefilled, *process.work(), process.compiling())
 
 
 async def _wait_for(work: Coroutine[Any, Any, Any], timeout_s: float) -> None:

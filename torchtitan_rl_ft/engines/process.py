@@ -200,6 +200,11 @@ class EngineProcess:
                     detokenizers.append(done[1])
         return sum(schedulers) if schedulers else None, sum(detokenizers) if detokenizers else None
 
+    def compiling(self) -> bool:
+        """Whether it runs ninja, as SGLang and FlashInfer do at the first use of a GPU kernel."""
+        below = (p for root in self.processes for p in process.descendants(root.id))
+        return any(Path(_title(p).partition(" ")[0]).name == "ninja" for p in below)
+
     def stopped(self) -> list[str]:
         """Processes that a signal has stopped."""
         found = []

@@ -15,7 +15,8 @@ Each engine state has its own time limit:
 First stage: a token within the last interval proves life. Second stage: a check, `failures` probes
 that start one after the other and share one deadline, `timeout_s` after the first. One answer, or
 one token of any request, proves life. When all have failed, the engine is dead, unless its own
-figures show that it computes (`computes`): then it has `busy_s` without a token.
+figures show that it computes (`computes`): then it has `busy_s` without a token. Its scheduler's
+CPU time counts for `pass_s` only.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ SUSPECT_DELAY_S = 1.0
 LONGEST_PASS_S = 300.0
 """SGLang's own limit for one forward pass (--watchdog-timeout)."""
 
+LONGEST_GPU_PASS_S = 30.0
+"""A scheduler spins while it waits for a GPU, even a hung one, so its CPU time counts only this
+long. SGLang prefills in chunks, which keeps a pass to seconds."""
+
 BUSY_SHARE = 0.05
 """The least share of time for which a working scheduler is runnable. It is 0.5 for one that is
 stopped half of the time, however busy the host, and below 0.01 for a hung or idle one."""
@@ -57,6 +62,7 @@ class Limits:
     start_s: float = 300.0
     install_s: float = 120.0
     busy_s: float = LONGEST_PASS_S
+    pass_s: float = LONGEST_PASS_S
 
     @property
     def share_s(self) -> float:
@@ -73,6 +79,7 @@ class Figures:
     prefilled_tokens: int  # of prompts, since the start
     worked_s: float | None  # its schedulers were on a CPU or waiting for one; None: not known
     detokenized: int | None = None  # how often its detokenizer was at work; None: not known
+    compiling: bool = False  # a scheduler waits for a kernel to be built
 
 
 @dataclass(frozen=True)
@@ -154,26 +161,35 @@ def conclude(failures: Sequence[str], silent_s: float, computing: str, limits: L
     return Verdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {counted}")
 
 
-def computes(before: Figures | None, after: Figures | None, elapsed_s: float, probes: int) -> str:
+def computes(
+    before: Figures | None,
+    after: Figures | None,
+    elapsed_s: float,
+    probes: int,
+    *,
+    pass_overdue: bool = False,
+) -> str:
     """Describe how two figures, `elapsed_s` apart, show that the engine computes, or return "".
     `probes` is the number of prompt tokens that our own probes may have added.
 
-    There are three proofs: it prefills prompts; its scheduler works inside one long pass; or its
-    detokenizer runs, but has too few tokens for a streamed message yet. CPU time alone is no proof.
-    A scheduler whose detokenizer hangs keeps generating tokens that never arrive, and one without
-    --sleep-on-idle polls.
+    There are four proofs: it prefills prompts; it compiles a kernel; its scheduler works inside one
+    long pass that is not overdue; or its detokenizer runs, but has too few tokens for a streamed
+    message yet. CPU time alone is no proof. A scheduler whose detokenizer hangs keeps generating
+    tokens that never arrive, and one without --sleep-on-idle polls.
     """
     if before is None or after is None:
         return ""
     prefilled = after.prefilled_tokens - before.prefilled_tokens
     if prefilled > probes:
         return f"read {prefilled} prompt tokens in {elapsed_s:.3g} s"
+    if before.compiling or after.compiling:
+        return "it compiles a kernel"
     if before.worked_s is None or after.worked_s is None:
         return ""
     share = (after.worked_s - before.worked_s) / elapsed_s
     if share < BUSY_SHARE:
         return ""
-    if after.published_s == before.published_s:
+    if after.published_s == before.published_s and not pass_overdue:
         return f"its scheduler is inside one forward pass, at work {share:.0%} of the time"
     detokenized = (after.detokenized or 0) - (before.detokenized or 0)
     if detokenized > OWN_RUNS * probes:
