@@ -18,7 +18,7 @@ from aiohttp import web
 from policies import tiny_model, token_of, write_policy
 from serving_pool import FAKE, Pool, open_pool
 
-from torchtitan_rl_ft.engines.external import EXTERNAL_KEY_ENV
+from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, EXTERNAL_KEY_ENV
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
@@ -184,6 +184,37 @@ async def test_an_external_engine_with_an_admin_key(tmp_path, model, owners, mon
     owners[0].start()
     async with open_pool(tmp_path, model, external_urls=[owners[0].url], **FAST) as pool:
         assert await pool.publish(0) == (1, [0])
+
+
+@pytest.mark.parametrize(("admin_key", "router"), [("", "own"), ("root", "own"), ("root", "smg")])
+async def test_an_external_engine_with_an_api_key(
+    tmp_path, model, owners, monkeypatch, admin_key, router
+):
+    monkeypatch.setenv("FAKE_SGLANG_API_KEY", "hunter2")
+    monkeypatch.setenv(EXTERNAL_API_KEY_ENV, "hunter2\n")
+    monkeypatch.setenv(ADMIN_KEY_ENV, admin_key)
+    monkeypatch.setenv(EXTERNAL_KEY_ENV, admin_key)
+    owners[0].start()
+    urls = [owners[0].url]
+    async with open_pool(tmp_path, model, external_urls=urls, router=router, **FAST) as pool:
+        assert await pool.publish(0) == (1, [0])
+        for length in (8, 100):  # the second is streamed
+            sampling = {"max_new_tokens": length, "ignore_eos": True}
+            [sample] = await pool.generate(n=1, sampling=sampling)
+            assert len(sample.output_ids) == length
+        assert await pool.service.check(5.0) == {"checked": 1, "retired": []}
+        assert "hunter2" not in str([pool.events.events, pool.service.status()])
+    assert not any(b"hunter2" in f.read_bytes() for f in tmp_path.rglob("*") if f.is_file())
+
+
+async def test_a_missing_api_key_is_named(tmp_path, model, owners, monkeypatch):
+    monkeypatch.setenv("FAKE_SGLANG_API_KEY", "hunter2")
+    owners[0].start()
+    limits = {**FAST, "parking": ParkingTimes(60, 0.5)}
+    async with open_pool(tmp_path, model, external_urls=[owners[0].url], **limits) as pool:
+        with pytest.raises(PoolFailed, match=f"answers 401: set {EXTERNAL_API_KEY_ENV}"):
+            async with asyncio.timeout(20):
+                await pool.service.run_until_failed()
 
 
 async def test_externals_beside_engines_of_ours(

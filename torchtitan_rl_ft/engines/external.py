@@ -37,11 +37,19 @@ from torchtitan_rl_ft.weights.proof import EngineLayout
 EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
 """The admin key of the servers in `rollout.external_urls`, if they have one."""
 
+EXTERNAL_API_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_API_KEY"
+"""Their `--api-key`, if they have one."""
+
 CALL_LIMIT_S = 2.0
 FIRST_POLL_S = 1.0
 """The polling interval while an engine is starting. After that it doubles with each poll."""
 
 NO_ANSWER = (EngineUnreachable, EngineRefused, AnswerInvalid)
+
+
+def external_key(variable: str) -> str:
+    """A key that was copied from a file may end with a newline, which no header can hold."""
+    return os.environ.get(variable, "").strip()
 
 
 class ExternalProcess(EngineProcess):
@@ -76,7 +84,8 @@ class ExternalClient(EngineClient):
     def __init__(
         self, http: aiohttp.ClientSession, url: str, name: str, holds: Callable[[], int | None]
     ) -> None:
-        super().__init__(http, url, name, admin_key=os.environ.get(EXTERNAL_KEY_ENV, ""))
+        admin_key, api_key = external_key(EXTERNAL_KEY_ENV), external_key(EXTERNAL_API_KEY_ENV)
+        super().__init__(http, url, name, admin_key=admin_key, api_key=api_key)
         self._holds = holds
 
     async def probe(self, timeout_s: float) -> None:
@@ -143,7 +152,7 @@ class ExternalSlot(Slot):
         assert plan.external_url is not None
         self._url = plan.external_url
         self._missing_mono_s = time.monotonic()  # when it last served
-        self._client = EngineClient(shared.http, self._url, self.name)
+        self._client = ExternalClient(shared.http, self._url, self.name, holds=lambda: None)
 
     def to_json(self) -> dict[str, Any]:
         return {**super().to_json(), "url": self._url}
@@ -188,10 +197,18 @@ class ExternalSlot(Slot):
             )
 
     async def _answers(self) -> bool:
-        with contextlib.suppress(*NO_ANSWER):
+        """A refused key parks the slot at once."""
+        try:
             await self._client.model_info(CALL_LIMIT_S)
-            return True
-        return False
+        except NO_ANSWER as e:
+            if isinstance(e, EngineRefused) and e.status == 401 and self.parked_reason is None:
+                self.park(
+                    f"({self._url}, rollout.external_urls) answers 401: set "
+                    f"{EXTERNAL_API_KEY_ENV} to its --api-key",
+                    self._shared.rollout.health_check_interval,
+                )
+            return False
+        return True
 
     def _engine(self) -> Engine:
         def holds() -> int | None:
