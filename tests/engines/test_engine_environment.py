@@ -13,7 +13,7 @@ import pytest
 from requests.utils import should_bypass_proxies
 
 from torchtitan_rl_ft.config.derived.placement import option
-from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines import launch
 from torchtitan_rl_ft.engines.environment import compiler_problem, make_scratch
 from torchtitan_rl_ft.engines.launch import SGLangCommands
@@ -96,9 +96,3 @@ def test_a_full_context_gets_two_more_tokens(tmp_path, given, positions, context
 def test_only_in_place_updates_turn_the_overlap_schedule_off(tmp_path, mode):
     argv = commands(tmp_path, pause_mode=mode).prepare(0).nodes[0]
     assert ("--disable-overlap-schedule" in argv) == (mode == "in_place")
-
-
-@pytest.mark.parametrize("word", ["--quantization=fp8", "--speculative-algorithm=EAGLE3"])
-def test_a_frozen_engine_with_other_parameters_has_no_exact_checksums(tmp_path, word):
-    group = EngineGroup(name="judge", role="frozen", model="/m", engine_args=[word])
-    assert commands(tmp_path, groups=[group]).layout(group).dtype == "auto"

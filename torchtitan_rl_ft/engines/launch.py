@@ -13,7 +13,6 @@ from typing import Protocol
 
 from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.placement import engine_ranks, option
-from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
 from torchtitan_rl_ft.engines.environment import compiler_problem, host_variables, make_scratch
@@ -74,10 +73,6 @@ class SGLangCommands:
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
         dtype = option(fixed, ("--dtype",)) or "auto"
-        if not takes_versions(group):
-            given = SGLangArguments(fixed)
-            if given.quantization() or given.draft_model():
-                dtype = "auto"  # such an engine's checksums do not follow from its files
         return EngineLayout(dtype, engine_ranks(fixed), cpu_hash if self._on_cpu else gpu_hash)
 
     def seeded(self, group: EngineGroup) -> bool:
