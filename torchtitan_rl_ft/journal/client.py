@@ -81,7 +81,7 @@ class LedgerClient:
             answer = msgspec.convert(body, m.NextResponse)
             if isinstance(answer, m.NextBatch):
                 return Ready(answer.step, BatchRef(answer.batch_id, answer.digest), answer.heal)
-            if isinstance(answer, Stop) or answer.duties:
+            if isinstance(answer, Stop) or answer.duties or answer.progressed:
                 return answer
         raise BatchWaitTimeout(f"waited {deadline_s:g} s at step {step} for a batch: {why}")
 

@@ -105,6 +105,8 @@ class Ledger:
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
         self._awaited: tuple[str, Version] | None = None
+        self._progress = 0
+        self._told_progress: dict[str, int] = {}  # by uuid
         self._wakeup = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         journal.on_change(self._notify)
@@ -123,6 +125,10 @@ class Ledger:
             self._outcome = Outcome(kind, reason)
         self._metrics.flush(final=True)
         self._notify()
+
+    def note_progress(self) -> None:
+        """Rollout has received samples, so trainers should keep waiting for their batch."""
+        self._progress += 1
 
     def flush_metrics(self) -> None:
         """Write a line of metrics that has waited for its evaluation."""
@@ -289,11 +295,15 @@ class Ledger:
     async def next(
         self, step: int, uuid: str, timeout_s: float, history_id: str = ""
     ) -> NextResponse:
-        """Long poll for work after `step`. Returns an empty Offer after `timeout_s`."""
+        """Long poll for work after `step`. Returns an empty Offer after `timeout_s`, or after half
+        of it to report progress, so that the caller is still listening."""
         end = self._mono_s() + timeout_s
         while (answer := self.next_now(step, uuid, history_id)) is None:
             if (left := end - self._mono_s()) <= 0:
                 return Offer(())
+            if left <= timeout_s / 2 and self._progress > self._told_progress.get(uuid, 0):
+                self._told_progress[uuid] = self._progress
+                return Offer((), progressed=True)
             await self.changed(min(left, RECHECK_S))
         return answer
 

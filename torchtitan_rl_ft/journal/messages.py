@@ -62,10 +62,12 @@ class NextBatch(Struct, frozen=True, tag_field="status", tag="ready"):
     heal: bool
 
 
-class Offer(Struct, frozen=True, tag_field="status", tag="waiting"):
-    """No batch is ready, but these duties are free. Ask `duty` for one, do it, and wait again."""
+class Offer(Struct, frozen=True, omit_defaults=True, tag_field="status", tag="waiting"):
+    """No batch is ready, but these duties are free. Ask `duty` for one, do it, and wait again.
+    `progressed` says that rollout received samples since the caller was last told so."""
 
     duties: tuple[str, ...]
+    progressed: bool = False
 
 
 class Stop(Struct, frozen=True, tag_field="status", tag="stop"):

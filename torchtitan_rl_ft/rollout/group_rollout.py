@@ -27,7 +27,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
     pause,
     sample_seed,
 )
-from torchtitan_rl_ft.samples import GenerateRequest, Sample
+from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
 GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
 
@@ -83,6 +83,12 @@ class GroupRollout:
         template = self._request(prompt, greedy=held_out)
         failures = outages = 0
         started_s = time.monotonic()
+
+        def on_chunks(chunks: Sequence[SampleChunk]) -> None:
+            partial.add(chunks)
+            if any(chunk.output_ids for chunk in chunks):
+                context.ledger.note_progress()
+
         while True:
             oldest = partial.oldest_version
             if oldest is not None and (cause := why_too_old(oldest)) is not None:
@@ -93,7 +99,8 @@ class GroupRollout:
             request = replace(template, request_id=f"{name}.{failures}", held=partial.held())
             asked_s = time.monotonic()
             try:
-                samples = await context.serving.generate(request, partial.add)
+                samples = await context.serving.generate(request, on_chunks)
+                context.ledger.note_progress()
                 context.starvation.available()
                 _require_version(samples, eval_version)
                 generated_s = time.monotonic()

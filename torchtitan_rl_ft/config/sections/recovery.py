@@ -45,8 +45,9 @@ class RecoverySection:
     rollout.min_engines, or without a required role. Then the job saves and exits."""
 
     batch_wait_timeout_s: PositiveFloat = 600.0
-    """Seconds that a trainer waits for its next batch before it fails. It also limits the wait for
-    an unreachable serving role, and for a step boundary after SIGTERM."""
+    """Seconds that a trainer waits for its next batch while rollout receives no samples, before it
+    fails. It also limits the wait for an unreachable serving role, and for a step boundary after
+    SIGTERM."""
 
     save_optimizer: bool = True
     """Include the optimizer state in checkpoints. False is allowed only for SGD without

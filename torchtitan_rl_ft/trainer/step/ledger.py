@@ -72,16 +72,19 @@ class GroupLedger:
                     raise RunStopped(outcome, reason)
                 case Ready() as ready:
                     return ready
+                case Offer(progressed=True):
+                    deadline_s = time.monotonic() + self.batch_wait_timeout_s
+                    self.phases.enter("waiting_for_batch")  # progress, for the hang detector
                 case Offer(duties=tasks) if PUBLISH in tasks:
                     if self.claim_task(PUBLISH):
                         on_publish()
                     else:
                         time.sleep(RETRY_DELAY_S)
                     self.phases.enter("waiting_for_batch")
-            if self.link.ask(lambda: time.monotonic() > deadline_s):
+            if self.link.ask(lambda end_s=deadline_s: time.monotonic() > end_s):
                 raise BatchWaitTimeout(
-                    f"no batch was sealed for step {self.state.step + 1} within "
-                    f"recovery.batch_wait_timeout_s = {self.batch_wait_timeout_s:g}"
+                    f"no batch was sealed for step {self.state.step + 1}, and rollout received no "
+                    f"samples for recovery.batch_wait_timeout_s = {self.batch_wait_timeout_s:g}"
                 )
 
     def _poll(self) -> Ready | Offer | Stop | None:
