@@ -13,6 +13,7 @@ EXTENDED = [
     "test_elastic_job.py::test_below_a_minimum_the_job_saves_and_ends",
     "test_elastic_job.py::test_a_repeated_error_ends_the_job_which_resumes_from_its_last_commit",
     "test_model_families_real.py",
+    "test_gpu_schedule.py",
     "test_main_job_faults.py::test_a_trainer_and_an_engine_are_killed_together",
     "test_main_job_faults.py::test_stopped_trainer_comes_back",
     "test_main_job_faults.py::test_interrupted_in_a_step_then_killed_then_finished",
@@ -86,6 +87,7 @@ EXTENDED = [
     "test_status_page_real.py",
     # The slowest unit tests.
     "test_checkpoint_saves.py",
+    "test_engine_arguments.py::test_every_spelling_means_what_it_means_to_sglang",
     "test_config_resolve.py::test_the_functions_of_another_module_are_called_in_a_child",
     "test_config_resolve.py::test_a_registry_of_ones_own_reaches_every_role_and_the_trainer",
     "test_protocol_simulation.py::test_the_simulation_does_provoke_what_it_claims",

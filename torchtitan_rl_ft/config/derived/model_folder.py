@@ -14,6 +14,7 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import check_tokenizer, check_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
+from torchtitan_rl_ft.models.served_model import check_unquantized
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -69,6 +70,7 @@ def preview_folder(resolved: Resolved, scratch: Path) -> Path:
 
 def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> None:
     """Raises ModelConfigError, OSError."""
+    check_unquantized(folder)
     if has_trainers(resolved):
         read_architecture(folder)
         if weights:

@@ -17,6 +17,11 @@ DATA_DEFAULTS: dict[str, Any] = {
     "training.local_batch_size": 1,
     "checkpoint.keep_latest_k": 3,
     "rollout.request_timeout_s": 1800.0,
+    # A GPU engine's first start compiles kernels and captures CUDA graphs.
+    "rollout.engine_start_timeout_s": 1200.0,
+    "rollout.health_check_first_wait": 60.0,
+    "rollout.health_check_interval": 60.0,
+    "rollout.health_check_timeout": 120.0,
     "recovery.batch_wait_timeout_s": 3600.0,
     # A group waits in the all-reduce until the slowest one has finished its backward pass.
     "fault_tolerance.process_group_timeout_ms": 240_000,

@@ -6,13 +6,14 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.resolve import LOWERED
+from torchtitan_rl_ft.config.rules import engine_arguments
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.rules.recovery import early_exit_keys
 from torchtitan_rl_ft.models.hub import is_hub_name
 
 
 def warnings(job: Job) -> Iterator[str]:
-    for rule in (_inputs, _learning, _fault_tolerance, _serving):
+    for rule in (_inputs, _learning, _fault_tolerance, _serving, engine_arguments.warnings):
         yield from rule(job)
 
 

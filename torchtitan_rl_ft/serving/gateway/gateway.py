@@ -15,6 +15,7 @@ import aiohttp
 
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, external_key
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
@@ -109,7 +110,8 @@ class Gateway(Sidecar):
     async def launch(self, log: Path) -> Process:
         (place,) = self.places
         port, metrics_port = await place.free_ports(2)
-        key = secrets.token_urlsafe(24)
+        # smg passes a request's key on to the engine, so it must be the one that engines need.
+        key = external_key(EXTERNAL_API_KEY_ENV) or secrets.token_urlsafe(24)
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
         env |= {KEY_ENV: key, "NO_COLOR": "1"}
         self._next_client = GatewayClient(self._http, f"http://{place.address}:{port}", key)
