@@ -8,12 +8,17 @@ import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 
+UNEVEN = 1.03
+"""A view with this multiple of the mean number of tokens is worth a look for a better split."""
+
 
 def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[np.ndarray]:
     """Split `samples` into `shards` disjoint views that keep common prefixes together.
 
     The samples are sorted by their tokens and cut into consecutive runs, so at most `shards - 1`
-    prompt groups are split. A view's token count is within one sample's length of the mean.
+    prompt groups are split. A view's token count is within one sample's length of the mean. With
+    long answers that is too coarse, and the samples are dealt by length instead, if that leaves the
+    busiest shard fewer tokens to compute.
     """
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
     by_tokens = sorted(
@@ -22,7 +27,24 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
     order = np.array(by_tokens, dtype=np.int64)
     lengths = batch.lengths()[order]
     middles = np.cumsum(lengths) - lengths / 2
-    return np.split(order, np.searchsorted(middles, np.arange(1, shards) * lengths.sum() / shards))
+    runs = np.split(order, np.searchsorted(middles, np.arange(1, shards) * lengths.sum() / shards))
+    if max(batch.lengths()[run].sum() for run in runs) <= UNEVEN * lengths.sum() / shards:
+        return runs
+    owners = assignment(lengths, shards)
+    dealt = [order[owners == shard] for shard in range(shards)]
+
+    def distinct_tokens(view: np.ndarray) -> int:
+        rows = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
+        return sum(map(len, rows)) - sum(map(common_prefix, rows, rows[1:]))
+
+    return min(runs, dealt, key=lambda views: max(map(distinct_tokens, views)))
+
+
+def common_prefix(a: np.ndarray, b: np.ndarray) -> int:
+    """The number of leading tokens that `a` and `b` share."""
+    n = min(len(a), len(b))
+    (differing,) = (a[:n] != b[:n]).nonzero()
+    return int(differing[0]) if len(differing) else n
 
 
 def view(lengths: np.ndarray, shard: int, shards: int) -> np.ndarray:
