@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchtitan.models.common import Embedding, Linear, TransformerBlock
+from torchtitan.models.common import Embedding, TransformerBlock
 from torchtitan.models.common.attention import QKVLinear
 from torchtitan.models.common.config_utils import make_ffn_config, make_gqa_config
 from torchtitan.models.common.nn_modules import RMSNorm
@@ -18,6 +18,7 @@ from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
 
 from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.float32_head import Float32Head
 from torchtitan_rl_ft.models.titan_rope import rope_config
 from torchtitan_rl_ft.platform import torchtitan_cpu
 
@@ -33,7 +34,7 @@ def model_config(arch: Architecture) -> Qwen3Model.Config:
             embedding_dim=arch.dim,
             param_init=_EMBEDDING_SKIP_INIT if arch.tied_embeddings else _EMBEDDING_INIT,
         ),
-        lm_head=Linear.Config(
+        lm_head=Float32Head.Config(
             in_features=arch.dim, out_features=arch.vocab_size, param_init=_LINEAR_INIT
         ),
         layers=[_layer(arch) for _ in range(arch.layers)],
