@@ -25,11 +25,13 @@ from report import Aim, also_written_to, finish
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import micro_batches, row_length
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+from padded_rows import micro_batches, row_length
 
 VOCAB, SYSTEM, PROMPT, ANSWER, SAMPLES = 49152, 24, 45, 8, 8
 
@@ -87,12 +89,12 @@ def main() -> int:
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model, batch = random_model(4 if args.quick else 30), random_batch(4)
-    loss, n, length = PolicyLoss.Config().build(), batch.n_samples, row_length(batch, 64, False)
+    loss, n, length = PolicyLoss.Config().build(), batch.n_samples, row_length(batch)
     (samples,) = prefix_views(batch, np.arange(n), 1)
     (rows,) = micro_batches(batch, samples, rows=n, length=length, count=1)
-    row = pack(batch, plan_rows(batch, samples, n * length)[0], n * length, fixed=False)
+    (row,) = MicroBatcher(rows=n, seq_len=64).split(batch, [samples], 0)
     packed_s, packed_mb, found = measure(
-        model, lambda: packed_loss(model, loss, row, row.labels_BSC)
+        model, lambda: packed_loss(model, loss, row, row.labels_BAC)
     )
     padded_s, padded_mb, expected = measure(
         model, lambda: loss(model(rows.input_BS), rows.labels_BSC)[0]

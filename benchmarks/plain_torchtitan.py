@@ -29,8 +29,8 @@ from run_host import made_up_batch  # noqa: E402
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.config_registry import base, finished  # noqa: E402
 from torchtitan_rl_ft.journal.views import prefix_views  # noqa: E402
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher  # noqa: E402
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss  # noqa: E402
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import without_needless_fsdp  # noqa: E402
 
 SHAPE = [int(v) for v in sys.argv[4:7]]
@@ -44,7 +44,7 @@ class SameRows(BaseDataLoader):
         pass
 
     def __init__(self, config: Config, *, seq_len: int, local_batch_size: int, **kwargs) -> None:
-        self._capacity = seq_len * local_batch_size
+        self._batcher = MicroBatcher(rows=local_batch_size, seq_len=seq_len)
 
     def __iter__(self):
         groups, samples, longest = SHAPE
@@ -53,9 +53,8 @@ class SameRows(BaseDataLoader):
             step += 1
             batch = made_up_batch(step, 0, list(range(groups)), samples, longest)
             (view,) = prefix_views(batch, np.arange(batch.n_samples), 1)
-            (branches,) = plan_rows(batch, view, self._capacity)
-            row = pack(batch, branches, self._capacity, fixed=False)
-            yield {"input": row.input_BS, "row": row}, row.labels_BSC
+            (row,) = self._batcher.split(batch, [view], 0)
+            yield {"input": row.input_BS, "row": row}, row.labels_BAC
 
     def state_dict(self) -> dict:
         return {}

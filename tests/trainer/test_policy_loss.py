@@ -6,13 +6,15 @@ from typing import get_args, get_type_hints
 import numpy as np
 import pytest
 import torch
+from padded_rows import micro_batches, row_length
 from torchtitan.components.loss import IGNORE_INDEX
 
 from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, micro_batches, row_length
+from torchtitan_rl_ft.trainer.losses.rows import CHANNELS
 
 VOCAB = 11
 
@@ -51,7 +53,7 @@ def sealed(samples, weights=None):
 def only_micro_batch(batch, rows=None):
     rows = rows or batch.n_samples
     indices = np.arange(batch.n_samples)
-    length = row_length(batch, 64, fixed=False)
+    length = row_length(batch)
     (mb,) = micro_batches(batch, indices, rows=rows, length=length, count=1)
     return mb
 
@@ -108,6 +110,20 @@ def test_tis_gradient_is_the_weighted_policy_gradient():
             r = min(math.exp(float(lp.detach()) - a["logprobs"][t]), 1.5)
             objective = objective - r * float(a["advantages"][i]) * lp * float(a["weights"][t])
     objective.backward()
+    torch.testing.assert_close(logits.grad, other.grad)
+
+
+def test_tis_is_ppo_on_recomputed_old_logprobs_with_a_truncated_mismatch_weight():
+    """With one optimizer step per batch, the old policy is the one in training."""
+    mb = only_micro_batch(sealed(SAMPLES))
+    logits, other = logits_for(mb), logits_for(mb)
+    PolicyLoss.Config(kind="tis", ratio_cap=1.5).build()(logits, mb.labels_BSC)[0].backward()
+    target, weight, advantage, engine, _ = mb.labels_BSC.unbind(-1)
+    new = other.log_softmax(-1).gather(-1, target.long().clamp(min=0)[..., None])[..., 0]
+    old = new.detach()
+    ratio, mismatch = (new - old).exp(), (old - engine).exp().clamp(max=1.5)
+    ppo = -torch.minimum(ratio * advantage, ratio.clamp(0.8, 1.2) * advantage)
+    (weight * mismatch * ppo).sum().backward()
     torch.testing.assert_close(logits.grad, other.grad)
 
 
@@ -179,7 +195,7 @@ def test_any_split_of_a_batch_sums_to_the_same_gradient():
     def gradient(shards):
         w = weight.clone().requires_grad_()
         for indices in shards:
-            length = row_length(batch, 64, fixed=False)
+            length = row_length(batch)
             count = -(-max(1, len(indices)) // 2)
             for mb in micro_batches(batch, indices, rows=2, length=length, count=count):
                 logits = torch.nn.functional.one_hot(mb.input_BS, VOCAB).float() @ w
@@ -197,7 +213,7 @@ def test_labels_hold_everything_the_loss_needs():
 
 def test_a_sample_that_is_too_long_is_named():
     with pytest.raises(ValueError, match="holds a sample of 5 tokens"):
-        row_length(sealed(SAMPLES), 3, fixed=False)
+        MicroBatcher(rows=1, seq_len=3).split(sealed(SAMPLES), [np.arange(3)], 0)
 
 
 def test_the_config_offers_exactly_the_objectives():

@@ -6,17 +6,14 @@ index after the last descendant of token k, so a query attends to itself and its
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch.nn.attention.flex_attention import BlockMask
-from torchtitan.models.common.attention import (
-    FlexAttention,
-    ScaledDotProductAttention,
-    create_attention_mask,
-)
+from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention
 
 QUERY_BLOCK = 128
 
@@ -31,6 +28,7 @@ class DenseBlocks:
     see. Its size grows with row length times sample length, not with the square of the row."""
 
     def __init__(self, ends_S: torch.Tensor) -> None:
+        self.ends_S = ends_S
         keys, self.biases = [], []
         for queries in torch.arange(len(ends_S), device=ends_S.device).split(QUERY_BLOCK):
             visible = torch.nonzero(ends_S[: queries[-1] + 1] > queries[0]).flatten()
@@ -65,6 +63,11 @@ class BlockwiseAttention(ScaledDotProductAttention):
         options: dict[str, Any] = {"scale": scale, "enable_gqa": enable_gqa}
         if attention_masks is None:
             return super().forward(q_BLNH, k_BLNH, v_BLNH, **options, **kwargs)
+        if torch.compiler.is_compiling():  # blocks of varying sizes would recompile for each row
+            index = torch.arange(q_BLNH.shape[1], device=q_BLNH.device)
+            mask = attends(attention_masks.ends_S, index[:, None], index[None, :])
+            q, k, v = (x.transpose(1, 2) for x in (q_BLNH, k_BLNH, v_BLNH))
+            return F.scaled_dot_product_attention(q, k, v, mask, **options).transpose(1, 2)
         blocks = zip(
             q_BLNH.transpose(1, 2).split(QUERY_BLOCK, dim=2),
             attention_masks.visible(k_BLNH),
@@ -80,12 +83,39 @@ def packed_mask(inner_attention: object, ends_S: torch.Tensor) -> BlockMask | De
     """The `attention_masks` of a packed row for a model with this inner attention config."""
     if not isinstance(inner_attention, FlexAttention.Config):
         return DenseBlocks(ends_S)
-    return create_attention_mask(
-        lambda row, head, query, key: attends(ends_S, query, key),
-        1,
-        None,
-        len(ends_S),
-        len(ends_S),
-        device=ends_S.device,
-        BLOCK_SIZE=inner_attention.block_size,
+    return _block_mask(ends_S, *_block_sizes(inner_attention))
+
+
+def row_multiple(inner_attention: object) -> int:
+    """The number that the length of a row should be a multiple of."""
+    flex = isinstance(inner_attention, FlexAttention.Config)
+    return math.lcm(*_block_sizes(inner_attention)) if flex else 8
+
+
+def _block_sizes(flex: FlexAttention.Config) -> tuple[int, int]:
+    size = flex.block_size
+    return (size, size) if isinstance(size, int) else size
+
+
+def _block_mask(ends_S: torch.Tensor, query_block: int, key_block: int) -> BlockMask:
+    """What `create_block_mask` returns for `attends`, without evaluating it for all pairs of tokens
+    and without compiling. Dimension key: Q blocks of queries, K blocks of keys."""
+    length, device = len(ends_S), ends_S.device
+    query_Q1 = torch.arange(0, length, query_block, device=device)[:, None]  # the first of each
+    key_K = torch.arange(0, length, key_block, device=device)
+    by_block = F.pad(ends_S, (0, -length % key_block)).view(-1, key_block)
+    some_QK = (key_K < query_Q1 + query_block) & (query_Q1 < by_block.amax(1))
+    full_QK = (key_K + key_block - 1 <= query_Q1) & (query_Q1 + query_block <= by_block.amin(1))
+    return BlockMask.from_kv_blocks(
+        *_listed(some_QK & ~full_QK),
+        *_listed(full_QK),
+        BLOCK_SIZE=(query_block, key_block),
+        mask_mod=lambda row, head, query, key: attends(ends_S, query, key),
+        seq_lengths=(length, length),
     )
+
+
+def _listed(blocks_QK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """For each block of queries, the number of its key blocks, and their indices first."""
+    blocks = blocks_QK[None, None].int()
+    return blocks.sum(-1).int(), blocks.argsort(dim=-1, descending=True, stable=True).int()

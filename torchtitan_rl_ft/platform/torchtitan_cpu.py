@@ -8,6 +8,7 @@ took a copy.
 
 from __future__ import annotations
 
+import resource
 import sys
 import types
 from collections import namedtuple
@@ -26,6 +27,12 @@ def needed() -> bool:
     return not torch.accelerator.is_available()
 
 
+def _memory_stats(device: object = None) -> dict[str, int]:
+    """The peak resident memory of this process since it started."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return {"active_bytes.all.peak": peak, "reserved_bytes.all.peak": peak}
+
+
 def _cpu_module() -> types.ModuleType:
     """`torch.cpu` with the functions that TorchTitan calls on `torch.cuda`."""
     module = types.ModuleType("torchtitan_rl_ft_cpu")
@@ -36,7 +43,7 @@ def _cpu_module() -> types.ModuleType:
         "get_device_properties": lambda device=None: DeviceProperties("CPU", total),
         "reset_peak_memory_stats": lambda device=None: None,
         "empty_cache": lambda: None,
-        "memory_stats": lambda device=None: {},
+        "memory_stats": _memory_stats,
         # torch.cpu answers the string "cpu", which breaks barrier(device_ids=[...]).
         "current_device": lambda: 0,
         "device_count": lambda: 1,

@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import json
 import logging
+import math
 import os
 import time
 from collections.abc import Generator, Iterator
@@ -20,7 +21,7 @@ from typing import Any
 
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
-from torchtitan.distributed import ParallelDims
+from torchtitan.distributed import ParallelDims, full_dtensor
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 
@@ -32,8 +33,10 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
+from torchtitan_rl_ft.platform.packed_attention import row_multiple
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
@@ -46,7 +49,6 @@ from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import PackedRow
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import (
     ReferencePolicy,
@@ -54,6 +56,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
     load_hf_weights,
 )
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
@@ -66,6 +69,7 @@ from torchtitan_rl_ft.trainer.step.ledger import POLL_S, GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher, build_transport
 from torchtitan_rl_ft.trainer.step.recovery import Recovery
+from torchtitan_rl_ft.trainer.throughput import ModelFlops, Throughput
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
@@ -117,6 +121,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.link = GroupLink()
         self._adapter = self._build_adapter()
         self._reference = self._build_reference() if config.rl.kl_coef > 0 else None
+        self._batcher = self._build_batcher()
+        self._throughput = self._build_throughput()
+        self._warm_up()
 
         # A standby waits here. Everything below depends on the replica id.
         if (promotion := standby.wait_for_promotion(standby.BUILT)) is not None:
@@ -154,6 +161,48 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         directory = self.config.rl.kl_reference or self.config.hf_assets_path
         load_hf_weights([model], self._adapter, directory)
         return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
+
+    def _build_batcher(self) -> MicroBatcher:
+        config = self.config
+        if self.parallel_dims.cp_enabled:
+            raise ModelConfigError(
+                "context parallelism cannot split packed rows: set "
+                "parallelism.context_parallel_degree = 1, and use tensor parallelism instead"
+            )
+        if not config.training.disable_cuda_graphs:
+            logger.warning("CUDA graphs are not used, because the shapes of micro-batches vary")
+        model: Any = self.model_parts[0]
+        block = row_multiple(model.config.first_attention.inner_attention)
+        return MicroBatcher(
+            rows=config.training.local_batch_size,
+            seq_len=config.training.seq_len,
+            # Sequence parallelism splits a row evenly over the tensor-parallel ranks.
+            multiple=math.lcm(block, self.parallel_dims.tp),
+            # FlexAttention would be compiled once more for a single block.
+            shortest=2 * block,
+            # Asynchronous tensor parallelism keeps the one shape that it has in TorchTitan.
+            fixed=self.parallel_dims.tp_enabled and config.compile.enable_async_tensor_parallel,
+        )
+
+    def _build_throughput(self) -> Throughput:
+        training, processor = self.config.training, self.metrics_processor
+        flops = ModelFlops.of(self.model_config, processor.num_flops_per_token, training.seq_len)
+        return Throughput(processor, flops, training.mixed_precision_param, self.link)
+
+    def _warm_up(self) -> None:
+        """Compile and initialize lazily now, while no other group waits for this one."""
+        config, phase = self.config, heartbeat.begin(self.run_folder.phases)
+        compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
+        random_state = RandomState(self.link.rank, self.device)
+        before = random_state.state_dict()
+        for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
+            phase.enter("warm_up")  # each row has the whole time limit
+            self._forward_backward(row).item()
+        phase.enter("starting")
+        random_state.load_state_dict(before)
+        self.discard()
+        assert isinstance(self.loss_fn, PolicyLoss)
+        self.loss_fn.reset()
 
     def _connect(self) -> GroupLedger:
         """Connect this rank to the event log, the hang detector, serving and the ledger."""
@@ -241,23 +290,12 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.parallel_dims.dp_enabled:
             mesh = self.parallel_dims.get_mesh("batch")
             dp = DataParallel(mesh.get_local_rank(), mesh.size(), mesh.get_group())
-        batcher = MicroBatcher(
-            rows=config.training.local_batch_size,
-            seq_len=config.training.seq_len,
-            # CUDA graphs and compiled code need one shape; eager code is faster on short rows.
-            fixed=config.compile.enable or not config.training.disable_cuda_graphs,
-            # Selecting answer positions needs a whole row in a plain tensor, and dynamic shapes.
-            packed=config.parallelism.spmd_backend == "spmd_types"
-            and not config.debug.spmd_typechecking
-            and not self.parallel_dims.cp_enabled
-            and config.training.disable_cuda_graphs,
-        )
         assert isinstance(self.loss_fn, PolicyLoss)
         return Attempt(
             model=self,
             parameters=self._parameters(),
             loss=self.loss_fn,
-            batcher=batcher,
+            batcher=self._batcher,
             group=self.ft_manager,
             dp=dp,
             guards=NumericGuards(
@@ -388,26 +426,23 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def forward_backward(self, rows: MicroBatch) -> torch.Tensor:
         """Accumulate the gradients of one micro-batch and return its loss."""
-        labels = self._reference.fill(rows) if self._reference else rows.labels_BSC
-        if isinstance(rows, PackedRow):
-            with self.train_context():
-                loss = packed_loss(self.model_parts[0], self.loss_fn, rows, labels.to(self.device))
-                loss.backward()
-            return loss
-        positions = rows.positions_BS.to(self.device)
-        return self.forward_backward_step(
-            input_dict={"input": rows.input_BS.to(self.device), "positions": positions},
-            labels=labels.to(self.device),
-            # The loss weights already divide by the global batch.
-            global_valid_tokens=torch.ones((), device=self.device),
-        )
+        self._throughput.count(rows)
+        return self._forward_backward(rows)
 
-    def post_dataloading_process(
-        self, input_dict: dict[str, torch.Tensor], labels: torch.Tensor
-    ) -> tuple[torch.Tensor, torch.Tensor, dict[str, Any]]:
-        processed = super().post_dataloading_process(input_dict, labels)
-        self.ntokens_seen = self.train_state.tokens_seen  # tokens count when their step commits
-        return processed
+    def _forward_backward(self, row: MicroBatch) -> torch.Tensor:
+        labels_BAC = row.labels_BAC.to(self.device)
+        if self.config.parallelism.spmd_backend == "full_dtensor":
+            inputs = row.input_BS.to(self.device), row.positions_BS.to(self.device)
+            input_BS, positions_BS, _ = full_dtensor.parallelize_inputs(
+                self.parallel_dims, *inputs, {}
+            )
+            row = dataclasses.replace(row, input_BS=input_BS, positions_BS=positions_BS)
+        if self._reference is not None:
+            self._reference.fill(row, labels_BAC)
+        with self.train_context():
+            loss = packed_loss(self.model_parts[0], self.loss_fn, row, labels_BAC)
+            loss.backward()
+        return loss
 
     def clip_grad_norm(self, max_norm: float | None = None) -> torch.Tensor:
         return dist_utils.clip_grad_norm_(
@@ -435,14 +470,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return rates
 
     def committed(self, metrics: dict[str, float]) -> None:
-        """Log a committed step."""
+        """Log a committed step, and add its throughput and peak memory to `metrics`."""
         self._copy_counters()
-        if self.metrics_processor.should_log(self.step):
-            self.metrics_processor.ntokens_since_last_log += int(metrics["trained_tokens"])
-            self.metrics_processor.data_loading_times.append(metrics["time/wait_batch_s"])
-            self.metrics_processor.log(
-                self.step, metrics["loss"], metrics["loss"], metrics["grad_norm"], {}
-            )
+        metrics |= self._throughput.end_step(self.step, metrics)
 
     def save_if_due(self) -> None:
         self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)

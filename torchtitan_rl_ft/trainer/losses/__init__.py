@@ -10,7 +10,8 @@ To add a loss:
     objectives.py    the per-token losses
     policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
     reference.py     the frozen reference policy of the KL term
-    batching.py      splits a rank's samples into micro-batches, in one of two layouts:
-    rows.py            one padded row per sample
-    packing.py         one packed row, which packed_loss.py runs
+    batching.py      splits a rank's samples into micro-batches (rows.py) of one row each
+    packing.py       packs samples into a row
+    packed_loss.py   runs the model and the loss on a row
+    warm_up.py       dummy rows that trigger compilation
 """

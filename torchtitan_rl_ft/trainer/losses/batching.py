@@ -1,33 +1,73 @@
-"""Splits a rank's samples into micro-batches."""
+"""Splits a rank's samples into micro-batches of one packed row each."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch, micro_batches, row_length
+from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_rows, round_up
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+
+Plan = list[list[Branch]]
+"""The rows of one rank."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class MicroBatcher:
-    rows: int
+    rows: int  # a micro-batch has room for this many samples of the batch's greatest length
     seq_len: int
-    fixed: bool  # pad every micro-batch to the same shape
-    packed: bool  # one packed row per micro-batch, instead of one row per sample
+    multiple: int = 8  # of a row's length
+    shortest: int = 8
+    fixed: bool = False  # pad every row to the same length
 
     def split(self, batch: SealedBatch, views: list[np.ndarray], rank: int) -> Iterator[MicroBatch]:
         """The micro-batches of `views[rank]`. All data-parallel ranks get the same number, because
-        FSDP's collectives run in each one."""
-        length = row_length(batch, self.seq_len, self.fixed)
-        if not self.packed:
-            count = max(1, *(-(-len(v) // self.rows) for v in views))
-            return micro_batches(batch, views[rank], rows=self.rows, length=length, count=count)
-        # At most rows x seq_len. Short samples do not make a micro-batch grow to that bound.
-        capacity = max(self.seq_len, self.rows * length)
-        plans = [plan_rows(batch, v, capacity) for v in views]
-        plan = plans[rank] + [[]] * (max(1, *map(len, plans)) - len(plans[rank]))
-        return (pack(batch, branches, capacity, fixed=self.fixed) for branches in plan)
+        FSDP's collectives run in each one. Raises ValueError if a sample is too long."""
+        inputs = np.maximum(batch.lengths() - 1, 0)  # the last token is a target only
+        capacity = self._capacity(batch, int(inputs.max(initial=0)))
+        layouts = [[plan_rows(batch, view, capacity) for view in views]]
+        if len(views) > 1 and max(map(len, layouts[0])) > 1:
+            layouts.append([_first_fit(batch, view, inputs, capacity) for view in views])
+
+        def size(row: list[Branch]) -> int:
+            return sum(int(inputs[sample]) - shared for sample, shared in row)
+
+        def lockstep_tokens(plans: list[Plan]) -> int:
+            """Each micro-batch takes as long as the longest row of any rank."""
+            sizes = [sorted(map(size, plan), reverse=True) for plan in plans]
+            return sum(map(max, itertools.zip_longest(*sizes, fillvalue=0)))
+
+        plans = min(layouts, key=lockstep_tokens)
+        plan = sorted(plans[rank], key=size, reverse=True)
+        plan += [[]] * (max(1, *map(len, plans)) - len(plan))
+        return (pack(batch, row, self.row_length(size(row))) for row in plan)
+
+    def row_length(self, tokens: int) -> int:
+        """The length of a row that holds `tokens` tokens."""
+        least = self.rows * self.seq_len if self.fixed else self.shortest
+        return round_up(max(tokens, least), self.multiple)
+
+    def _capacity(self, batch: SealedBatch, longest: int) -> int:
+        """At most rows x seq_len. Short samples do not make a micro-batch grow to that bound."""
+        if longest > self.seq_len:
+            raise ValueError(
+                f"batch {batch.batch_id} holds a sample of {longest + 1} tokens; training.seq_len "
+                f"{self.seq_len} allows at most {self.seq_len + 1}"
+            )
+        room = self.seq_len if self.fixed else min(self.seq_len, round_up(longest, 8))
+        return max(self.seq_len, self.rows * room)
+
+
+def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
+    """Put each sample, longest first, into the first row with room. Such rows are fuller than rows
+    filled in order, but share fewer prefixes."""
+    sizes, used = inputs[view], np.zeros(len(view), np.int64)
+    row_of = np.empty_like(used)
+    for i in np.argsort(-sizes, kind="stable"):
+        row_of[i] = np.argmax(used + sizes[i] <= capacity)
+        used[row_of[i]] += sizes[i]
+    return [plan_rows(batch, view[row_of == row], capacity)[0] for row in np.unique(row_of)]

@@ -13,31 +13,14 @@ as in a row of its own. Dimension key: S positions, A answer tokens, C label cha
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch, token_labels
-
-ROW_MULTIPLE = 8  # sequence parallelism splits a row evenly over the tensor-parallel ranks
-
-
-@dataclass(frozen=True)
-class PackedRow(MicroBatch):
-    """A micro-batch of one row. `labels_BSC` is [1, A, C]: it covers answer tokens only."""
-
-    ends_S: torch.Tensor
-    predictors_A: torch.Tensor
-    """For each answer token, the index in the row of the hidden state that predicts it."""
-
-    tokens_A: np.ndarray
-    """For each answer token, its index in the batch's token arrays."""
-
-    def scatter(self, batch: SealedBatch, values: torch.Tensor, target: np.ndarray) -> None:
-        target[self.tokens_A] = values.flatten()[: len(self.tokens_A)].cpu().numpy()
 
 
 class Branch(NamedTuple):
@@ -57,7 +40,7 @@ def plan_rows(batch: SealedBatch, samples: np.ndarray, capacity: int) -> list[li
     previous, used = tokens[:0], 0
     for sample in samples.tolist():
         inputs = tokens[offsets[sample] : offsets[sample + 1]][:-1]
-        shared = _common_prefix(previous, inputs)
+        shared = common_prefix(previous, inputs)
         if not rows or used + len(inputs) - shared > capacity:
             rows.append([])
             shared = used = 0
@@ -66,12 +49,12 @@ def plan_rows(batch: SealedBatch, samples: np.ndarray, capacity: int) -> list[li
     return rows
 
 
-def pack(batch: SealedBatch, branches: list[Branch], capacity: int, *, fixed: bool) -> PackedRow:
-    """One row of `plan_rows`, padded to `capacity` if `fixed`. Without branches it is padding
-    only, and adds nothing to the loss."""
+def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
+    """One row of `plan_rows`, padded to `length`. Without branches it is padding only, and adds
+    nothing to the loss."""
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
-    index = np.arange(capacity)
-    inputs, positions, path = (np.zeros(capacity, np.int64) for _ in range(3))
+    index = np.arange(length)
+    inputs, positions, path = (np.zeros(length, np.int64) for _ in range(3))
     ends = index + 1  # padding attends to itself
     predictors, targets, used = [index[:0]], [index[:0]], 0
     for sample, shared in branches:
@@ -84,20 +67,18 @@ def pack(batch: SealedBatch, branches: list[Branch], capacity: int, *, fixed: bo
         (answer,) = batch.arrays["loss_mask"][start + 1 : start + 1 + n].nonzero()
         predictors.append(path[answer])
         targets.append(start + 1 + answer)
-    length = capacity if fixed else -(-max(used, 1) // ROW_MULTIPLE) * ROW_MULTIPLE
     tokens_A = np.concatenate(targets)
-    return PackedRow(
-        input_BS=torch.from_numpy(inputs[None, :length]),
-        labels_BSC=torch.from_numpy(token_labels(batch, tokens_A)[None]),
-        positions_BS=torch.from_numpy(positions[None, :length]),
-        samples=np.array([b.sample for b in branches], np.int64),
-        ends_S=torch.from_numpy(ends[:length]),
+    return MicroBatch(
+        input_BS=torch.from_numpy(inputs[None]),
+        positions_BS=torch.from_numpy(positions[None]),
+        ends_S=torch.from_numpy(ends),
         predictors_A=torch.from_numpy(np.concatenate(predictors)),
+        labels_BAC=torch.from_numpy(token_labels(batch, tokens_A)[None]),
         tokens_A=tokens_A,
+        samples=np.array([b.sample for b in branches], np.int64),
+        n_tokens=used,
     )
 
 
-def _common_prefix(a: np.ndarray, b: np.ndarray) -> int:
-    n = min(len(a), len(b))
-    (differing,) = (a[:n] != b[:n]).nonzero()
-    return int(differing[0]) if len(differing) else n
+def round_up(n: int, multiple: int) -> int:
+    return -(-n // multiple) * multiple

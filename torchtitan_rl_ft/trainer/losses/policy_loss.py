@@ -91,6 +91,8 @@ class PolicyLoss(BaseLoss):
         **kwargs: Any,
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """`pred` logits [B, S, V], `labels` [B, S, C]; returns the scalar weighted sum."""
+        # A chunk has the strides of its whole row, for which a compiled loss would recompile.
+        labels = labels.clone(memory_format=torch.contiguous_format)
         loss, stats, logprobs = self.fn(pred, labels)
         if self.config.record:
             self._logprobs.append(logprobs)
@@ -106,6 +108,10 @@ class PolicyLoss(BaseLoss):
         """Return and reset the recorded log-probs of the targets, [B, S]; 0 where untrained."""
         taken, self._logprobs = self._logprobs, []
         return torch.cat(taken)
+
+    def reset(self) -> None:
+        """Drop the accumulated sums and the recorded log-probs."""
+        self._stats, self._logprobs = None, []
 
     def _token_losses(
         self, pred: torch.Tensor, labels: torch.Tensor

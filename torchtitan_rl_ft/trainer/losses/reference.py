@@ -7,16 +7,16 @@ from typing import Any
 import torch
 import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpoint import ModelWrapper
+from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import SpmdContext
-from torchtitan.models.common.attention import FlexAttention
 from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
+from torchtitan.tools.utils import set_default_dtype
 from torchtitan.trainer import Trainer
 
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import PackedRow
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
 
@@ -40,7 +40,7 @@ def build_reference(
     """A second model, sharded like the trained one, without weights yet."""
     spec = config.model_spec
     assert spec is not None
-    with torch.device("meta"):
+    with torch.device("meta"), set_default_dtype(TORCH_DTYPE_MAP[config.training.dtype]):
         model = model_config.build()
     model = spec.parallelize_fn(
         model,
@@ -51,9 +51,11 @@ def build_reference(
         ac_config=None,
         dump_folder=config.dump_folder,
     )
-    model.to_empty(device=device)
+    # With CPU offload, FSDP keeps the parameters on the host. Buffers are always on the device.
+    offload = config.training.enable_cpu_offload
+    model.to_empty(device="cpu" if offload else device)
     with torch.no_grad():
-        model.init_states(buffer_device=None)
+        model.init_states(buffer_device=device if offload else None)
     torchtitan_cpu.prepare_model([model])
     return model
 
@@ -70,21 +72,9 @@ class ReferencePolicy:
         self._recorder = PolicyLoss(PolicyLoss.Config(temperature=temperature, record=True))
 
     @torch.no_grad()
-    def fill(self, rows: MicroBatch) -> torch.Tensor:
-        """`rows.labels_BSC` with the reference channel set, on the device of the model."""
-        device = next(self._model.parameters()).device
-        labels = rows.labels_BSC.to(device)
+    def fill(self, row: MicroBatch, labels_BAC: torch.Tensor) -> None:
+        """Set the reference channel of the row's labels, which are on the device that computes."""
         with self._context():
-            if isinstance(rows, PackedRow):
-                packed_loss(self._model, self._recorder, rows, labels)
-            else:
-                self._recorder(self._padded_logits(rows, device), labels)
-        logprobs = self._recorder.take_logprobs().view(len(labels), -1)
-        labels[..., REFERENCE_LOGPROB] = logprobs[:, : labels.shape[1]]
-        return labels
-
-    def _padded_logits(self, rows: MicroBatch, device: torch.device) -> torch.Tensor:
-        inputs = {"positions": rows.positions_BS.to(device)}
-        if any(isinstance(m, FlexAttention) for m in self._model.modules()):
-            inputs["attention_masks"] = self._model.get_attention_masks(inputs["positions"])
-        return self._model(rows.input_BS.to(device), **inputs)
+            packed_loss(self._model, self._recorder, row, labels_BAC)
+        logprobs_A = self._recorder.take_logprobs().flatten()[: labels_BAC.shape[1]]
+        labels_BAC[0, :, REFERENCE_LOGPROB] = logprobs_A

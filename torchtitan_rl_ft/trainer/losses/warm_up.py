@@ -1,0 +1,38 @@
+"""Dummy micro-batches that make a trainer compile its kernels before it joins a quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+import torch
+
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
+from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, MicroBatch
+
+
+def warm_up_rows(batcher: MicroBatcher, longest: int | None) -> Iterator[MicroBatch]:
+    """The shortest row, and one of about `longest` tokens unless that is None.
+
+    torch.compile specializes on the first length that it sees. The second makes it compile for any
+    length, and it tunes those kernels for that one.
+    """
+    shortest = batcher.row_length(0)
+    yield _dummy_row(shortest)
+    if longest is not None and not batcher.fixed:
+        yield _dummy_row(batcher.row_length(max(longest, shortest + 1)))
+
+
+def _dummy_row(length: int) -> MicroBatch:
+    """One sample of zeros, half of it an answer without weight."""
+    answers = length // 2
+    return MicroBatch(
+        input_BS=torch.zeros(1, length, dtype=torch.int64),
+        positions_BS=torch.zeros(1, length, dtype=torch.int64),
+        ends_S=torch.full((length,), length),
+        predictors_A=torch.arange(answers),
+        labels_BAC=torch.zeros(1, answers, CHANNELS),
+        tokens_A=np.zeros(0, np.int64),
+        samples=np.zeros(0, np.int64),
+        n_tokens=0,
+    )
