@@ -29,6 +29,9 @@ OF_METRICS_JSONL = (
 )
 """Keys that the dashboard may ask for: a run of the debug job has them (test_main_job.py)."""
 
+OF_THE_DEVICES = ("perf/tokens_per_second", "perf/mfu_percent", "memory/peak_gib")
+"""Further keys (test_throughput.py). Only GPUs have an MFU."""
+
 
 def own_names(tmp_path) -> set[str]:
     """Of a run in which everything that is counted has happened."""
@@ -53,7 +56,7 @@ def own_names(tmp_path) -> set[str]:
 
 
 def test_every_query_is_about_a_metric_that_there_is(tmp_path):
-    known = own_names(tmp_path) | {exported_name(key) for key in OF_METRICS_JSONL}
+    known = own_names(tmp_path) | {exported_name(key) for key in OF_METRICS_JSONL + OF_THE_DEVICES}
     asked = {name for query in queries() for name in metric_names(query)}
     assert len(asked) > 40
     assert asked <= known, asked - known

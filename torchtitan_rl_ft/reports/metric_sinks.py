@@ -27,6 +27,8 @@ TITAN_NAMES = {
     "loss": "loss_metrics/global_avg_loss",
     "time/step_s": "time_metrics/end_to_end(s)",
     "time/wait_batch_s": "time_metrics/data_loading(s)",
+    "perf/tflops": "tflops",
+    "perf/mfu_percent": "mfu(%)",
 }
 """TorchTitan's names for the keys that it writes too."""
 
