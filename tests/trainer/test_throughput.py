@@ -12,6 +12,7 @@ from torchtitan.tools.utils import get_peak_flops
 
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.packed_attention import attends
+from torchtitan_rl_ft.reports.metric_sinks import titan_values
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.throughput import ModelFlops, Throughput, known_peak_flops
@@ -70,6 +71,7 @@ def test_rates_are_per_device_and_exclude_waiting(tp):
         assert found["perf/tokens_per_second"] == pytest.approx(rate)
         assert found["perf/tflops"] == pytest.approx(rate / 1000)
         assert found["perf/mfu_percent"] == pytest.approx(rate / 1000 / 312 * 100)
+    assert set(titan_values(found)) >= {"tflops", "mfu(%)", "memory/peak_gib"}
 
 
 def test_a_cpu_has_no_mfu_and_reports_the_memory_of_the_process():
