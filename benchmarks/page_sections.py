@@ -286,6 +286,19 @@ def packed_rows(r: Result) -> list[str]:
     ]
 
 
+def loss_memory(r: Result) -> list[str]:
+    tokens = r.figures["computed_per_real_token"].values()
+    padded = max(t["one_sample_a_row"] for t in tokens)
+    return [
+        f"""At a vocabulary of 151,936, the loss of a row of 9,216 tokens peaks at
+        {r.figures["peak_gib"]:.1f} GiB: {r.value("bytes_per_row_logit"):.1f} bytes per logit of the
+        row, or {r.value("bytes_per_answer_logit"):.1f} per logit of its 8,192 answer tokens. This
+        excludes the head's gradient and the layers' activations. On 512 samples of log-normal
+        lengths, 16 ranks in lockstep compute at most {r.value("computed_per_real_token"):.2f}
+        tokens per real token; one sample per row would take up to {padded:.1f}."""
+    ]
+
+
 def semi_sync(r: Result) -> list[str]:
     arms = "; ".join(
         f"{name} {arm['bytes_per_window'] / 1000:.0f} kB, {arm['held_out_reward']:.3f}"
@@ -369,7 +382,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     for section in (
         *(replica_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
         *(train_throughput, overhead, weight_sync, weight_handover, packed_rows, semi_sync),
-        *(partials, data_loading, run_trace, simulator),
+        *(loss_memory, partials, data_loading, run_trace, simulator),
     )
 }
 """By result file, in the order of the page."""

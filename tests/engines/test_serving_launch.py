@@ -74,6 +74,10 @@ def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
     assert made.fingerprint(1) == "ff87a1980a8b49c4"
 
 
+def test_gpu_engines_compute_logits_in_float32(tmp_path):
+    assert "--enable-fp32-lm-head" in launcher(tmp_path, on_cpu=False).prepare(0).nodes[0]
+
+
 def test_the_users_arguments_win_and_in_place_updates_need_no_prefix_cache(tmp_path: Path) -> None:
     made = launcher(tmp_path, engine_args=["--max-total-tokens=99"], pause_mode="in_place")
     argv = made.prepare(0).nodes[0]

@@ -355,6 +355,7 @@ def test_metrics_were_there_for_every_picture_of_the_dashboard(done):
     asked = {name for query in queries() for name in metric_names(query)}
     # Nothing was dropped; the look that ETTR and outages are of may have been before the commit.
     late = ("rl_ft_ettr", "rl_ft_lost", "rl_ft_outage", "rl_ft_groups_dropped")
+    late += ("rl_ft_perf_mfu",)  # a CPU has none
     assert {name for name in asked if name not in samples and not name.startswith(late)} == set()
 
 

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
+from padded_rows import micro_batches, row_length
 from test_policy_loss import SAMPLES, sealed
 
 from torchtitan_rl_ft.events.log import EventList
@@ -16,7 +17,6 @@ from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES
 from torchtitan_rl_ft.journal.records import CommitRecord
 from torchtitan_rl_ft.journal.views import view
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import micro_batches, row_length
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import Claim
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps, load_train_dump
@@ -45,7 +45,7 @@ def expected() -> np.ndarray:
 def recorded(samples: np.ndarray) -> np.ndarray:
     loss = PolicyLoss(PolicyLoss.Config(record=True))
     found = np.zeros(BATCH.n_tokens)
-    length = row_length(BATCH, 64, fixed=False)
+    length = row_length(BATCH)
     for rows in micro_batches(BATCH, samples, rows=2, length=length, count=len(samples)):
         loss(logits_of(rows.input_BS), rows.labels_BSC)
         rows.scatter(BATCH, loss.take_logprobs(), found)

@@ -130,7 +130,7 @@ class Trainer:
             model=self,
             parameters=list(self.model.parameters()),
             loss=self.loss,
-            batcher=MicroBatcher(rows=4, seq_len=32, fixed=False, packed=True),
+            batcher=MicroBatcher(rows=4, seq_len=32),
             group=self.group,
             dp=dp,
             guards=NumericGuards(
@@ -158,7 +158,7 @@ class Trainer:
 
     def forward_backward(self, rows):
         logits = self.model(rows.input_BS)[:, rows.predictors_A]
-        loss, _ = self.loss(logits, rows.labels_BSC)
+        loss, _ = self.loss(logits, rows.labels_BAC)
         if self.poisoned & set(rows.samples.tolist()):
             loss = loss * float("nan")
         loss.backward()
@@ -476,7 +476,7 @@ def test_inner_gradients_are_means_over_the_inner_step():
     weights = np.zeros(SYNC_STEPS)
 
     def counting(rows):
-        weights[len(a.steps_done)] += float(rows.labels_BSC[..., 1].sum())
+        weights[len(a.steps_done)] += float(rows.labels_BAC[..., 1].sum())
         return Trainer.forward_backward(a, rows)
 
     a.forward_backward = counting

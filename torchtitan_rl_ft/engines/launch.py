@@ -93,6 +93,10 @@ class SGLangCommands:
         n_nodes = plan.group.nodes_per_engine
         torch_port, nodes_port, bootstrap, *ports = free_ports(3 + n_nodes)
         shared = [f"--nccl-port={torch_port}"]
+        if not self._on_cpu:
+            # As in the trainer. The fingerprint leaves it out: an engine that was started without
+            # it holds the same weights and reports log-probs that are only noisier.
+            shared.append("--enable-fp32-lm-head")
         if n_nodes > 1:
             shared.append(f"--dist-init-addr={HOST}:{nodes_port}")
         bootstrap_port = bootstrap if plan.group.role == "prefill" else None

@@ -33,11 +33,12 @@ FIRST = "first_"
 """The prefix of phase names until the process has committed a step. The first step is slower,
 because caches are cold and code is compiled."""
 
-ONCE = frozenset({"starting", "standby"})
+ONCE = frozenset({"starting", "warm_up", "standby"})
 """Phases that precede all steps, and so never get the `FIRST` prefix."""
 
 TRAINER_PHASES = (
     "starting",
+    "warm_up",
     "standby",
     "attach",
     "waiting_for_batch",

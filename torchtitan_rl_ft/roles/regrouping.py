@@ -51,7 +51,7 @@ def decide(
         return False, frozenset()
     late = set(ranks) - waiting - dead
     # A starting rank has no state to lose, and would wait for the dead rank.
-    to_kill = {rank for rank in late if dead and ranks[rank].phase == "starting"}
+    to_kill = {rank for rank in late if dead and ranks[rank].phase in ("starting", "warm_up")}
     if waited_s > JOIN_TIMEOUT_S:
         to_kill = late
     return not late, frozenset(to_kill)

@@ -3,6 +3,7 @@
 entry.py        the main function of one rank
 rl_trainer.py   the TorchTitan trainer: it builds the model and the parts of the loop
 loop.py         the training loop
+throughput.py   tokens per second, MFU and peak memory
 step/           the parts of one step: compute, prove, vote, recover, report
 losses/         policy losses and micro-batches
 replica/        one replica group in torchft: quorum, all-reduce, healing

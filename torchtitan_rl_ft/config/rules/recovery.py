@@ -68,7 +68,7 @@ def phase_timeouts(job: Job) -> Iterator[str]:
         if phase not in TRAINER_PHASES or (phase in ONCE and phase != key):
             yield job.broken(
                 f"{key!r} is not a trainer phase{near_miss(key, TRAINER_PHASES)} (phases: "
-                f"{', '.join(TRAINER_PHASES)}; all but {' and '.join(sorted(ONCE))} may have the "
+                f"{', '.join(TRAINER_PHASES)}; all but {', '.join(sorted(ONCE))} may have the "
                 f"prefix {FIRST})",
                 "recovery.phase_timeouts",
             )
