@@ -1,0 +1,88 @@
+"""The dtype in which a job's versions are published, and the shared memory that they need."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.placement import option
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+VERSIONS_HELD = 2
+"""A weight server holds the version that is served and the one that is being written."""
+
+ITEM_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
+
+_SGLANG_ALIASES = {"half": "float16", "float": "float32"}
+
+
+def common_dtype(dtypes: Iterable[str], *, external: bool) -> str | None:
+    """The dtype of all engines that take versions, given SGLang's --dtype of each group. None if
+    they differ or one is unknown, as that of an external engine is."""
+    found = {_SGLANG_ALIASES.get(dtype, dtype) for dtype in dtypes}
+    return found.pop() if len(found) == 1 and found <= ITEM_BYTES.keys() and not external else None
+
+
+def narrowed(trained: str, engines: str | None) -> str:
+    """The engines' dtype if it saves bytes. Otherwise each engine casts the weights itself."""
+    return engines if engines and ITEM_BYTES[engines] < ITEM_BYTES[trained] else trained
+
+
+def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
+    """What trainers and serving will agree on, for planning before either of them runs."""
+    rollout = resolved.sections.rollout
+    default = "float32" if on_cpu else "bfloat16"
+    dtypes = (
+        option([*rollout.engine_args, *group.engine_args], ("--dtype",)) or default
+        for group in engine_groups(rollout)
+        if takes_versions(group)
+    )
+    engines = common_dtype(dtypes, external=bool(rollout.external_urls))
+    return narrowed(resolved.get("training.dtype"), engines)
+
+
+def shared_memory_bytes(resolved: Resolved, parameters: int, on_cpu: bool) -> int:
+    """What all weight servers need for a model with so many parameters."""
+    copies = VERSIONS_HELD * resolved.sections.weights.holders
+    return copies * parameters * ITEM_BYTES[published_dtype(resolved, on_cpu)]
+
+
+@dataclass(frozen=True)
+class Precision:
+    """Exports are copied from published versions, so those versions must not be rounded."""
+
+    trained: str
+    exported: str
+    last_step: int | None = None
+    """The step of `export.final`, and the last candidate for `export.best`."""
+
+    interval: int = 0
+    """Every multiple of this is a candidate for `export.best`."""
+
+    @classmethod
+    def of(cls, resolved: Resolved) -> Precision:
+        export, rl = resolved.sections.export, resolved.sections.rl
+        trained, best = resolved.get("training.dtype"), export.best and rl.eval_prompts > 0
+        return cls(
+            trained,
+            configured_dtype(resolved) or trained,
+            resolved.get("training.steps") if export.final or best else None,
+            rl.eval_interval if best else 0,
+        )
+
+    def loses(self, published: str) -> bool:
+        """Whether a version in this dtype gives another export than the trainer's weights would."""
+        return published not in (self.trained, self.exported)
+
+    def may_export(self, step: int) -> bool:
+        return step == self.last_step or (self.interval > 0 and step % self.interval == 0)
+
+
+def configured_dtype(resolved: Resolved) -> str | None:
+    """`checkpoint.export_dtype` if the user set it."""
+    key = "checkpoint.export_dtype"
+    return resolved.get(key) if resolved.given(key) else None
