@@ -7,9 +7,10 @@ CPU it is the first 8 bytes of sha256. On a GPU it is a hash of 32-bit words
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -17,10 +18,27 @@ EngineHash = Callable[[Iterable[Any]], str]
 """Chunks of raw bytes, in order -> 16 hexadecimal digits."""
 
 _U32 = np.uint32
-_SEED_1 = 0x243F6A88
-_SEED_2 = ((_SEED_1 * 0x9E3779B1) ^ 0xDEADBEEF) & 0xFFFFFFFF
+_MASK_32, _MASK_64 = (1 << 32) - 1, (1 << 64) - 1
+_SEED = 0x243F6A88
 _TILE_WORDS = 8192
-_MASK_64 = (1 << 64) - 1
+
+_BLOCK_WORDS = 32 * _TILE_WORDS
+"""A power of two. Each numpy call takes so many words, which stay in the cache, and releases the
+GIL for long enough that threads can hash several parameters at once."""
+
+
+class _Half(NamedTuple):
+    """The constants of one of a tile's two sums."""
+
+    factor: int
+    seed: int
+    turn: int
+
+
+_HALVES = (
+    _Half(0x27D4EB2D, _SEED, 15),
+    _Half(0x165667B1, ((_SEED * 0x9E3779B1) ^ 0xDEADBEEF) & _MASK_32, 13),
+)
 
 
 def cpu_hash(chunks: Iterable[Any]) -> str:
@@ -32,44 +50,71 @@ def cpu_hash(chunks: Iterable[Any]) -> str:
 
 def gpu_hash(chunks: Iterable[Any]) -> str:
     """Per tile of 8192 words: two sums of mixed words; the tiles' 64-bit values are added."""
-    words = _words(chunks)
-    if not len(words):
+    sums, n_words = [], 0
+    scratch = np.empty((2, _BLOCK_WORDS), _U32)
+    for words in _blocks(chunks):
+        sums.append([_tile_sums(words, n_words, half, scratch) for half in _HALVES])
+        n_words += len(words)
+    if not n_words:
         return f"{0:016x}"
-    total = 0
-    for start in range(0, len(words), _TILE_WORDS):
-        total += _tile(words[start : start + _TILE_WORDS], start, len(words))
-    return f"{_splitmix64(total & _MASK_64):016x}"
+    tiles = np.concatenate(sums, axis=1) ^ _U32(n_words * 4 & _MASK_32)
+    _mix(tiles, np.empty_like(tiles))
+    high, low = (int(total) for total in tiles.sum(axis=1, dtype=np.uint64))
+    return f"{_splitmix64(((high << 32) + low) & _MASK_64):016x}"
 
 
 ENGINE_HASHES: dict[str, EngineHash] = {f.__name__: f for f in (cpu_hash, gpu_hash)}
 
 
-def _words(chunks: Iterable[Any]) -> np.ndarray:
-    """The bytes as 32-bit words, the last one filled with zeros."""
-    data = b"".join(bytes(c) for c in chunks)
-    return np.frombuffer(data + b"\0" * (-len(data) % 4), dtype=_U32)
+def _blocks(chunks: Iterable[Any]) -> Iterator[np.ndarray]:
+    """The bytes as blocks of 32-bit words, the last word filled with zeros. A block is valid until
+    the next one."""
+    block, filled = np.empty(_BLOCK_WORDS * 4, np.uint8), 0
+    for chunk in chunks:
+        rest = np.frombuffer(chunk, np.uint8)
+        while n := min(len(rest), len(block) - filled):
+            block[filled : filled + n] = rest[:n]
+            rest, filled = rest[n:], filled + n
+            if filled == len(block):
+                yield block.view(_U32)
+                filled = 0
+    if filled:
+        end = filled + -filled % 4
+        block[filled:end] = 0
+        yield block[:end].view(_U32)
 
 
-def _tile(words: np.ndarray, start: int, n_words: int) -> int:
-    index = np.arange(start, start + len(words), dtype=np.int64).astype(_U32)
-    n_bytes = (n_words * 4) & 0xFFFFFFFF
-    halves = []
-    for factor, seed, turn in ((0x27D4EB2D, _SEED_1, 15), (0x165667B1, _SEED_2, 13)):
-        place = (index * _U32(factor) + _U32(seed)) ^ _rotated(index, turn)
-        added = int(_mixed(words ^ place).sum(dtype=np.uint64)) & 0xFFFFFFFF
-        halves.append(int(_mixed(np.array([added ^ n_bytes], dtype=_U32))[0]))
-    return (halves[0] << 32) | halves[1]
+def _tile_sums(words: np.ndarray, start: int, half: _Half, scratch: np.ndarray) -> np.ndarray:
+    """Word i is mixed with (i * factor + seed) ^ rotated(i). A block starts at a multiple of its
+    size, so both terms split into one for the start and one for the offset in the block."""
+    n, start = len(words), start & _MASK_32
+    x, spare = scratch[:, :n]
+    scaled, rotated = _offset_terms(half)
+    np.add(scaled[:n], _U32((start * half.factor + half.seed) & _MASK_32), out=x)
+    x ^= rotated[:n]
+    x ^= _rotated(_U32(start), half.turn)
+    x ^= words
+    _mix(x, spare)
+    return np.add.reduceat(x, np.arange(0, n, _TILE_WORDS), dtype=_U32)
 
 
-def _rotated(x: np.ndarray, by: int) -> np.ndarray:
+@functools.cache
+def _offset_terms(half: _Half) -> tuple[np.ndarray, np.ndarray]:
+    offsets = np.arange(_BLOCK_WORDS, dtype=_U32)
+    return offsets * _U32(half.factor), _rotated(offsets, half.turn)
+
+
+def _rotated(x: Any, by: int) -> Any:
     return (x << _U32(by)) | (x >> _U32(32 - by))
 
 
-def _mixed(x: np.ndarray) -> np.ndarray:
-    """MurmurHash3's 32-bit finaliser."""
-    x = (x ^ (x >> _U32(16))) * _U32(0x85EBCA6B)
-    x = (x ^ (x >> _U32(13))) * _U32(0xC2B2AE35)
-    return x ^ (x >> _U32(16))
+def _mix(x: np.ndarray, spare: np.ndarray) -> None:
+    """MurmurHash3's 32-bit finaliser, in place."""
+    x ^= np.right_shift(x, _U32(16), out=spare)
+    x *= _U32(0x85EBCA6B)
+    x ^= np.right_shift(x, _U32(13), out=spare)
+    x *= _U32(0xC2B2AE35)
+    x ^= np.right_shift(x, _U32(16), out=spare)
 
 
 def _splitmix64(x: int) -> int:
