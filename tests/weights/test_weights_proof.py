@@ -17,8 +17,11 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.platform.sglang_cpu import seed_hash
+from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
@@ -194,6 +197,44 @@ def test_witness_proof_for_what_cannot_be_derived(tmp_path: Path) -> None:
     assert Proof("digest-2", None).problem(old, old, None) is None
 
 
+def test_a_rank_that_keeps_its_weights_is_no_witness() -> None:
+    old, new = [{"a": "1"}, {"a": "2"}], [{"a": "3"}, {"a": "4"}]
+    proof, torn = Proof("digest-2", None), [new[0], old[1]]
+    assert "rank 1 are those from before" in (proof.problem(torn, old, "digest-1") or "")
+    assert "a second load" in (proof.problem(torn, torn, None) or "")
+    assert proof.problem(new, torn, None) is None
+    assert "1 ranks gave checksums" in (proof.problem(new[:1], old[:1], "digest-1") or "")
+    # If rank 1 really has no new weights, a replacement shows that.
+    proof, initial = Proof("digest-2", None), [{"a": "0"}, {"a": "0"}]
+    assert proof.problem(torn, old, "digest-1") and proof.problem(torn, initial, None) is None
+
+
+@pytest.mark.parametrize(
+    "arguments, kind",
+    [
+        (["--torchao-config", "int8wo"], "witness"),
+        (["--enable-lora"], "witness"),
+        (["--speculative-algorithm=NGRAM"], "witness"),
+        (["--quantization", "fp8"], "witness"),
+        (["--cpu-offload-gb=4"], "witness"),
+        (["--pp-size=2"], "witness"),
+        (["--mem-fraction-static=0.8", "--enable-fp32-lm-head"], "exact"),
+    ],
+)
+def test_arguments_that_alter_parameters_get_a_witness_of_their_own(
+    tmp_path: Path, arguments: list[str], kind: str
+) -> None:
+    path = published(tmp_path / "m")
+    commands = SGLangCommands(RolloutSection(), path, RunFolder(tmp_path), on_cpu=True)
+    given = ([], arguments, [*arguments, "--page-size=2"])
+    plain, one, other = (commands.layout(EngineGroup(name="g", engine_args=a)) for a in given)
+    _, proofs = make_proofs(path, [plain, one, other])
+    assert [proofs[x].kind for x in (plain, one, other)] == ["exact", kind, kind]
+    assert proofs[one] is not proofs[other]
+    if kind == "exact":
+        assert proofs[one].exact is proofs[plain].exact, "the weights are hashed once"
+
+
 # Hashes and casts -------------------------------------------------------------------------------
 
 
@@ -221,6 +262,7 @@ def kernels() -> dict[str, Any]:
 def gpu_hash_cases() -> dict[str, bytes]:
     rng = np.random.default_rng(0)
     sizes = {"word": 4, "odd": 1003, "tile": 8192 * 4, "tiles": 8192 * 4 + 36}
+    sizes["blocks"] = 33 * 8192 * 4 + 2  # more than numpy takes at a time
     return {name: rng.bytes(size) for name, size in sizes.items()}
 
 

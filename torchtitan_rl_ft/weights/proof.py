@@ -3,9 +3,9 @@
 `exact`: for known model families without tensor parallelism, the checksums are derived from the
 published bytes and every parameter is compared.
 
-`witness`: otherwise all engines must report the same checksums, and those must change with the
-load if the content did. This catches a lost, stale or torn update of one engine, but not an error
-that all engines make alike.
+`witness`: otherwise all engines with the same arguments must report the same checksums, and those
+of every rank must change with the load if the content did. This catches a lost, stale or torn
+update of one engine, but not an error that all engines make alike.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import contextlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -38,14 +38,45 @@ from torchtitan_rl_ft.weights.manifest import (
 Checksums = Sequence[Mapping[str, str]]
 """Parameter -> checksum, for each rank of an engine."""
 
+ALTERING_OPTIONS = (
+    "--quantiz",
+    "--torchao-config",
+    "--modelopt-",
+    "--rl-quant-profile",
+    "--enable-lora",
+    "--lora-paths",
+    "--speculative-",
+    "--cpu-offload-gb",
+    "--offload-",
+    "--model-impl",
+    "--json-model-override-args",
+    "--config",
+)
+"""Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
+device with another hash function."""
+
 
 @dataclass(frozen=True)
 class EngineLayout:
-    """How the engines hold weights. `dtype` is SGLang's --dtype."""
+    """How the engines of a group hold weights. `dtype` is SGLang's --dtype, and `arguments` are the
+    user's. Only engines with equal layouts can be witnesses for each other."""
 
     dtype: str
     ranks: int
     hash: EngineHash
+    arguments: tuple[str, ...] = ()
+
+    @property
+    def plain(self) -> EngineLayout | None:
+        """The layout without what has no effect on an exact proof, or None if there can be none."""
+        if self.ranks > 1 or any(word.startswith(ALTERING_OPTIONS) for word in self.arguments):
+            return None
+        return replace(self, arguments=())
+
+
+def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
+    """The distinct layouts for which checksums have to be derived."""
+    return list(dict.fromkeys(filter(None, (layout.plain for layout in layouts))))
 
 
 class Proof:
@@ -55,6 +86,7 @@ class Proof:
         self.model_digest = model_digest
         self.exact = exact
         self._witness: Checksums | None = None
+        self._torn: Checksums | None = None
 
     @property
     def kind(self) -> str:
@@ -74,17 +106,43 @@ class Proof:
         if self.exact is not None:
             return _difference(self.exact, shown[0], "the published weights imply")
         if self._witness is not None:
+            if len(shown) != len(self._witness):
+                return f"{len(shown)} ranks gave checksums, of another engine {len(self._witness)}"
             for rank, (known, found) in enumerate(zip(self._witness, shown, strict=True)):
                 if found != known:
                     return _difference(known, found, f"another engine holds at rank {rank}")
-        elif digest_before not in (None, self.model_digest) and list(shown) == list(before):
-            return "all checksums are those from before the update"
+        elif (problem := self._not_updated(shown, before, digest_before)) is not None:
+            return problem
         self._witness = shown
         return None
 
+    def _not_updated(
+        self, shown: Checksums, before: Checksums, digest_before: str | None
+    ) -> str | None:
+        if shown == before == self._torn:
+            return "a second load has not changed the rank that kept its old checksums"
+        pairs = zip(shown, before, strict=False)
+        stale = [rank for rank, (now, earlier) in enumerate(pairs) if now == earlier]
+        if not stale or digest_before in (None, self.model_digest):
+            return None
+        if len(stale) == len(shown):
+            return "all checksums are those from before the update"
+        self._torn = shown
+        return f"the checksums of rank {stale[0]} are those from before the update"
+
+
+def proofs_of(
+    model_digest: str,
+    layouts: Sequence[EngineLayout],
+    derived: Iterable[dict[str, str] | None],
+) -> dict[EngineLayout, Proof]:
+    """One proof for each distinct layout. `derived` has the checksums of `plain_layouts`."""
+    exact = dict(zip(plain_layouts(layouts), derived, strict=True))
+    return {x: Proof(model_digest, exact[x.plain] if x.plain else None) for x in layouts}
+
 
 def make_proofs(
-    path: Path, layouts: Iterable[EngineLayout]
+    path: Path, layouts: Sequence[EngineLayout]
 ) -> tuple[Manifest, dict[EngineLayout, Proof]]:
     """Derive the proof for each layout from a policy folder on disk, and verify the folder.
 
@@ -92,17 +150,17 @@ def make_proofs(
     that loads the right ones. Reads all weights. Raises WeightsInvalid, OSError.
     """
     manifest = read_manifest(path)
-    proofs = {layout: derive_proof(path, manifest, layout) for layout in set(layouts)}
+    derived = [derive_proof(path, manifest, layout).exact for layout in plain_layouts(layouts)]
     if read_and_verify(path, finite=True) != manifest:
         raise WeightsInvalid(f"{path} was replaced while it was read")
-    return manifest, proofs
+    return manifest, proofs_of(manifest.model_digest, layouts, derived)
 
 
 def derive_proof(path: Path, manifest: Manifest, layout: EngineLayout) -> Proof:
     """Reads all weights if the proof is exact. Raises WeightsInvalid, OSError."""
     config = json.loads((path / "config.json").read_bytes())
     exact = None
-    if known_family(config) and layout.ranks == 1:
+    if known_family(config) and layout.plain is not None:
         with contextlib.suppress(CastUnknown):
             exact = _exact(path, manifest, config, layout)
     return Proof(manifest.model_digest, exact)
