@@ -101,7 +101,7 @@ def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -
             Version(step, ""),
             target=folder / f"policy-{step % 2}",
             assets=assets,
-            writer=True,
+            on_writer=lambda call: call(),
             buffer_bytes=1 << 28,
         )
         took.append(time.monotonic() - began)

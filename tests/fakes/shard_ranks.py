@@ -3,6 +3,7 @@
     python tests/fakes/shard_ranks.py FOLDER
 
 FOLDER/<layout>/ has the uploads, the body of the publish, and in `whole` the tensors' bytes.
+Steps 3 and 4 are the same weights in bfloat16, in memory and on disk.
 FOLDER/told.<rank> is JSON: by layout, the version and the error for a NaN on the last rank.
 """
 
@@ -12,7 +13,10 @@ import json
 import math
 import os
 import sys
+import time
+from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -25,6 +29,7 @@ from torch.distributed.tensor.parallel import (
     parallelize_module,
 )
 
+from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
@@ -33,6 +38,7 @@ from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.shards import local_tensor
 
 RANKS = 4
+TIMEOUT_S = 4
 STYLES = {"up": ColwiseParallel(), "down": RowwiseParallel()}
 
 
@@ -77,6 +83,9 @@ class Serving:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
+    def get(self, route: str, deadline_s: float) -> object:
+        return {"dtype": "bfloat16"}
+
     def post(self, route: str, body: dict, deadline_s: float) -> object:
         if route == "/v1/publish":
             (self._folder / f"publish-{body['step']}.json").write_text(json.dumps(body))
@@ -89,6 +98,24 @@ class Serving:
             os.truncate(file, body["nbytes"])
             uploads.append({"server": file.parent.name, "id": file.name, "file": str(file)})
         return uploads
+
+
+def on_a_slow_disk(folder: Path) -> int:
+    """One write of rank 0 takes longer than a collective may."""
+    model, run = Block(), RunFolder(folder / "slow")
+    fsdp(model, init_device_mesh("cpu", (RANKS,)))
+    settings = PublishSettings("disk", folder, 1 << 20, 0, True)
+    publisher = PolicyPublisher(settings, Live(model), Serving(run.path), GroupLink(), run)  # type: ignore[arg-type]
+    delays_s, fsync = [TIMEOUT_S + 1], os.fsync
+
+    def slow_fsync(fd: int) -> None:
+        time.sleep(delays_s.pop() if delays_s else 0)
+        fsync(fd)
+
+    dist.barrier()
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT_S))
+    with mock.patch.object(os, "fsync", slow_fsync):
+        return publisher.publish(Version(1, "ab" * 16))
 
 
 def rank_main(folder: Path, rank: int) -> None:
@@ -113,6 +140,11 @@ def rank_main(folder: Path, rank: int) -> None:
         if rank == 0:
             body = [wholes[n].detach().contiguous().numpy().tobytes() for n in sorted(wholes)]
             (run.path / "whole").write_bytes(b"".join(body))
+        for step, transport in ((3, "nixl"), (4, "disk")):
+            precision = Precision("float32", "float32")
+            settings = PublishSettings(transport, folder, 1 << 20, 0, True, precision)
+            casting = PolicyPublisher(settings, live, Serving(run.path), GroupLink(), run)  # type: ignore[arg-type]
+            casting.publish(Version(step, "ab" * 16))
         if rank == RANKS - 1:
             shard = local_tensor(live.tensors()["model.up.weight"])
             shard.reshape(-1)[-1:] = math.nan
@@ -121,6 +153,7 @@ def rank_main(folder: Path, rank: int) -> None:
                 publisher.publish(Version(2, "cd" * 16))
             except NonFiniteWeights as e:
                 told[f"NaN {name} {transport}"] = str(e)
+    told["slow disk"] = on_a_slow_disk(folder)
     (folder / f"told.{rank}").write_text(json.dumps(told))
     dist.destroy_process_group()
 

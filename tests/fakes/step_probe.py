@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
-from torchtitan_rl_ft.trainer.publishing.publisher import Announcer
+from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 

@@ -7,41 +7,14 @@ import os
 import pytest
 import safetensors.torch
 import torch
-from upload_reader import UploadReader
+from publishing_rank import Rank
 
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights import limits
 from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.server import launch
-
-
-class Rank:
-    """Plays the model and serving. `errors` has the error of the next request to each route."""
-
-    def __init__(self, path, sync=False):
-        self.run = RunFolder(path)
-        self.reader, self.errors, self.asked, self.image = UploadReader(self.run), {}, [], b""
-        shapes = [(1200, 1000), (3,), (0, 2), (70, 513)]  # the first has two chunks
-        self.weights = {f"layer.{i}": torch.randn(shape) for i, shape in enumerate(shapes)}
-        settings = PublishSettings("nixl", path, 1 << 20, 1, sync)
-        self.publish = PolicyPublisher(settings, self, self, GroupLink(), self.run).publish
-
-    def tensors(self):
-        return self.weights
-
-    def post(self, route, body, deadline_s):
-        self.asked.append((route, body))
-        if route in self.errors:
-            raise self.errors.pop(route)
-        if route == "/v1/reserve":
-            return self.reader.reserve(body)
-        if "path" not in body:
-            self.image = self.reader.commit(body)
-        return {"version": body["step"] + 6, "installed": []}
 
 
 @pytest.fixture
@@ -99,6 +72,25 @@ def test_a_serving_of_the_release_gets_a_folder(rank):
     folder = rank.run.weights / "step-1-abababab"
     body = rank.asked[-1][1]
     assert (body["path"], body["manifest_digest"]) == (str(folder), read_and_verify(folder).digest)
+
+
+def test_a_late_folder_is_announced_again_and_a_lost_one_is_written_again(tmp_path):
+    rank, version = Rank(tmp_path, transport="disk"), Version(1, "ab" * 16)
+    rank.errors["/v1/publish"] = RoleRefused(503, "still reading")
+    with pytest.raises(RoleUnreachable):
+        rank.publish(version)
+    file = rank.run.weights / "step-1-abababab" / "model.safetensors"
+    with open(file, "rb") as read_by_serving:
+        assert rank.publish(version) == 7 and rank.asked[0] == rank.asked[1]
+        assert os.fstat(read_by_serving.fileno()).st_nlink == 1
+        rank.publish(version)
+        assert os.fstat(read_by_serving.fileno()).st_nlink == 0
+
+
+def test_the_deadlines_grow_with_the_version(rank, monkeypatch):
+    monkeypatch.setattr(limits, "SLOWEST_BYTES_PER_S", 10_000)  # the version has 4.9 MB
+    rank.publish(Version(1, "t"))
+    assert [body["deadline_s"] for _, body in rank.asked] == [55 + 494] * 2
 
 
 def test_a_weight_server_inherits_no_ucx_or_cuda_settings(monkeypatch):

@@ -21,16 +21,16 @@ def tensors(n=5):
 def write(tmp_path, weights, step=3, token="ab" * 16, buffer_bytes=1 << 20, **kwargs):
     assets = make_tiny_model(tmp_path / "model", 0)
     target = tmp_path / "weights" / f"step-{step}"
-    manifest = publish(
+    digest = publish(
         weights,
         Version(step, token),
         target=target,
         assets=assets,
-        writer=True,
+        on_writer=lambda call: call(),
         buffer_bytes=buffer_bytes,
         **kwargs,
     )
-    return SimpleNamespace(path=target, manifest_digest=manifest.digest)
+    return SimpleNamespace(path=target, manifest_digest=digest)
 
 
 @pytest.mark.parametrize("buffer_bytes", [1, 100, 1 << 30])
@@ -71,5 +71,5 @@ def test_what_stood_there_is_replaced(tmp_path):
 
 def test_other_ranks_write_nothing(tmp_path):
     args = {"target": tmp_path / "w" / "s", "assets": tmp_path}
-    assert publish(tensors(), Version(1, "x"), writer=False, buffer_bytes=64, **args) is None
+    publish(tensors(), Version(1, "x"), on_writer=lambda call: None, buffer_bytes=64, **args)
     assert not (tmp_path / "w").exists()

@@ -8,6 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from torchtitan_rl_ft.weights.dtype_casts import cast
+from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.messages import PublishRequest
 
 SCRIPT = Path(__file__).parents[1] / "fakes" / "shard_ranks.py"
@@ -29,11 +31,9 @@ def told(folder):
     return [json.loads((folder / f"told.{rank}").read_text()) for rank in range(RANKS)]
 
 
-@pytest.mark.timeout(120)
-@pytest.mark.parametrize("layout", LAYOUTS)
-def test_the_ranks_write_the_whole_image_each_byte_once(folder, layout):
-    body = (folder / layout / "publish-1.json").read_bytes()
-    request = msgspec.json.decode(body, type=PublishRequest)
+def assembled(path):
+    """The tensors' bytes in the uploads of a publish, and how many of them each upload has."""
+    request = msgspec.json.decode(path.read_bytes(), type=PublishRequest)
     manifest, shares = request.manifest, []
     image = bytearray(manifest.image.nbytes)
     for upload, indices in request.uploads:
@@ -43,8 +43,15 @@ def test_the_ranks_write_the_whole_image_each_byte_once(folder, layout):
         shares.append(sum(chunk.end - chunk.start for chunk in chunks))
         for start, end, *_ in chunks:
             image[start:end] = written[start:end]
+    return image[len(manifest.image.header) :], shares
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_the_ranks_write_the_whole_image_each_byte_once(folder, layout):
+    image, shares = assembled(folder / layout / "publish-1.json")
     whole = (folder / layout / "whole").read_bytes()
-    assert image[len(manifest.image.header) :] == whole
+    assert image == whole
     assert len(shares) == 2 and sum(shares) == len(whole)
     assert max(shares) - min(shares) < 0.02 * len(whole)
     assert [said[f"version {layout}"] for said in told(folder)] == [7] * RANKS
@@ -60,3 +67,18 @@ def test_a_nan_on_one_rank_is_refused_by_all(folder, layout, over):
         assert why is None  # the first rank has, or gathers, another copy of that shard
     else:
         assert "'model.up.weight' holds NaN" in why
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_cast_shards_add_up_to_the_cast_model(folder, layout):
+    whole = bytes(cast((folder / layout / "whole").read_bytes(), "F32", "BF16"))
+    assert assembled(folder / layout / "publish-3.json")[0] == whole
+    on_disk = folder / layout / "weights" / "step-4-abababab"
+    header = read_and_verify(on_disk).image.header
+    assert (on_disk / "model.safetensors").read_bytes() == header + whole
+
+
+@pytest.mark.timeout(120)
+def test_the_ranks_outwait_a_disk_that_is_slower_than_their_collectives_timeout(folder):
+    assert [said["slow disk"] for said in told(folder)] == [7] * RANKS

@@ -3,6 +3,7 @@
 import os
 import socket
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of, free_port
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.transports import choice
 from torchtitan_rl_ft.weights.transports.choice import Choice, TransportUnavailable, choose
 from torchtitan_rl_ft.weights.transports.probe import Probe
@@ -58,13 +60,28 @@ def test_auto_falls_back_with_a_reason_where_nixl_is_an_error(why):
 
 def test_a_server_needs_room_for_two_versions(tmp_path, monkeypatch):
     model = make_tiny_model(tmp_path / "model", seed=0)
-    size = choice.image_bytes(model, "float32")
+    size = 4 * stored_parameters(model)
     for free, transport in ((2 * size, "nixl"), (2 * size - 1, "disk")):
         monkeypatch.setattr(choice, "free_bytes", lambda folder, free=free: free)
         found = choose(job(model__hf_assets_path=str(model)))
-        assert found.transport == transport
+        assert found.transport == transport and bool(found.warning) == (transport == "disk")
     assert "/dev/shm has room for" in found.reason
-    assert choice.image_bytes(tmp_path / "none", "float32") == 0
+    for told in ("TOO SMALL", "--shm-size=1g", "medium: Memory", "weights.memory_folder"):
+        assert told in found.warning
+    halved = job(model__hf_assets_path=str(model), rollout__engine_args=["--dtype=bfloat16"])
+    assert choose(halved).transport == "nixl"
+    assert stored_parameters(tmp_path / "none") == 0
+
+
+def test_check_warns_of_a_containers_shared_memory(monkeypatch):
+    monkeypatch.setattr(choice, "disk_usage", lambda folder: SimpleNamespace(total=64 << 20))
+    halved, parameters = {"rollout__engine_args": ["--dtype=bfloat16"]}, 8_190_000_000
+    warning = choice.small_memory_warning(job(**halved), parameters)
+    for told in ("TOO SMALL", "0.07 GB", "32.76 GB", "--shm-size=46g", "medium: Memory"):
+        assert told in warning
+    assert "will not start" in choice.small_memory_warning(job("nixl"), parameters)
+    assert choice.small_memory_warning(job("disk"), parameters) is None
+    assert choice.small_memory_warning(job(), 100_000) is None
 
 
 def test_every_server_needs_ports():

@@ -22,7 +22,8 @@ from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.engines import updates
 from torchtitan_rl_ft.rpc.server import make_app
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
-from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused, Releases
+from torchtitan_rl_ft.serving.policy import incoming
+from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.session.ownership import NotOwner
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -314,17 +315,17 @@ async def test_infinite_weights_never_reach_an_engine(tmp_path: Path, model: Pat
 
 async def test_a_file_system_that_hangs_holds_up_no_caller(tmp_path: Path, model: Path) -> None:
     """The publish goes on meanwhile, and is found when the same state is announced again."""
-    prove = Releases._prove
+    prove = incoming.make_proofs
 
-    def hang(self: Releases, path: Path) -> tuple[Manifest, list]:
+    def hang(path: Path, layouts: list) -> tuple[Manifest, dict]:
         time.sleep(1.5)
-        return prove(self, path)
+        return prove(path, layouts)
 
     async with open_pool(tmp_path, model) as pool:
         await pool.publish(0)
         path, digest = write_policy(pool.folder.weights, model, 1, scale=1.1)
         announce = (1, token_of(1), path, digest, "all")
-        with patch.object(Releases, "_prove", hang):
+        with patch.object(incoming, "make_proofs", hang):
             start = time.monotonic()
             with pytest.raises(PublishLate, match=r"step 1 is not published after 0\.3 s"):
                 await pool.announce(*announce, 0.3)
@@ -338,17 +339,17 @@ async def test_another_job_waits_for_no_file_system_of_its_predecessor(
     tmp_path: Path, model: Path
 ) -> None:
     """What the former job was publishing gets no version, and no number is given out twice."""
-    prove, hang = Releases._prove, threading.Event()
+    prove, hang = incoming.make_proofs, threading.Event()
 
-    def hanging(self: Releases, path: Path) -> tuple[Manifest, list]:
+    def hanging(path: Path, layouts: list) -> tuple[Manifest, dict]:
         if path.parent.parent == tmp_path:
             hang.wait(20)
-        return prove(self, path)
+        return prove(path, layouts)
 
     async with open_pool(tmp_path / "a", model, engines=1) as pool:
         await pool.publish(0)
         path, digest = write_policy(tmp_path / "weights", model, 1, scale=1.1)
-        with patch.object(Releases, "_prove", hanging):
+        with patch.object(incoming, "make_proofs", hanging):
             late = asyncio.create_task(pool.announce(1, token_of(1), path, digest, "none", 20.0))
             await asyncio.sleep(0.1)
             pool.folder = RunFolder(tmp_path / "b")

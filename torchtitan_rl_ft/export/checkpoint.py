@@ -6,12 +6,12 @@ import logging
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
+from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.writer import (
     ExportError,
     check_target,
-    configured_dtype,
     read_record,
     write_export,
 )

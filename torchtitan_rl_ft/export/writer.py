@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
@@ -21,9 +21,6 @@ from torchtitan_rl_ft.models.hf_config import (
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.tensor_files import has_non_finite
-
-if TYPE_CHECKING:
-    from torchtitan_rl_ft.config.resolve import Resolved
 
 RECORD_FILE = "export.json"
 DTYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}
@@ -42,11 +39,11 @@ class Weights:
     data: Iterable[Any]
     """The raw bytes of each tensor, in the order of the sorted names."""
 
-
-def configured_dtype(resolved: Resolved) -> str | None:
-    """`checkpoint.export_dtype` if the user set it."""
-    key = "checkpoint.export_dtype"
-    return resolved.get(key) if resolved.given(key) else None
+    @property
+    def dtype(self) -> str:
+        """The dtype of all tensors, or float32 if they differ."""
+        stored = {kind for kind, _ in self.specs.values()}
+        return next((name for name, kind in DTYPES.items() if stored == {kind}), "float32")
 
 
 def write_export(
@@ -56,8 +53,7 @@ def write_export(
 
     Without a `dtype` the weights keep theirs. Raises ExportError and what `weights.data` raises.
     """
-    stored = {kind for kind, _ in weights.specs.values()}
-    dtype = dtype or next((name for name, kind in DTYPES.items() if stored == {kind}), "float32")
+    dtype = dtype or weights.dtype
     if dtype not in DTYPES:
         raise ExportError(f"cannot export as {dtype!r}: choose from {', '.join(DTYPES)}")
     try:

@@ -144,6 +144,10 @@ class Manifest(msgspec.Struct, frozen=True, dict=True):
         """The sha256 of `manifest.json`. `/v1/publish` calls it `manifest_digest`."""
         return hashlib.sha256(self.to_bytes()).hexdigest()
 
+    @property
+    def nbytes(self) -> int:
+        return sum(tensor.nbytes for tensor in self.tensors.values())
+
     @cached_property
     def image(self) -> Image:
         return Image({name: (t.dtype, t.shape) for name, t in self.tensors.items()})
@@ -242,6 +246,18 @@ def checkpoint_files(directory: Path) -> list[Path]:
         return [whole] if whole.is_file() else sorted(directory.glob("*.safetensors"))
     except (ValueError, KeyError, TypeError, AttributeError, OSError) as e:
         raise WeightsInvalid(f"{index}: not an index of weights: {e}") from e
+
+
+def stored_parameters(directory: Path) -> int:
+    """How many numbers a Hugging Face checkpoint holds, or 0 if it cannot be read yet."""
+    items = 0
+    try:
+        for path in checkpoint_files(directory):
+            with closing(TensorFile(path)) as file:
+                items += sum(math.prod(span.shape) for span in file.tensors.values())
+    except (OSError, TensorFileError, WeightsInvalid):
+        return 0
+    return items
 
 
 class FolderTensors:

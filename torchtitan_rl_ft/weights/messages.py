@@ -61,6 +61,10 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     wait_relays: Literal["first", "all"] = "first"
     """How many weight servers must hold the image before the answer."""
 
+    verify_later: bool = False
+    """Answer once the version has its number, unless it is the sender's first. If the weights then
+    turn out to be damaged, no engine gets them and serving asks for them again."""
+
     def __post_init__(self) -> None:
         chunks = range(len(self.manifest.chunks) if self.manifest else 0)
         if any(index not in chunks for _, written in self.uploads for index in written):

@@ -6,9 +6,14 @@ its shards.
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -16,12 +21,22 @@ from torch.distributed.tensor import DTensor
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import copy_assets, replacing_folder
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
-from torchtitan_rl_ft.weights.manifest import Manifest, TensorEntry, tensor_entry, write_manifest
+from torchtitan_rl_ft.weights.manifest import (
+    HASH_THREADS,
+    Manifest,
+    TensorEntry,
+    tensor_entry,
+    write_manifest,
+)
 from torchtitan_rl_ft.weights.shards import DTYPES
 
 
 class NonFiniteWeights(Exception):
     """A parameter is NaN or infinite; nothing was published."""
+
+
+OnWriter = Callable[[Callable[[], Any]], Any]
+"""Called by all ranks: runs a function on the writer, and returns its result or raises on all."""
 
 
 def publish(
@@ -30,37 +45,84 @@ def publish(
     *,
     target: Path,
     assets: Path,
-    writer: bool,
+    on_writer: OnWriter,
     buffer_bytes: int,
     dtype: torch.dtype | None = None,
-) -> Manifest | None:
+) -> str:
     """Replace `target` by the HF-named `tensors` (plain or DTensor). Collective over their mesh.
 
     At most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger.
-    Only the `writer` rank writes and gets the manifest. Raises NonFiniteWeights, OSError.
+    Only `on_writer` touches the file system, and no rank starts an all-gather before the previous
+    batch is written. Returns the manifest's digest. Raises NonFiniteWeights on all ranks, and
+    OSError through `on_writer`.
     """
-    if not writer:
-        for _ in gathered(tensors, buffer_bytes):
-            pass
+    with ExitStack() as stack:
+        writer = _FolderWriter(target, stack)
+        on_writer(partial(writer.begin, assets, image_of(tensors, dtype).header))
+        for names in chunks(tensors, buffer_bytes):
+            if bad := on_writer(partial(writer.add, _gather(tensors, names, dtype))):
+                raise NonFiniteWeights(f"tensor {bad!r} holds NaN or infinity; not published")
+        return on_writer(partial(writer.finish, version))
+
+
+class _FolderWriter:
+    """Streams a safetensors file: the header follows from the shapes, the data comes later. If an
+    exception unwinds `stack` before `finish`, what was written is removed."""
+
+    def __init__(self, target: Path, stack: ExitStack) -> None:
+        self._target, self._stack = target, stack
+        self._entries: dict[str, TensorEntry] = {}
+
+    def begin(self, assets: Path, header: bytes) -> None:
+        self._folder = self._stack.enter_context(replacing_folder(self._target))
+        copy_assets(assets, self._folder)
+        self._file = self._stack.enter_context(open(self._folder / WEIGHTS_FILE, "wb"))  # noqa: SIM115
+        self._file.write(header)
+
+    def add(self, batch: Mapping[str, torch.Tensor]) -> str | None:
+        """Append a batch durably, or return the name of a tensor that is not finite."""
+        hashing = {}
+        with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash") as threads:
+            for name, tensor in batch.items():
+                if not is_finite(tensor):
+                    return name
+                raw = tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+                dtype = DTYPES[tensor.dtype]
+                hashing[name] = threads.submit(tensor_entry, dtype, tensor.shape, raw, WEIGHTS_FILE)
+                self._file.write(raw)
+            self._file.flush()
+            os.fsync(self._file.fileno())
+        self._entries |= {name: entry.result() for name, entry in hashing.items()}
         return None
-    with replacing_folder(target) as temp:
-        copy_assets(assets, temp)
-        entries = _write_safetensors(temp / WEIGHTS_FILE, tensors, dtype, buffer_bytes)
-        write_manifest(temp, manifest := Manifest(version, entries))
-    return manifest
+
+    def finish(self, version: Version) -> str:
+        self._file.close()
+        digest = write_manifest(self._folder, Manifest(version, self._entries))
+        self._stack.close()
+        return digest
 
 
 def gathered(
     tensors: Mapping[str, torch.Tensor], buffer_bytes: int
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield full tensors, sorted by name on all ranks. The tensors of a batch are requested
-    together, so that their all-gathers overlap."""
+    """Yield full tensors, sorted by name on all ranks."""
     for names in chunks(tensors, buffer_bytes):
-        wholes = [
-            t.full_tensor() if isinstance(t, DTensor) else t
-            for t in (tensors[name].detach() for name in names)
-        ]
-        yield from zip(names, wholes, strict=True)
+        yield from _gather(tensors, names).items()
+
+
+def _gather(
+    tensors: Mapping[str, torch.Tensor], names: list[str], dtype: torch.dtype | None = None
+) -> dict[str, torch.Tensor]:
+    """Each rank casts its shards first. They are requested together, so that their all-gathers
+    overlap."""
+    shards = {name: tensors[name].detach().to(dtype or tensors[name].dtype) for name in names}
+    return {name: t.full_tensor() if isinstance(t, DTensor) else t for name, t in shards.items()}
+
+
+def is_finite(values: torch.Tensor) -> bool:
+    """NaN propagates through both extremes. A sum could overflow; isfinite costs ten times as
+    much."""
+    return not values.numel() or all(math.isfinite(x.item()) for x in torch.aminmax(values))
 
 
 def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[list[str]]:
@@ -76,32 +138,6 @@ def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[l
         size += nbytes
     if names:
         yield names
-
-
-def _write_safetensors(
-    path: Path, tensors: dict[str, torch.Tensor], dtype: torch.dtype | None, buffer_bytes: int
-) -> dict[str, TensorEntry]:
-    """Stream a safetensors file: the header follows from the shapes, the data comes later."""
-    image = image_of(tensors, dtype)
-    entries: dict[str, TensorEntry] = {}
-    bad: str | None = None
-    with open(path, "wb") as f:
-        f.write(image.header)
-        for name, whole in gathered(tensors, buffer_bytes):
-            if bad is not None:
-                continue  # keep gathering: the other ranks do
-            tensor = whole.to(dtype=dtype or whole.dtype).cpu().contiguous()
-            if not torch.isfinite(tensor).all():
-                bad = name
-                continue
-            raw = tensor.reshape(-1).view(torch.uint8).numpy()
-            f.write(raw.data)
-            entries[name] = tensor_entry(DTYPES[tensor.dtype], tensor.shape, raw.data, path.name)
-        if bad is not None:
-            raise NonFiniteWeights(f"tensor {bad!r} holds NaN or infinity; not published")
-        f.flush()
-        os.fsync(f.fileno())
-    return entries
 
 
 def image_of(tensors: dict[str, torch.Tensor], dtype: torch.dtype | None) -> Image:

@@ -1,8 +1,9 @@
-"""Copies a rank's shards into an image, checks them for NaN and infinity, and hashes them."""
+"""Casts a rank's shards, checks them for NaN and infinity, copies them into an image, and hashes
+them. The cast and the check run on the shards' device, a chunk at a time."""
 
 from __future__ import annotations
 
-import math
+import itertools
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
@@ -10,8 +11,10 @@ from dataclasses import dataclass
 import torch
 
 from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
-from torchtitan_rl_ft.weights.publisher import gathered
-from torchtitan_rl_ft.weights.shards import Part, ShardPlan, local_tensor
+from torchtitan_rl_ft.weights.publisher import gathered, is_finite
+from torchtitan_rl_ft.weights.shards import DTYPES, Part, ShardPlan, local_tensor
+
+_TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
 
 
 @dataclass
@@ -31,7 +34,8 @@ def write_shards(
     """Write this rank's parts into `image`, several chunks at a time.
 
     Collective over the tensors' meshes: without an image, the rank only joins the all-gathers. At
-    most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger.
+    most `buffer_bytes` of gathered tensors exist at a time, or one tensor if that is larger. The
+    threads read on the device's default stream, where the optimizer has written.
     """
     with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="write") as threads:
 
@@ -39,10 +43,12 @@ def write_shards(
             values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
             if image is None or not values.numel():
                 return []
-            pieces = values.split(CHUNK_BYTES // values.element_size())
+            dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
+            pieces = values.split(CHUNK_BYTES // dtype.itemsize)
+            starts = itertools.count(part.start, CHUNK_BYTES)
             return [
-                threads.submit(_write_chunk, piece, image, part.start + n * CHUNK_BYTES, part.name)
-                for n, piece in enumerate(pieces)
+                threads.submit(_write_chunk, piece, dtype, image, start, part.name)
+                for piece, start in zip(pieces, starts, strict=False)
             ]
 
         writes = [w for part in plan.own for w in write(part, local_tensor(tensors[part.name]))]
@@ -56,9 +62,10 @@ def write_shards(
 
 
 def _write_chunk(
-    values: torch.Tensor, image: memoryview, start: int, name: str
+    values: torch.Tensor, dtype: torch.dtype, image: memoryview, start: int, name: str
 ) -> tuple[Chunk, bool]:
-    """One thread copies, checks and hashes a chunk, while it is in that core's cache."""
+    """One thread does all the work on a chunk, while it is in that core's cache."""
+    values = values.to(dtype)
     end = start + values.nbytes
     finite = finite_copy(values, torch.frombuffer(image[start:end], dtype=torch.uint8))
     return Chunk.of(image, start, end, name), finite
@@ -68,5 +75,4 @@ def finite_copy(values: torch.Tensor, target: torch.Tensor) -> bool:
     """Copy contiguous floating-point `values` into the bytes of `target`. Returns whether all
     of them are finite."""
     target.copy_(values.view(torch.uint8))
-    # NaN propagates through both extremes. A sum could overflow; isfinite costs ten times as much.
-    return all(math.isfinite(extreme.item()) for extreme in torch.aminmax(values))
+    return is_finite(values)

@@ -130,11 +130,11 @@ class Placed:
     ranks: tuple[int, ...]
 
 
-def placed(tensor: torch.Tensor, rank: int) -> Placed:
+def placed(tensor: torch.Tensor, rank: int, cast_to: torch.dtype | None = None) -> Placed:
     """Raises ShardsUnclear."""
     if tensor.dtype not in DTYPES:
         raise ShardsUnclear(f"weights of type {tensor.dtype} cannot be published")
-    dtype, shape = DTYPES[tensor.dtype], tuple(tensor.shape)
+    dtype, shape = DTYPES[cast_to or tensor.dtype], tuple(tensor.shape)
     if not isinstance(tensor, DTensor):
         return Placed(dtype, shape, (0, tensor.numel()), 0, 1, (rank,))
     mesh = tensor.device_mesh
@@ -298,9 +298,12 @@ Gather = Callable[[Any], list[Any]]
 """Every rank's value, by rank, on all ranks (GroupLink.gather)."""
 
 
-def plan_of(tensors: Mapping[str, torch.Tensor], rank: int, gather: Gather) -> ShardPlan:
-    """Collective over the group. Raises ShardsUnclear, on all ranks or none."""
-    mine = _agreed(gather, lambda: {name: placed(t, rank) for name, t in tensors.items()})
+def plan_of(
+    tensors: Mapping[str, torch.Tensor], rank: int, gather: Gather, dtype: torch.dtype | None = None
+) -> ShardPlan:
+    """The plan for an image in `dtype`, by default that of the tensors. Collective over the group.
+    Raises ShardsUnclear, on all ranks or none."""
+    mine = _agreed(gather, lambda: {name: placed(t, rank, dtype) for name, t in tensors.items()})
     survey = Survey.of(mine)
     surveys = gather(survey)
     if len({s.digest for s in surveys}) > 1:

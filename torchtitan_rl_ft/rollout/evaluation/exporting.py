@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
-from torchtitan_rl_ft.export.writer import ExportError, Weights, configured_dtype, write_export
+from torchtitan_rl_ft.config.derived.published import configured_dtype
+from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -42,9 +43,10 @@ class PolicyExporter:
 
     async def export(
         self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any] | None = None
-    ) -> None:
-        """Write `policy` to `target`, with `extra` in its record. Serving keeps only the newest
-        versions, so training must not advance meanwhile. Raises ExportError."""
+    ) -> str:
+        """Write `policy` to `target`, with `extra` in its record, and return the dtype in which it
+        was published. Serving keeps only the newest versions, so training must not advance
+        meanwhile. Raises ExportError."""
         record = {**(extra or {}), "run": str(self.run.path), "version": policy.version}
         record |= policy.state.to_json()
         deadline, failures = time.monotonic() + self.timeout_s, 0
@@ -58,7 +60,7 @@ class PolicyExporter:
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1
 
-    def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> None:
+    def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> str:
         serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.token())
         with closing(serving):
             answer = serving.get(
@@ -70,7 +72,9 @@ class PolicyExporter:
             raise WeightsInvalid(f"{source} holds another policy")
         specs = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
         weights = Weights(specs, _verified_tensors(source, manifest))
+        record = {**record, "published_dtype": weights.dtype}
         write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
+        return weights.dtype
 
 
 def _verified_tensors(source: Path, manifest: Manifest) -> Iterator[bytes]:

@@ -6,33 +6,34 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.published import common_dtype
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.serving.policy.incoming import (
+    Incoming,
+    IncomingFolder,
+    PublishLate,
+    PublishRefused,
+    incoming_uploads,
+    prove_folder,
+)
 from torchtitan_rl_ft.serving.policy.versions import VersionStore
-from torchtitan_rl_ft.serving.policy.weight_servers import WORK_LIMIT_S, WeightServers
+from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Published, PublishRequest
-from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
-from torchtitan_rl_ft.weights.reading import read_in_thread
+from torchtitan_rl_ft.weights.proof import EngineLayout, Proof
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import Release, WeightsLost
 
 Permit = Callable[[], None]
 """Raises if the sender of a publish no longer owns the session."""
-
-
-class PublishRefused(Exception):
-    """The weights are not the announced ones, or belong to another model. Nothing has changed."""
-
-
-class PublishLate(Exception):
-    """The weights have no number yet. The sender should publish them again."""
 
 
 class Releases:
@@ -47,7 +48,10 @@ class Releases:
         self._store = VersionStore(shared.folder.weights)
         self._numbering, self._moving = asyncio.Lock(), asyncio.Lock()
         self._tasks: set[asyncio.Task[Release]] = set()
-        self._shapes: dict[str, tuple[str, list[int]]] | None = None
+        self._shapes: dict[str, tuple[str, list[int]]] = {}
+        self._verified_senders: set[str | None] = set()
+        """The job whose publish was verified last, if there is one."""
+
         self._restoring: Release | None = None
         self._lost: int | None = None
 
@@ -63,6 +67,12 @@ class Releases:
         if (damaged := self._pool.damaged) is not None:
             return f"damaged version {damaged}"
         return f"lost version {self._lost}" if self._lost is not None else None
+
+    @property
+    def dtype(self) -> str | None:
+        """The dtype of all engines that take versions, if they are known to have the same."""
+        external = bool(self._shared.rollout.external_urls)
+        return common_dtype((layout.dtype for layout in self._layouts()), external=external)
 
     def folder_of(self, weights: Version) -> Path | None:
         """Where these weights are. None while no weight server holds the newest ones; raises
@@ -112,7 +122,7 @@ class Releases:
     @contextlib.asynccontextmanager
     async def _reread(self, release: Release) -> AsyncIterator[tuple[Manifest, list[Proof]]]:
         if release.path:
-            manifest, proofs = await read_in_thread(self._prove, Path(release.path))
+            manifest, proofs = await prove_folder(Path(release.path), self._layouts())
             if manifest.digest != release.manifest_digest:
                 raise WeightsInvalid(f"{release.path} holds another policy")
             yield manifest, proofs
@@ -153,17 +163,22 @@ class Releases:
     async def publish(self, request: PublishRequest, permit: Permit) -> Published:
         """See `PublishRequest`. Raises PublishRefused, PublishLate, and what `permit` raises."""
         end_s = time.monotonic() + request.deadline_s
+        numbered: asyncio.Future[Release] = asyncio.get_running_loop().create_future()
         # A separate task, so that a file system that hangs does not block the caller. The task
         # continues after the deadline, and a repeated request finds its result.
-        task = asyncio.create_task(self._release(request, permit, self._store, self._numbering))
-        self._tasks.add(task)
+        work = self._release(request, permit, self._store, self._numbering, numbered)
+        self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(self._released)
-        if not (await asyncio.wait({task}, timeout=request.deadline_s))[0]:
+        await asyncio.wait(
+            {task, numbered}, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED
+        )
+        if not task.done() and not numbered.done():
             raise PublishLate(
                 f"step {request.step} is not published after {request.deadline_s:g} s: serving is "
                 f"still waiting for {request.path or 'the weight servers'}"
             )
-        release, servers = task.result(), None if request.path else self._servers
+        release = (task if task.done() else numbered).result()
+        servers = None if request.path else self._servers
         if servers is not None and request.wait_relays == "all":
             await servers.wait_for_all(release.manifest_digest, end_s - time.monotonic())
         number, pool = release.version, self._pool
@@ -182,12 +197,30 @@ class Releases:
             self._events.emit(Kind.WARN, cause=f"not published: {error}")  # its caller may be gone
 
     async def _release(
-        self, request: PublishRequest, permit: Permit, store: VersionStore, lock: asyncio.Lock
+        self,
+        request: PublishRequest,
+        permit: Permit,
+        store: VersionStore,
+        lock: asyncio.Lock,
+        numbered: asyncio.Future[Release],
     ) -> Release:
+        """Sets `numbered` only if the sender need not wait for the verification. The lock keeps
+        versions in order: the next one gets no number until this one is verified."""
+
         def check_sender() -> None:
             permit()
             if store is not self._store:  # its numbers are no longer unique
                 raise PublishRefused(f"step {step} not published: serving works for another job")
+
+        async def number() -> Release:
+            check_sender()
+            known = store.find(request.version)
+            release = await asyncio.to_thread(store.add, manifest, request.path)
+            check_sender()
+            if known is not None:
+                cause = f"step {step} was version {known.version}; it is current again"
+                self._events.emit(Kind.WARN, cause=cause, step=step, version=release.version)
+            return release
 
         step = request.step
         if (release := self._already_current(request.version, store)) is not None:
@@ -195,20 +228,24 @@ class Releases:
         async with lock:
             if (release := self._already_current(request.version, store)) is not None:
                 return release
-            read = self._read_folder if request.path else self._commit_uploads
-            async with read(request) as (manifest, proofs, folder):
-                check_sender()
-                known = store.find(request.version)
-                release = await asyncio.to_thread(store.add, manifest, request.path)
-                check_sender()
-                if known is not None:
-                    cause = f"step {step} was version {known.version}; it is current again"
-                    self._events.emit(Kind.WARN, cause=cause, step=step, version=release.version)
+            with self._incoming(request) as incoming:
+                manifest = await incoming.manifest()
+                self._check_manifest(manifest, request.version)
+                # A job's first publish opens serving to it, so that version has to be current.
+                if request.verify_later and self._verified_senders == {request.attempt}:
+                    await incoming.accept()
+                    numbered.set_result(release := await number())
+                    proofs = await self._verify_numbered(incoming, release)
+                    check_sender()
+                else:
+                    proofs = await incoming.verify(self._layouts())
+                    release = await number()
+                self._verified_senders = {request.attempt}
                 self._events.emit(
                     Kind.PUBLISH,
                     step=step,
                     version=release.version,
-                    path=str(folder),
+                    path=str(incoming.folder),
                     proof=proofs[0].kind,
                     transport=release.transport,
                 )
@@ -217,57 +254,31 @@ class Releases:
             await asyncio.to_thread(store.prune, held)
         return release
 
+    def _incoming(self, request: PublishRequest) -> AbstractContextManager[Incoming]:
+        """Raises PublishRefused."""
+        if request.path:
+            return contextlib.nullcontext(IncomingFolder(request))
+        return incoming_uploads(request, self._servers)
+
+    async def _verify_numbered(self, incoming: Incoming, release: Release) -> list[Proof]:
+        """The sender has its answer, so after a failure it is asked to publish again."""
+        try:
+            return await incoming.verify(self._layouts())
+        except (PublishRefused, PublishLate):
+            if release.version > self._shared.version:  # else another job has published since
+                self._lost = release.version
+                self._verified_senders = set()  # if it fails again, the sender gets the error
+                self._shared.changes.notify()
+            raise
+
     def _already_current(self, weights: Version, store: VersionStore) -> Release | None:
         known, target = store.find(weights), self._pool.target
         if known is None or target is None or known != target.release:
             return None
         return known if known.version != self._shared.damaged else None
 
-    @contextlib.asynccontextmanager
-    async def _read_folder(
-        self, request: PublishRequest
-    ) -> AsyncIterator[tuple[Manifest, list[Proof], Path | None]]:
-        path = Path(request.path)
-        try:
-            manifest, proofs = await read_in_thread(self._prove, path)
-        except (WeightsInvalid, OSError, ValueError) as e:
-            raise PublishRefused(f"step {request.step} not published: {e}") from e
-        if request.manifest_digest not in ("", manifest.digest):
-            raise PublishRefused(f"{path} has a different manifest from {request.manifest_digest}")
-        self._check_manifest(manifest, request.version)
-        yield manifest, proofs, path
-
-    @contextlib.asynccontextmanager
-    async def _commit_uploads(
-        self, request: PublishRequest
-    ) -> AsyncIterator[tuple[Manifest, list[Proof], Path | None]]:
-        servers, manifest, step = self._servers, request.manifest, request.step
-        if servers is None:
-            raise PublishRefused(
-                f"step {step} not published: this serving has no weight servers "
-                '(rollout.weight_transport = "disk"); publish a folder (path)'
-            )
-        if manifest is None:
-            raise PublishRefused(f"step {step} not published: send a path or a manifest")
-        self._check_manifest(manifest, request.version)
-        with servers.publishing(manifest):
-            try:
-                async with asyncio.timeout(WORK_LIMIT_S):
-                    proofs = await servers.commit(request, manifest, self._layouts())
-            except (ServerError, WeightsLost, TimeoutError) as e:
-                why = str(e) or f"the weight servers took longer than {WORK_LIMIT_S:g} s"
-                raise PublishLate(f"step {step} not published yet: {why}") from e
-            yield manifest, proofs, servers.folder_of(manifest.version)
-
     def _layouts(self) -> list[EngineLayout]:
         return [self._shared.commands.layout(group) for group in self._groups]
-
-    def _prove(self, path: Path) -> tuple[Manifest, list[Proof]]:
-        """The proof of a folder for each engine group. Groups with one layout share a proof. Reads
-        all weights. Raises WeightsInvalid, OSError."""
-        layouts = self._layouts()
-        manifest, proofs = make_proofs(path, layouts)
-        return manifest, [proofs[layout] for layout in layouts]
 
     def _check_manifest(self, manifest: Manifest, announced: Version) -> None:
         """Raises PublishRefused."""
@@ -279,19 +290,28 @@ class Releases:
         self._check_shapes(manifest)
 
     def _check_shapes(self, manifest: Manifest) -> None:
-        """Every release must have the tensors of the first one. Raises PublishRefused."""
-        shapes = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
-        self._shapes = self._shapes or shapes
-        for name in self._shapes.keys() | shapes.keys():
-            if self._shapes.get(name) != shapes.get(name):
+        """Every release must have the tensors of the first one, in any dtype: engines cast what
+        they load. Raises PublishRefused."""
+        shapes = _specs(manifest)
+        known = self._shapes or shapes
+        for name in known.keys() | shapes.keys():
+            if name not in known or name not in shapes or known[name][1] != shapes[name][1]:
                 raise PublishRefused(
                     f"step {manifest.version.step} not published: tensor {name} is "
-                    f"{shapes.get(name)}, in earlier versions {self._shapes.get(name)}"
+                    f"{shapes.get(name)}, in earlier versions {known.get(name)}"
                 )
 
     def _require(self, release: Release, manifest: Manifest, proofs: list[Proof]) -> None:
         self._restoring = self._lost = None
+        self._shapes = _specs(manifest)
         if self._servers is not None:
             self._servers.current = None if release.path else manifest
+        if (target := self._pool.target) is not None and target.release.weights == release.weights:
+            for proof in proofs:  # the same weights in another dtype change no engine's checksums
+                proof.model_digest = target.proof.model_digest
         pairs = zip(self._groups, proofs, strict=True)
         self._pool.require({group.name: Target(release, proof) for group, proof in pairs})
+
+
+def _specs(manifest: Manifest) -> dict[str, tuple[str, list[int]]]:
+    return {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
+from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy, Receive, Verify
@@ -27,7 +28,8 @@ RECHECK_S = 0.25
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
 ANSWER_S = 30.0
-"""What a receiver may need beyond `weights.fetch_timeout_s`, to allocate memory and to answer."""
+"""What a receiver may need beyond `weights.fetch_timeout_s`, to allocate memory and to answer. It
+is scaled by the size of the version."""
 
 
 @dataclass(frozen=True)
@@ -137,7 +139,8 @@ class Transfers:
             transfer.source_id,
             [] if partial else receiver.drop_except(self._needed()),
         )
-        return await receiver.call(request, Copy, self._weights.fetch_timeout_s + ANSWER_S)
+        answer_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
+        return await receiver.call(request, Copy, self._weights.fetch_timeout_s + answer_s)
 
     async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
         sender, version = transfer.sender, transfer.manifest.version
@@ -155,5 +158,6 @@ class Transfers:
             receiver=receiver.name,
         )
         if MISMATCH in problem:
+            limit_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
             with contextlib.suppress(ServerError):  # the sender's own copy may be the damaged one
-                sender.record(await sender.call(Verify(transfer.source_id), Copy, ANSWER_S))
+                sender.record(await sender.call(Verify(transfer.source_id), Copy, limit_s))

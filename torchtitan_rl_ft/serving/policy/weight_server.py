@@ -18,14 +18,16 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.sidecar import Sidecar
+from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import launch
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.leftovers import user_memory
+from torchtitan_rl_ft.weights.server.memory import stored_bytes
 from torchtitan_rl_ft.weights.server.messages import Copy, Describe, Description, Ping, Request
 
 START_LIMIT_S = 120.0
-"""A new process first hashes the copies that it takes over."""
+"""A new process first hashes the copies that it takes over, so this is scaled by their size."""
 
 PING_S = 2.0
 SILENT_LIMIT_S = 15.0
@@ -97,8 +99,9 @@ class WeightServer(Sidecar):
     async def monitor(self, process: Process) -> str:
         """Wait for the process to come up, then ping it. Returns why it has to be replaced."""
         client = ServerClient(self._shared.http, self._starting_url, self._setup.secret)
-        if (found := await self._describe(client)) is None:
-            return f"no answer within {START_LIMIT_S:g} s of its start"
+        limit_s = scaled_s(START_LIMIT_S, stored_bytes(self._setup.memory / self.name))
+        if (found := await self._describe(client, limit_s)) is None:
+            return f"no answer within {limit_s:g} s of its start"
         self.copies = {copy.id: copy for copy, _ in found.copies}
         self.inherited = {copy.digest: manifest for copy, manifest in found.copies}
         self.client, self._answered_s = client, time.monotonic()
@@ -110,8 +113,8 @@ class WeightServer(Sidecar):
         await asyncio.sleep(EXIT_GRACE_S)  # if it has died, its exit is the better reason
         return self._failure
 
-    async def _describe(self, client: ServerClient) -> Description | None:
-        end_s = time.monotonic() + START_LIMIT_S
+    async def _describe(self, client: ServerClient, limit_s: float) -> Description | None:
+        end_s = time.monotonic() + limit_s
         while time.monotonic() < end_s:
             with contextlib.suppress(ServerError):
                 return await client.call(Describe(), Description, SILENT_LIMIT_S)

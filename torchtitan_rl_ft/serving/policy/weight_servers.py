@@ -17,9 +17,10 @@ from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup, WeightSer
 from torchtitan_rl_ft.supervisor.restarts import Minimum
 from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Upload
-from torchtitan_rl_ft.weights.proof import EngineLayout, Proof
+from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, plain_layouts, proofs_of
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers
 from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Reserve, Verify
@@ -32,7 +33,8 @@ from torchtitan_rl_ft.weights.transports.base import (
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 WORK_LIMIT_S = 600.0
-"""For a request that reads a whole version. Pings detect a frozen server much earlier."""
+"""For a request that reads a whole version, before it is scaled by the version's size. Pings detect
+a frozen server much earlier."""
 
 
 class WeightServersFailed(SidecarFailed):
@@ -54,6 +56,7 @@ class WeightServers:
 
         self._publishing: list[Manifest] = []
         self._uncommitted: list[Manifest] = []
+        self._verifying: set[str] = set()
         self._transfers = Transfers(self.all, setup.weights, shared, self._wanted, self._needed)
 
     # Processes ------------------------------------------------------------------------------
@@ -115,12 +118,19 @@ class WeightServers:
 
     @contextlib.contextmanager
     def publishing(self, manifest: Manifest) -> Iterator[None]:
-        """Keep and spread a version that has no number yet."""
+        """Keep and spread a version that is not current yet."""
         self._publishing.append(manifest)
         try:
             yield
         finally:
             self._publishing.remove(manifest)
+            self._verifying.discard(manifest.digest)
+            self._shared.changes.notify()
+
+    def hold_back_uploads(self, manifest: Manifest) -> None:
+        """Have `reserve` wait until `publishing` ends. The current version is needed until then, so
+        a trainer that is faster than the proof would need memory for a third one."""
+        self._verifying.add(manifest.digest)
 
     async def reserve(self, request: ReserveRequest) -> list[Upload]:
         """Open one upload on each rank's node. The caller bounds the wait. Raises ServerError."""
@@ -129,10 +139,11 @@ class WeightServers:
             id, file = await server.call_across_restarts(
                 lambda: Reserve(request.step, request.nbytes, server.drop_except(self._needed())),
                 tuple[str, str],
-                WORK_LIMIT_S,
+                scaled_s(WORK_LIMIT_S, request.nbytes),
             )
             return Upload(server.name, id, file)
 
+        await self._shared.changes.wait_until(lambda: not self._verifying, math.inf)
         servers = [self.of_node(node) for node in request.nodes]
         distinct = list(set(servers))
         uploads = await asyncio.gather(*map(reserve_on, distinct))
@@ -178,8 +189,9 @@ class WeightServers:
     async def _commit(
         server: WeightServer, commit: Commit, layouts: Sequence[EngineLayout]
     ) -> Committed:
-        commit.layouts = [(x.dtype, x.ranks, x.hash.__name__) for x in dict.fromkeys(layouts)]
-        return await server.call_across_restarts(lambda: commit, Committed, WORK_LIMIT_S)
+        commit.layouts = [(x.dtype, x.ranks, x.hash.__name__) for x in plain_layouts(layouts)]
+        limit_s = scaled_s(WORK_LIMIT_S, commit.manifest.nbytes)
+        return await server.call_across_restarts(lambda: commit, Committed, limit_s)
 
     async def inherited(self, release: Release) -> Manifest:
         """The manifest of a release that an earlier serving role left in memory. The caller bounds
@@ -249,8 +261,7 @@ class WeightServers:
 
 def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committed) -> list[Proof]:
     """One per entry of `layouts`. Equal layouts share a proof, so their engines must agree."""
-    pairs = zip(dict.fromkeys(layouts), answer.checksums, strict=True)
-    proofs = {layout: Proof(manifest.model_digest, exact) for layout, exact in pairs}
+    proofs = proofs_of(manifest.model_digest, layouts, answer.checksums)
     return [proofs[layout] for layout in layouts]
 
 
@@ -270,8 +281,9 @@ class NodeTransport:
         if release.path:
             return await DiskTransport().verify(release, deadline_s)
         server, copy = await self._wait_for_copy(release, deadline_s)
+        limit_s = scaled_s(WORK_LIMIT_S, copy.nbytes)
         try:
-            server.record(copy := await server.call(Verify(copy.id), Copy, WORK_LIMIT_S))
+            server.record(copy := await server.call(Verify(copy.id), Copy, limit_s))
         except ServerError as e:
             raise TransportFailed(str(e)) from e
         if not copy.complete:

@@ -6,28 +6,27 @@ ledger gives the duty to another group, which writes the version again.
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from dataclasses import dataclass
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Literal
 
-import msgspec
 import torch
 from torchtitan.components.checkpoint import ModelWrapper
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.config.derived.published import Precision, narrowed
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
+from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.messages import Published, PublishRequest, ReserveRequest, Upload
-from torchtitan_rl_ft.weights.publisher import NonFiniteWeights, publish
+from torchtitan_rl_ft.weights.publisher import image_of, publish
 
-REQUEST_DEADLINE_S = 60.0
-SERVING_DEADLINE_S = 55.0
-"""Serving gives up first, so that its answer can say why."""
+Tensors = dict[str, torch.Tensor]
 
 
 class LiveWeights:
@@ -41,63 +40,18 @@ class LiveWeights:
         return self._adapter.to_hf(self._model.state_dict())
 
 
-class Announcer:
-    """Sends a group's requests to serving from rank 0, and shares the answers with all ranks.
-
-    Both methods raise RoleUnreachable on all ranks, and RoleRefused.
-    """
-
-    def __init__(self, serving: RoleClient, link: GroupLink) -> None:
-        self._serving, self._link = serving, link
-        owner = Owner.from_environment()
-        self._attempt = owner.attempt if owner is not None else None
-
-    def reserve(self, step: int, nbytes: int, nodes: list[int]) -> list[Upload] | None:
-        """None if serving does not have the route: it is a kept session of an earlier release."""
-        request = ReserveRequest(step, nbytes, nodes, SERVING_DEADLINE_S, self._attempt)
-        return msgspec.convert(self._post("/v1/reserve", request, True), list[Upload] | None)
-
-    def announce(self, version: Version, **weights: Any) -> int:
-        """`weights` are fields of `PublishRequest`. Returns the version's number."""
-        request = PublishRequest(
-            step=version.step,
-            token=version.history_id,
-            deadline_s=SERVING_DEADLINE_S,
-            attempt=self._attempt,
-            **weights,
-        )
-        return msgspec.convert(self._post("/v1/publish", request), Published).version
-
-    def _post(self, route: str, request: msgspec.Struct, optional: bool = False) -> Any:
-        def post() -> tuple[Any, str | None]:
-            body = msgspec.to_builtins(request)
-            try:
-                return self._serving.post(route, body, deadline_s=REQUEST_DEADLINE_S), None
-            except RoleUnreachable as e:
-                return None, str(e)
-            except RoleRefused as e:
-                if e.status == HTTPStatus.SERVICE_UNAVAILABLE:
-                    return None, str(e)
-                if optional and e.status == HTTPStatus.NOT_FOUND:
-                    return None, None
-                raise
-
-        answer, problem = self._link.ask(post)
-        if problem is not None:
-            raise RoleUnreachable(problem)
-        return answer
-
-
 @dataclass(frozen=True)
 class PublishSettings:
     """An unresolved `transport` of "auto" means "disk". With `sync` the next batch must come from
-    the new version, so a publish waits for all weight servers."""
+    the new version, so a publish waits for all weight servers. Without `precision`, the weights
+    keep their dtype."""
 
     transport: Literal["auto", "disk", "nixl"]
     assets: Path
     buffer_bytes: int
     replica_id: int
     sync: bool
+    precision: Precision | None = None
 
 
 class PolicyPublisher:
@@ -115,48 +69,78 @@ class PolicyPublisher:
         self._announcer = Announcer(serving, link)
         self._uploader = Uploader(link, settings.buffer_bytes)
         self._nodes: list[int] = []
+        self._engine_dtype = functools.cache(self._announcer.engine_dtype)
+        self._unannounced: dict[Version, dict[str, Any]] = {}
 
-    def publish(self, version: Version) -> int:
-        """Returns the number that serving gave to this version. Does not wait for engines.
+    def publish(self, version: Version, on_progress: Callable[[], None] = lambda: None) -> int:
+        """Returns the number that serving gave to this version. Serving then verifies it, and the
+        engines load it, while the caller continues. The parameters are not read after this.
 
         Raises NonFiniteWeights, ShardsUnclear, OSError, RoleUnreachable (try again), RoleRefused.
         """
-        tensors, settings = self._weights.tensors(), self._settings
-        if settings.transport != "nixl" or not (uploads := self._reserve(version, tensors)):
-            return self._publish_folder(version, tensors)
-        manifest, written = self._uploader.write(tensors, version, uploads)
-        return self._announcer.announce(
-            version,
-            manifest=manifest,
-            uploads=written,
-            writer=f"trainer-{settings.replica_id}",
-            wait_relays="all" if settings.sync else "first",
-        )
-
-    def _reserve(self, version: Version, tensors: dict[str, torch.Tensor]) -> list[Upload] | None:
-        """On one host, rank r of group g counts as being on node g + r."""
-        self._nodes = self._nodes or self._link.gather(self._settings.replica_id + self._link.rank)
-        nbytes = self._uploader.plan(tensors).image.nbytes
-        return self._announcer.reserve(version.step, nbytes, self._nodes)
-
-    def _publish_folder(self, version: Version, tensors: dict[str, torch.Tensor]) -> int:
-        target = self._run.weights / f"step-{version.step}-{version.history_id[:8]}"
-        manifest, non_finite = None, None
+        fields = self._unannounced.pop(version, None) or self._write(version, on_progress)
+        self._unannounced.clear()
         try:
-            manifest = publish(
-                tensors,
-                version,
-                target=target,
-                assets=self._settings.assets,
-                writer=self._link.is_leader,
-                buffer_bytes=self._settings.buffer_bytes,
-            )
-        except NonFiniteWeights as e:  # only rank 0 checks
-            non_finite = str(e)
-        if found := [why for why in self._link.gather(non_finite) if why is not None]:
-            raise NonFiniteWeights(found[0])
-        digest = manifest.digest if manifest is not None else ""  # only rank 0 sends it
-        return self._announcer.announce(version, path=str(target), manifest_digest=digest)
+            return self._announcer.announce(version, **fields)
+        except RoleUnreachable:
+            if "path" in fields:  # serving may still be reading the folder, so do not replace it
+                self._unannounced[version] = fields
+            raise
+
+    def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
+        """Returns the arguments of `Announcer.announce`."""
+        dtype, in_memory = None, self._settings.transport == "nixl"
+        if (precision := self._settings.precision) is not None:
+            name = narrowed(precision.trained, self._engine_dtype())
+            if precision.loses(name) and precision.may_export(version.step):
+                in_memory = False  # the weight servers have room for the engines' dtype only
+            elif name != precision.trained:
+                dtype = getattr(torch, name)
+        tensors = self._weights.tensors()
+        fields = self._upload(version, tensors, dtype) if in_memory else None
+        return fields or self._write_folder(version, tensors, dtype, on_progress)
+
+    def _upload(
+        self, version: Version, tensors: Tensors, dtype: torch.dtype | None
+    ) -> dict[str, Any] | None:
+        """On one host, rank r of group g counts as being on node g + r."""
+        settings = self._settings
+        self._nodes = self._nodes or self._link.gather(settings.replica_id + self._link.rank)
+        nbytes = self._uploader.plan(tensors, dtype).image.nbytes
+        if not (uploads := self._announcer.reserve(version.step, nbytes, self._nodes)):
+            return None
+        manifest, written = self._uploader.write(tensors, version, uploads, dtype)
+        return {
+            "nbytes": nbytes,
+            "manifest": manifest,
+            "uploads": written,
+            "writer": f"trainer-{settings.replica_id}",
+            "wait_relays": "all" if settings.sync else "first",
+        }
+
+    def _write_folder(
+        self,
+        version: Version,
+        tensors: Tensors,
+        dtype: torch.dtype | None,
+        on_progress: Callable[[], None],
+    ) -> dict[str, Any]:
+        def on_writer(call: Callable[[], Any]) -> Any:
+            on_progress()
+            return ask_slowly(self._link, call)
+
+        target = self._run.weights / f"step-{version.step}-{version.history_id[:8]}"
+        digest = publish(
+            tensors,
+            version,
+            target=target,
+            assets=self._settings.assets,
+            on_writer=on_writer,
+            buffer_bytes=self._settings.buffer_bytes,
+            dtype=dtype,
+        )
+        nbytes = image_of(tensors, dtype).nbytes
+        return {"nbytes": nbytes, "path": str(target), "manifest_digest": digest}
 
     def close(self) -> None:
         self._uploader.close()

@@ -25,24 +25,30 @@ class Uploader:
 
     def __init__(self, link: GroupLink, buffer_bytes: int) -> None:
         self._link, self._buffer_bytes = link, buffer_bytes
-        self._plan: ShardPlan | None = None
+        self._plans: dict[torch.dtype | None, ShardPlan] = {}
         self._mapped: list[MappedFile] = []
 
-    def plan(self, tensors: Mapping[str, torch.Tensor]) -> ShardPlan:
+    def plan(
+        self, tensors: Mapping[str, torch.Tensor], dtype: torch.dtype | None = None
+    ) -> ShardPlan:
         """Raises ShardsUnclear on all ranks."""
-        if self._plan is None:
-            self._plan = plan_of(tensors, self._link.rank, self._link.gather)
-        return self._plan
+        if dtype not in self._plans:
+            self._plans[dtype] = plan_of(tensors, self._link.rank, self._link.gather, dtype)
+        return self._plans[dtype]
 
     def write(
-        self, tensors: Mapping[str, torch.Tensor], version: Version, uploads: Sequence[Upload]
+        self,
+        tensors: Mapping[str, torch.Tensor],
+        version: Version,
+        uploads: Sequence[Upload],
+        dtype: torch.dtype | None = None,
     ) -> tuple[Manifest, list[tuple[Upload, list[int]]]]:
         """Write into `uploads`, one per rank. When this returns, no rank writes any more.
 
         Returns the manifest and the chunks in each upload. Raises NonFiniteWeights and
         RoleUnreachable (try again) on all ranks.
         """
-        plan, image, problem = self.plan(tensors), None, ""
+        plan, image, problem = self.plan(tensors, dtype), None, ""
         try:
             image = self._map(Path(uploads[self._link.rank].file), plan).data
         except OSError as e:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import torch
 from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
+from torchtitan_rl_ft.config.derived.published import Precision
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.client import CommitAnswer
@@ -37,9 +40,10 @@ class WeightPublisher:
     def publish(self) -> None:
         """If serving is unreachable, the task expires and the ledger offers it again."""
         version = self.ledger.state.version
-        self.ledger.phases.enter("publish")
+        report_progress = partial(self.ledger.phases.enter, "publish")
+        report_progress()
         try:
-            number = self.transport.publish(version)
+            number = self.transport.publish(version, report_progress)
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
             self.ledger.events.emit(Kind.FAULT, cause=cause, step=version.step, subject="serving")
@@ -68,6 +72,7 @@ def build_transport(
         buffer_bytes=rollout.publish_buffer_mb * 2**20,
         replica_id=replica_id,
         sync=sync,
+        precision=Precision.of(Resolved.read(run.path)),
     )
     serving = role_client(run, "serving", fail_with_job=True)
     return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from torchtitan_rl_ft.weights.image import Range
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Range
 
 _BLOCK_BYTES = 512  # the unit of st_blocks
 
@@ -22,6 +22,15 @@ def free_bytes(folder: str | Path) -> int:
     """A tmpfs may promise more memory than the machine has, and the kernel then kills processes.
     Raises OSError."""
     return min(shutil.disk_usage(folder).free, psutil.virtual_memory().available)
+
+
+def stored_bytes(folder: Path) -> int:
+    """The size of the buffers in a server's folder, which may change meanwhile."""
+    nbytes = 0
+    with contextlib.suppress(OSError):
+        for file in folder.glob(f"*/{WEIGHTS_FILE}"):
+            nbytes += file.stat().st_size
+    return nbytes
 
 
 class MappedFile:

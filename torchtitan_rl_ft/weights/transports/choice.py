@@ -9,29 +9,29 @@ from __future__ import annotations
 import math
 import os
 import socket
-from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
+from shutil import disk_usage
 from typing import Literal
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
-from torchtitan_rl_ft.weights.manifest import WeightsInvalid, checkpoint_files
+from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.server.memory import free_bytes
-from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
 from torchtitan_rl_ft.weights.transports.probe import Probe, probe
 
-VERSIONS_HELD = 2
-"""A server holds the version that is served and the one that is being written."""
+SPARE_ROOM = 1.5
+"""The suggested size also holds a third version, which is kept while an engine still loads it."""
 
 SERVER_PORTS = 5
 """One for each UCX agent of a server: two that send, and one for each of up to three buffers."""
 
-ITEM_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
-"""By `training.dtype`, which is also the published dtype."""
+TOO_SMALL = "SHARED MEMORY IS TOO SMALL, so every step will wait for its weights to reach the disk"
 
 
 class TransportUnavailable(Exception):
@@ -42,6 +42,7 @@ class TransportUnavailable(Exception):
 class Choice:
     transport: Literal["disk", "nixl"]
     reason: str
+    warning: str | None = None
 
 
 def choose(resolved: Resolved, tried: Probe | None = None) -> Choice:
@@ -52,21 +53,20 @@ def choose(resolved: Resolved, tried: Probe | None = None) -> Choice:
         return Choice("disk", "as configured")
     if debug_mode(rollout) is not DebugMode.NONE:
         return Choice("disk", "no policy is transferred in this mode")
+    shortage = None
     if rollout.external_urls:
         problem = "engines of rollout.external_urls load from a shared file system only"
-    else:
-        problem = (
-            memory_problem(weights.memory_folder)
-            or _size_problem(resolved)
-            or address_problem(weights.host)
-        )
+    elif (problem := memory_problem(weights.memory_folder)) is None:
+        parameters = stored_parameters(model_folder(resolved))
+        shortage = _shortage(resolved, parameters, free_bytes(weights.memory_folder))
+        problem = shortage or address_problem(weights.host)
     if problem is None and weights.holders > 1:
         problem = port_problem(weights) or (tried or probe(weights)).problem
     if problem is None:
         return Choice("nixl", "NIXL works here" if weights.holders > 1 else "through shared memory")
     if rollout.weight_transport == "nixl":
         raise TransportUnavailable(problem)
-    return Choice("disk", problem)
+    return Choice("disk", problem, shortage and f"{TOO_SMALL}. {shortage}")
 
 
 def memory_problem(folder: str) -> str | None:
@@ -96,25 +96,27 @@ def port_problem(weights: WeightsSection) -> str | None:
     )
 
 
-def _size_problem(resolved: Resolved) -> str | None:
-    weights = resolved.sections.weights
-    copies = VERSIONS_HELD * weights.holders
-    needed = copies * image_bytes(model_folder(resolved), str(resolved.get("training.dtype")))
-    if needed <= (free := free_bytes(weights.memory_folder)):
+def small_memory_warning(resolved: Resolved, parameters: int) -> str | None:
+    """For `torchtitan check`. It looks at the size of the file system, not at its free room: the
+    job's own kept session may fill that."""
+    rollout, folder = resolved.sections.rollout, resolved.sections.weights.memory_folder
+    unused = rollout.external_urls or debug_mode(rollout) is not DebugMode.NONE
+    if unused or rollout.weight_transport == "disk":
         return None
+    problem = memory_problem(folder) or _shortage(resolved, parameters, disk_usage(folder).total)
+    if problem and rollout.weight_transport == "nixl":
+        return f"SHARED MEMORY IS TOO SMALL, so the job will not start. {problem}"
+    return problem and f"{TOO_SMALL}. {problem}"
+
+
+def _shortage(resolved: Resolved, parameters: int, room: int) -> str | None:
+    folder = resolved.sections.weights.memory_folder
+    needed = shared_memory_bytes(resolved, parameters, on_cpu=not visible_gpus())
+    if needed <= room:
+        return None
+    size = math.ceil(needed * SPARE_ROOM / 2**30)
     return (
-        f"{weights.memory_folder} has room for {free / 1e9:.2f} GB, {copies} copies of the weights "
-        f"need {needed / 1e9:.2f} GB (weights.memory_folder, weights.holders)"
+        f"{folder} has room for {room / 1e9:.2f} GB, and the weight servers need "
+        f"{needed / 1e9:.2f} GB: use `docker run --shm-size={size}g`, on Kubernetes an emptyDir "
+        "with `medium: Memory` at /dev/shm, or set weights.memory_folder to a larger tmpfs"
     )
-
-
-def image_bytes(model: Path, dtype: str) -> int:
-    """The size of `model` when it is trained as `dtype`, or 0 if it cannot be read yet."""
-    items = 0
-    try:
-        for path in checkpoint_files(model):
-            with closing(TensorFile(path)) as file:
-                items += sum(math.prod(span.shape) for span in file.tensors.values())
-    except (OSError, TensorFileError, WeightsInvalid):
-        return 0
-    return items * ITEM_BYTES.get(dtype, 4)

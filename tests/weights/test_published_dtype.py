@@ -1,0 +1,149 @@
+"""Versions travel in the engines' dtype, unless that would change an engine's weights or an export;
+their size decides the shared memory and the time limits."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+import safetensors.torch
+import torch
+from publishing_rank import Rank
+
+from torchtitan_rl_ft.config.derived.published import (
+    Precision,
+    published_dtype,
+    shared_memory_bytes,
+)
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.resolve import resolve_overrides
+from torchtitan_rl_ft.engines.launch import SGLangCommands
+from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.roles import weight_limits
+from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
+from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.serving.policy.releases import Releases
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.manifest import read_and_verify
+from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
+
+KEEP = Precision("float32", "float32")
+
+
+def job(**values):
+    return resolve_overrides([Override(k.replace("__", "."), v) for k, v in values.items()])
+
+
+def groups(*dtypes, role="regular"):
+    return [
+        {"name": f"{role}-{dtype}", "role": role, "engine_args": [f"--dtype={dtype}"]}
+        for dtype in dtypes
+    ]
+
+
+@pytest.mark.parametrize(
+    "values, on_cpu, dtype",
+    [
+        ({}, True, "float32"),
+        ({}, False, "bfloat16"),
+        ({"rollout__engine_args": ["--dtype", "half"]}, False, "float16"),
+        ({"rollout__engine_args": ["--dtype=auto"]}, False, "float32"),
+        ({"rollout__groups": groups("half", "float16")}, False, "float16"),
+        ({"rollout__groups": groups("bfloat16", "float16")}, False, "float32"),
+        ({"rollout__groups": groups("bfloat16") + groups("half", role="frozen")}, True, "bfloat16"),
+        ({"rollout__external_urls": ["http://127.0.0.1:1"]}, False, "float32"),
+    ],
+)
+def test_the_plan_and_serving_agree_on_the_dtype(tmp_path, values, on_cpu, dtype):
+    resolved = job(job__dump_folder=str(tmp_path), **values)
+    assert published_dtype(resolved, on_cpu) == dtype
+    assert shared_memory_bytes(resolved, 1000, on_cpu) == 2000 * getattr(torch, dtype).itemsize
+    rollout, folder = resolved.sections.rollout, resolved.run_folder
+    commands = SGLangCommands(rollout, tmp_path, folder, on_cpu=on_cpu)
+    shared = SimpleNamespace(rollout=rollout, folder=folder, commands=commands, events=None)
+    assert (Releases(shared, None, None).dtype or "float32") == dtype
+
+
+def test_weights_are_never_widened():
+    assert published_dtype(job(training__dtype="bfloat16"), on_cpu=True) == "bfloat16"
+
+
+def published(rank, step):
+    """The tensors that serving gets, and whether they went through the disk."""
+    rank.publish(Version(step, "ab" * 16))
+    if path := rank.asked[-1][1].get("path"):
+        read_and_verify(rank.run.weights / path)
+        return safetensors.torch.load_file(f"{path}/model.safetensors"), True
+    return safetensors.torch.load(rank.image), False
+
+
+@pytest.mark.parametrize("transport", ["nixl", "disk"])
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", None])
+def test_the_bytes_are_those_that_the_engine_would_cast(tmp_path, transport, dtype):
+    """None stands for engines that differ, and for a kept session of an earlier release."""
+    rank = Rank(tmp_path, transport=transport, precision=KEEP)
+    rank.weights["large"] = torch.randn(2100, 1000)  # two chunks also in 16 bits
+    rank.status = {"dtype": dtype} if dtype else {}
+    expected = {n: t.to(getattr(torch, dtype or "float32")) for n, t in rank.weights.items()}
+    found, on_disk = published(rank, 1)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert on_disk == (transport == "disk")
+
+
+@pytest.mark.parametrize("transport", ["nixl", "disk"])
+def test_a_weight_that_overflows_in_the_cast_is_refused(tmp_path, transport):
+    rank = Rank(tmp_path, transport=transport, precision=KEEP)
+    rank.status, rank.weights["layer.1"][0] = {"dtype": "float16"}, 1e5
+    with pytest.raises(NonFiniteWeights, match=r"layer\.1"):
+        rank.publish(Version(1, "t"))
+
+
+@pytest.mark.parametrize(
+    "values, exact_steps",
+    [
+        ({}, [5]),
+        ({"export__final": False}, []),
+        ({"checkpoint__export_dtype": "bfloat16"}, []),
+        ({"checkpoint__export_dtype": "float16"}, [5]),
+        ({"export__best": True, "rl__eval_prompts": 4, "rl__eval_interval": 2}, [0, 2, 4, 5]),
+        ({"rl__eval_prompts": 4, "rl__eval_interval": 2}, [5]),
+    ],
+)
+def test_a_step_that_may_be_exported_keeps_its_precision(tmp_path, values, exact_steps):
+    rank = Rank(tmp_path, precision=Precision.of(job(training__steps=5, **values)))
+    rank.status, rank.weights = {"dtype": "bfloat16"}, {"w": torch.randn(8)}
+    for step in range(6):
+        found, on_disk = published(rank, step)
+        assert on_disk == (step in exact_steps)
+        assert torch.equal(
+            found["w"], rank.weights["w"] if on_disk else rank.weights["w"].bfloat16()
+        )
+
+
+@pytest.mark.parametrize(
+    "values, dtype, warns",
+    [
+        ({}, "bfloat16", True),
+        ({}, "float32", False),
+        ({"checkpoint__export_dtype": "bfloat16"}, "bfloat16", False),
+    ],
+)
+def test_an_export_of_rounded_weights_says_so(monkeypatch, values, dtype, warns):
+    monkeypatch.setattr(PolicyExporter, "_copy", lambda *_: dtype)
+    events = EventList()
+    asyncio.run(RunExports(job(**values), events).final(ServedPolicy(4, Version(3, "t"))))
+    causes = [event["cause"] for event in events.events]
+    assert len(causes) == warns
+    assert all("rounded to bfloat16; use `torchtitan export" in cause for cause in causes)
+
+
+def test_default_limits_grow_with_the_model_and_given_ones_do_not(monkeypatch):
+    def scaled(parameters, **values):
+        monkeypatch.setattr(weight_limits, "stored_parameters", lambda folder: parameters)
+        sections = weight_limits.with_scaled_limits(job(**values)).sections
+        return sections.rollout.install_timeout_s, sections.weights.fetch_timeout_s
+
+    assert scaled(10**6) == (120, 60)
+    assert scaled(8 * 10**9) == (120 + 320, 60 + 320)
+    assert scaled(8 * 10**9, rollout__install_timeout_s=120.0) == (120, 60 + 320)
+    assert scaled(8 * 10**9, weights__fetch_timeout_s=7.0) == (120 + 320, 7)

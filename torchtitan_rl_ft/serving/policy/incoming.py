@@ -1,0 +1,126 @@
+"""The weights that a publish names, on disk or in the weight servers, until they are verified."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Iterator, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from torchtitan_rl_ft.serving.policy.weight_servers import WORK_LIMIT_S, WeightServers
+from torchtitan_rl_ft.weights.limits import scaled_s
+from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, read_manifest
+from torchtitan_rl_ft.weights.messages import PublishRequest
+from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
+from torchtitan_rl_ft.weights.reading import read_in_thread
+from torchtitan_rl_ft.weights.server.client import ServerError
+from torchtitan_rl_ft.weights.transports.base import WeightsLost
+
+
+class PublishRefused(Exception):
+    """The weights are not the announced ones, or belong to another model. Nothing has changed."""
+
+
+class PublishLate(Exception):
+    """The weights have no number yet. The sender should publish them again."""
+
+
+class Incoming(Protocol):
+    """The methods are called in this order, and raise PublishRefused and PublishLate."""
+
+    async def manifest(self) -> Manifest: ...
+
+    async def accept(self) -> None:
+        """Optional: make sure, without reading them, that the weights outlive their sender."""
+        ...
+
+    async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
+        """Read all weights, and return a proof for each layout."""
+        ...
+
+    @property
+    def folder(self) -> Path | None: ...
+
+
+async def prove_folder(path: Path, layouts: Sequence[EngineLayout]) -> tuple[Manifest, list[Proof]]:
+    """Equal layouts share a proof. Reads all weights. Raises WeightsInvalid, OSError."""
+    manifest, proofs = await read_in_thread(make_proofs, path, layouts)
+    return manifest, [proofs[layout] for layout in layouts]
+
+
+class IncomingFolder:
+    def __init__(self, request: PublishRequest) -> None:
+        self.folder = Path(request.path)
+        self._step, self._digest = request.step, request.manifest_digest
+
+    async def manifest(self) -> Manifest:
+        with self._refusing():
+            return self._same(await read_in_thread(read_manifest, self.folder))
+
+    async def accept(self) -> None:
+        """A folder with a manifest is complete."""
+
+    async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
+        with self._refusing():
+            manifest, proofs = await prove_folder(self.folder, layouts)
+        self._same(manifest)
+        return proofs
+
+    def _same(self, manifest: Manifest) -> Manifest:
+        if self._digest not in ("", manifest.digest):
+            raise PublishRefused(f"{self.folder} has a different manifest from {self._digest}")
+        self._digest = manifest.digest
+        return manifest
+
+    @contextlib.contextmanager
+    def _refusing(self) -> Iterator[None]:
+        try:
+            yield
+        except (WeightsInvalid, OSError, ValueError) as e:
+            raise PublishRefused(f"step {self._step} not published: {e}") from e
+
+
+@contextlib.contextmanager
+def incoming_uploads(request: PublishRequest, servers: WeightServers | None) -> Iterator[Incoming]:
+    """The weight servers keep the uploads for the duration of the block. Raises PublishRefused."""
+    if servers is None:
+        raise PublishRefused(
+            f"step {request.step} not published: this serving has no weight servers "
+            '(rollout.weight_transport = "disk"); publish a folder (path)'
+        )
+    if request.manifest is None:
+        raise PublishRefused(f"step {request.step} not published: send a path or a manifest")
+    with servers.publishing(request.manifest):
+        yield _IncomingUploads(request, request.manifest, servers)
+
+
+class _IncomingUploads:
+    def __init__(self, request: PublishRequest, manifest: Manifest, servers: WeightServers) -> None:
+        self._request, self._manifest, self._servers = request, manifest, servers
+        self._accepted = False
+
+    async def manifest(self) -> Manifest:
+        return self._manifest
+
+    async def accept(self) -> None:
+        await self._in_time(self._servers.commit(self._request, self._manifest, []))
+        self._accepted = True
+        self._servers.hold_back_uploads(self._manifest)
+
+    async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
+        if self._accepted:
+            return await self._in_time(self._servers.prove(self._manifest, layouts))
+        return await self._in_time(self._servers.commit(self._request, self._manifest, layouts))
+
+    @property
+    def folder(self) -> Path | None:
+        return self._servers.folder_of(self._manifest.version)
+
+    async def _in_time(self, work: Awaitable[list[Proof]]) -> list[Proof]:
+        limit_s = scaled_s(WORK_LIMIT_S, self._manifest.nbytes)
+        try:
+            return await asyncio.wait_for(work, limit_s)
+        except (ServerError, WeightsLost, TimeoutError) as e:
+            why = str(e) or f"the weight servers took longer than {limit_s:g} s"
+            raise PublishLate(f"step {self._request.step} not published yet: {why}") from e

@@ -1,0 +1,83 @@
+"""A replica group's requests to serving. Rank 0 sends them, and every rank gets the answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.limits import scaled_s
+from torchtitan_rl_ft.weights.messages import Published, PublishRequest, ReserveRequest, Upload
+
+SERVING_DEADLINE_S = 55.0
+ANSWER_S = 5.0
+"""Serving gives up so much earlier than the trainer, so that its answer can say why."""
+
+
+class Announcer:
+    """All methods raise RoleUnreachable on all ranks, and RoleRefused. `nbytes` is the size of the
+    version, with which the deadlines grow."""
+
+    def __init__(self, serving: RoleClient, link: GroupLink) -> None:
+        self._serving, self._link = serving, link
+        owner = Owner.from_environment()
+        self._attempt = owner.attempt if owner is not None else None
+
+    def engine_dtype(self) -> str | None:
+        """The dtype of all engines. None if they have no common one, or if serving is a kept
+        session of an earlier release, which takes only the dtype of its first version."""
+        deadline_s = SERVING_DEADLINE_S + ANSWER_S
+        status = self._ask(lambda: self._serving.get("/v1/status", deadline_s=deadline_s), True)
+        return (status or {}).get("dtype")
+
+    def reserve(self, step: int, nbytes: int, nodes: list[int]) -> list[Upload] | None:
+        """None if serving does not have the route: it is a kept session of an earlier release."""
+        deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
+        request = ReserveRequest(step, nbytes, nodes, deadline_s, self._attempt)
+        return msgspec.convert(self._post("/v1/reserve", request, True), list[Upload] | None)
+
+    def announce(self, version: Version, nbytes: int, **weights: Any) -> int:
+        """`weights` are fields of `PublishRequest`. Returns the version's number."""
+        request = PublishRequest(
+            step=version.step,
+            token=version.history_id,
+            deadline_s=scaled_s(SERVING_DEADLINE_S, nbytes),
+            attempt=self._attempt,
+            verify_later=True,
+            **weights,
+        )
+        return msgspec.convert(self._post("/v1/publish", request), Published).version
+
+    def _post(
+        self, route: str, request: ReserveRequest | PublishRequest, optional: bool = False
+    ) -> Any:
+        def post() -> Any:
+            body = msgspec.to_builtins(request)
+            return self._serving.post(route, body, deadline_s=request.deadline_s + ANSWER_S)
+
+        return self._ask(post, optional)
+
+    def _ask(self, send: Callable[[], Any], optional: bool) -> Any:
+        def attempt() -> tuple[Any, str | None]:
+            try:
+                return send(), None
+            except RoleUnreachable as e:
+                return None, str(e)
+            except RoleRefused as e:
+                if e.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                    return None, str(e)
+                if optional and e.status == HTTPStatus.NOT_FOUND:
+                    return None, None
+                raise
+
+        answer, problem = ask_slowly(self._link, attempt)
+        if problem is not None:
+            raise RoleUnreachable(problem)
+        return answer

@@ -1,0 +1,32 @@
+"""Lets rank 0 do slow work while the other ranks of its group wait."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import TypeVar
+
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+
+POLL_S = 0.5
+
+T = TypeVar("T")
+
+
+def ask_slowly(link: GroupLink, call: Callable[[], T]) -> T:
+    """Like `GroupLink.ask`, for a call that may outlast the timeout of a collective, which would
+    end the group. It runs in a thread, so it must not be collective itself."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(call())
+        except BaseException as e:
+            result.set_exception(e)
+
+    if link.is_leader:  # a daemon, so that a file system that hangs cannot keep the process alive
+        threading.Thread(target=run, name="publish", daemon=True).start()
+    while not link.ask(lambda: bool(wait([result], POLL_S).done)):
+        pass
+    return link.ask(result.result)
