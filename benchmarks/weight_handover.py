@@ -8,6 +8,9 @@ A real SGLang engine on the CPU, of 0.4 MB and of 200 MB, takes its weights by t
 between pause and continue. The tensors are mapped from the same file and shared by name: torch's
 default way, by descriptor, needs the receiver's authentication key, and without it ends the
 engine. Aim: the file, which is what we use, is no slower. About a minute on an idle machine.
+
+The result does not carry over to GPUs, where tensors are shared as CUDA IPC handles and never pass
+through main memory.
 """
 
 from __future__ import annotations
