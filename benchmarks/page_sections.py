@@ -275,6 +275,17 @@ def weight_handover(r: Result) -> list[str]:
     ]
 
 
+def publish_latency(r: Result) -> list[str]:
+    aim, found = "bfloat16: ours / bare", r.figures["bfloat16"]
+    return [
+        f"""From a commit to an engine that has proved {found["gigabytes"]:.1f} GB of bfloat16
+        weights takes {found["ours_s"]:.2f} s, of which the trainer waits
+        {found["trainer_stall_s"]:.2f} s. A bare safetensors write to shared memory plus SGLang's
+        reload takes {found["bare_s"]:.2f} s. The median ratio is {r.value(aim):.2f}
+        ({r.verdict(aim)})."""
+    ]
+
+
 def packed_rows(r: Result) -> list[str]:
     packed, padded = r.figures["packed"], r.figures["padded"]
     return [
@@ -382,7 +393,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     for section in (
         *(replica_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
         *(train_throughput, overhead, weight_sync, weight_handover, packed_rows, semi_sync),
-        *(loss_memory, partials, data_loading, run_trace, simulator),
+        *(loss_memory, publish_latency, partials, data_loading, run_trace, simulator),
     )
 }
 """By result file, in the order of the page."""

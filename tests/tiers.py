@@ -64,6 +64,8 @@ EXTENDED = [
     "test_rollout_real.py",
     "test_streamed_requests_real.py",
     "test_weights_real.py",
+    "test_pipeline_engine.py",
+    "test_bfloat16_job.py",
     "test_detection_real.py",
     "test_replaced_engine.py",
     "test_engine_groups_real.py",

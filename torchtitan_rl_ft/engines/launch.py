@@ -73,7 +73,9 @@ class SGLangCommands:
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
         dtype = option(fixed, ("--dtype",)) or "auto"
-        return EngineLayout(dtype, engine_ranks(fixed), cpu_hash if self._on_cpu else gpu_hash)
+        given = (*self._rollout.engine_args, *group.engine_args)
+        hash = cpu_hash if self._on_cpu else gpu_hash
+        return EngineLayout(dtype, engine_ranks(fixed), hash, given)
 
     def seeded(self, group: EngineGroup) -> bool:
         return "--enable-deterministic-inference" in self._fixed(group)

@@ -17,6 +17,11 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+if __package__:
+    from torchtitan_rl_ft.platform import sglang_stages
+else:  # run by path, by an interpreter that may lack this package
+    import sglang_stages  # type: ignore[import-not-found]
+
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
 LOOPBACK = "127.0.0.1"
 
@@ -36,6 +41,7 @@ def serve(argv: Sequence[str]) -> None:
         args.resolve_once()  # sets environment variables, so it precedes the server's imports
         if key:
             _require_admin_key(key)
+        sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
@@ -70,3 +76,4 @@ if __name__ == "__main__":
 elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     importlib.import_module("sglang.launch_server")  # what it would import first without this file
     bind_stores_to_loopback()
+    sglang_stages.report_from_stages()

@@ -33,6 +33,7 @@ from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.session import claim_of
+from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
@@ -130,9 +131,10 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         await beats.enter_async_context(beating(folder.phases, NAME))
         connector = aiohttp.TCPConnector(limit=0)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
-        setup = server_setup(resolved, session)
+        scaled = with_scaled_limits(resolved)
+        setup = server_setup(scaled, session)
         service = ServingService(
-            sections.rollout,
+            scaled.sections.rollout,
             folder,
             events,
             commands,

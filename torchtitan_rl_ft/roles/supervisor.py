@@ -70,7 +70,9 @@ def main(resolved: Resolved) -> int:
 def _with_transport(resolved: Resolved, session: Session) -> Resolved:
     """Print the transport and the reason, if it was chosen automatically. Raises ConfigError."""
     decided, choice = transport.decide(resolved, session)
-    if resolved.sections.rollout.weight_transport != choice.transport:
+    if choice.warning is not None:
+        _say(f"warning: {choice.warning}")
+    elif resolved.sections.rollout.weight_transport != choice.transport:
         with ignore_broken_pipe():
             print(f"weights travel by {choice.transport}: {choice.reason}", flush=True)
     return decided

@@ -263,6 +263,7 @@ class ServingService:
             "version": self.version,
             "step": release.weights.step if release is not None else None,
             "proof": target.proof.kind if target is not None else None,
+            "dtype": self.releases.dtype,
             "groups": self.pool.groups(),
             "gateway": self.gateway.to_json() if self.gateway is not None else None,
             "transport": "disk" if servers is None else "nixl",

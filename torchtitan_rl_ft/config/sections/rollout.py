@@ -193,7 +193,8 @@ class RolloutSection:
     overlap schedule. abort: they are aborted, then continued from their tokens."""
 
     install_timeout_s: PositiveFloat = 120.0
-    """Seconds that one engine may take to load a policy version."""
+    """Seconds that one engine may take to load a policy version. The default grows by 10 s for
+    each GB of the trainer's weights."""
 
     publish_buffer_mb: PositiveInt = 256
     """MiB of full tensors that a trainer gathers at a time to publish weights. A larger tensor is
