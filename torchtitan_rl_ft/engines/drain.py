@@ -1,15 +1,17 @@
-"""Drains an engine before its memory is released, or its slot is lent or removed."""
+"""Drains an engine, so that its cache can be flushed, its memory released or its slot given up."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from typing import Protocol
 
+from torchtitan_rl_ft.engines.client import EngineRefused
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.engines.updates import ENGINE_ERRORS
 
 DRAIN_POLL_S = 0.05
 
@@ -55,6 +57,23 @@ async def drain(
             queues = ", ".join(f"{queue} {n}" for queue, n in sorted(busy.items()))
             raise NotIdle(f"{name} is not idle after {limit_s:.3g} s: {queues}")
         await client.abort_all(left_s())
+        await asyncio.sleep(DRAIN_POLL_S)
+
+
+async def drain_and_flush(engine: Engine, limit_s: float) -> None:
+    """Drain the engine until it flushes its cache, which it does only when it is fully idle. Its
+    queues look empty sooner: with overlap scheduling, a batch outlives its last answer.
+
+    Raises NotIdle and the errors of the client.
+    """
+    end = time.monotonic() + limit_s
+    while True:
+        await drain(engine.name, engine.client, lambda: engine.in_flight, end - time.monotonic())
+        try:
+            return await engine.client.flush(max(ANSWER_S, end - time.monotonic()))
+        except EngineRefused as e:
+            if e.status != HTTPStatus.BAD_REQUEST or time.monotonic() + DRAIN_POLL_S >= end:
+                raise
         await asyncio.sleep(DRAIN_POLL_S)
 
 

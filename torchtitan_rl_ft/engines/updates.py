@@ -7,22 +7,18 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
-from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
+from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout
+from torchtitan_rl_ft.engines.drain import NotIdle, drain_and_flush
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.records import Memory
-from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.weights.installer import Installed, Installer, InstallFailed
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.proof import Proof
-from torchtitan_rl_ft.weights.transports.base import (
-    Release,
-    ReleaseSuperseded,
-    TransportFailed,
-    WeightsLost,
-)
+from torchtitan_rl_ft.weights.transports.base import Release, ReleaseSuperseded, WeightsLost
 
 INSTALL_TRIES = 2
 """An engine is replaced after so many failed installs in a row."""
@@ -35,8 +31,6 @@ failure of the engine: if trainers are faster than a transfer, every target may 
 
 DAMAGED_RECHECK_S = 30.0
 """How often a damaged release is tried again, until another one is published."""
-
-ENGINE_ERRORS = (InstallFailed, EngineRefused, EngineUnreachable, AnswerInvalid, TransportFailed)
 
 
 class Retire(Exception):
@@ -61,8 +55,13 @@ async def update(engine: Engine, target: Target, shared: Shared) -> None:
     except WeightsInvalid as e:
         _report_damage(engine, target, shared, e)
         await shared.changes.wait_until(
-            lambda: shared.target_for(engine.plan) is not target, DAMAGED_RECHECK_S
+            lambda: _is_outdated(engine, target, shared), DAMAGED_RECHECK_S
         )
+
+
+def _is_outdated(engine: Engine, target: Target, shared: Shared) -> bool:
+    """Whether to stop trying: there is another target, or trainers are waiting for the memory."""
+    return shared.target_for(engine.plan) is not target or shared.memory_lent
 
 
 def _report_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
@@ -92,12 +91,12 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
     while True:
         digest_before, engine.digest = engine.digest, None
-        work = _install(installer, engine, release, proof, digest_before)
+        work = _install(installer, engine, release, proof, digest_before, shared)
         if (problem := await _attempt(engine, target, shared, work)) is None:
             return
         if isinstance(problem, ReleaseSuperseded):  # the newer one is about to be the target
             await shared.changes.wait_until(
-                lambda: shared.target_for(engine.plan) is not target, SUPERSEDED_RECHECK_S
+                lambda: _is_outdated(engine, target, shared), SUPERSEDED_RECHECK_S
             )
             return
         engine.install_failures += 1
@@ -119,13 +118,33 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
 
 
 async def _install(
-    installer: Installer, engine: Engine, release: Release, proof: Proof, before: str | None
+    installer: Installer,
+    engine: Engine,
+    release: Release,
+    proof: Proof,
+    before: str | None,
+    shared: Shared,
 ) -> Installed:
+    if (
+        engine.group.role in ("prefill", "decode")
+        and installer.flushes
+        and not engine.client.released
+    ):
+        await _drain_transfers(engine, shared.rollout.install_timeout_s)
     try:
         return await installer.install(engine.client, release, proof, before)
     except EngineRefused:
         await installer.verify(release)  # the engine may have refused a damaged folder
         raise
+
+
+async def _drain_transfers(engine: Engine, limit_s: float) -> None:
+    """SGLang refuses to flush its cache while requests are between prefill and decode, and a pause
+    leaves them there. They continue from their tokens after the install. Raises InstallFailed."""
+    try:
+        await drain_and_flush(engine, limit_s / 2)
+    except NotIdle as e:
+        raise InstallFailed(str(e)) from e
 
 
 async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> None:

@@ -56,7 +56,7 @@ class Installer:
         self._transport, self._pause_mode, self._timeout_s = transport, pause_mode, timeout_s
         # The prefix cache belongs to the old weights. In place, running requests keep their
         # cache, so it cannot be flushed; such engines run without one (engines/launch.py).
-        self._flushes = pause_mode != "in_place"
+        self.flushes = pause_mode != "in_place"
 
     async def install(
         self, engine: WeightTarget, release: Release, proof: Proof, digest_before: str | None
@@ -76,9 +76,9 @@ class Installer:
         await engine.pause(self._pause_mode, left_s())
         paused = time.monotonic()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
-        await engine.load(str(path), release.version, self._flushes and has_cache, left_s())
+        await engine.load(str(path), release.version, self.flushes and has_cache, left_s())
         await engine.resume_memory(tuple(engine.released), left_s())
-        if self._flushes:
+        if self.flushes:
             await engine.flush(left_s())
         loaded = time.monotonic()
         try:
@@ -107,7 +107,7 @@ class Installer:
         paused = time.monotonic()
         if not proof.settled:
             raise InstallFailed("no engine has reported the checksums of this version yet")
-        if self._flushes:
+        if self.flushes:
             await engine.flush(left_s())
         await _prove(engine, release.version, proof, [], None, left_s)
         proved = time.monotonic()
