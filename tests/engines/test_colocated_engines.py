@@ -4,6 +4,10 @@ as the real one's does, when memory is asked for at the wrong moment."""
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -15,9 +19,12 @@ FAKES = Path(__file__).parents[1] / "fakes"
 from policies import tiny_model, token_of, write_policy  # noqa: E402
 from serving_pool import Pool, open_pool  # noqa: E402
 
-from torchtitan_rl_ft.config.sections import EngineGroup  # noqa: E402
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection  # noqa: E402
+from torchtitan_rl_ft.engines.launch import SGLangCommands  # noqa: E402
 from torchtitan_rl_ft.engines.memory import ReleaseFailed  # noqa: E402
+from torchtitan_rl_ft.host.device_claims import DeviceClaim  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
+from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
 from torchtitan_rl_ft.serving.service import NotColocated  # noqa: E402
 
 COLOCATED: dict[str, Any] = {
@@ -182,6 +189,16 @@ async def test_one_that_does_not_drain_goes_and_its_successor_waits(
         await pool.until(lambda: pool.commands.starts[0] == 2)
 
 
+async def test_a_flush_that_comes_too_early_is_repeated(tmp_path: Path, model: Path) -> None:
+    async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
+        await pool.publish(0)
+        await pool.fault(0, flush_status=400)
+        assert await pool.service.release(5.0, wait_s=0.3) is None
+        await pool.fault(0, flush_status=0)
+        assert await pool.service.release(5.0) == [0]
+        assert pool.seen("exit") == []
+
+
 async def test_weights_lost_with_the_memory_are_caught(tmp_path: Path, model: Path) -> None:
     """Whatever comes back with the memory, the proof comes after it."""
     async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
@@ -232,3 +249,115 @@ async def test_engines_with_devices_of_their_own_keep_their_memory(
     async with open_pool(tmp_path, model, engines=1) as pool:
         with pytest.raises(NotColocated, match="rollout.placement"):
             await pool.service.release(1.0)
+
+
+# Claims of trainer ranks ------------------------------------------------------------------------
+
+
+def claim(run: Path, name: str = "trainer-0.0") -> DeviceClaim:
+    found = DeviceClaim(RunFolder(run), name)
+    found.acquire()
+    return found
+
+
+async def test_engines_wait_for_the_last_rank_even_if_it_is_killed(
+    tmp_path: Path, model: Path
+) -> None:
+    hold = (
+        "import sys; from torchtitan_rl_ft.host.device_claims import *;"
+        "DeviceClaim(RunFolder(sys.argv[1]), 'trainer-1.0').acquire(); print(flush=True); input()"
+    )
+    async with open_pool(tmp_path, model, engines=1, request_timeout_s=0.3, **CALM) as pool:
+        await pool.publish(0)
+        first = claim(tmp_path)
+        command = [sys.executable, "-c", hold, str(tmp_path)]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as second:
+            await asyncio.to_thread(second.stdout.readline)
+            assert await pool.service.release(5.0) == [0]
+            await publish(pool, 1, 1.1, wait="none")
+            first.release()
+            await asyncio.sleep(0.6)
+            assert "/resume_memory_occupation" not in await paths(pool, 0)
+            assert (await pool.service.wait_version(1, 0.0))["serving"] == 0
+            assert "for the memory of trainer-1.0" in pool.seen("warn")[0]["cause"]
+            second.kill()
+        await pool.until(lambda: bool(pool.seen("install", version=2)))
+
+
+async def test_a_rank_that_starts_interrupts_requests_which_then_continue(
+    tmp_path: Path, model: Path
+) -> None:
+    async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
+        await pool.publish(0)
+        undisturbed = await pool.generate(seeds=[1, 2])
+        await pool.fault(0, token_s=0.1)
+        asked = asyncio.create_task(pool.generate(seeds=[1, 2]))
+        await asyncio.sleep(0.25)
+        rank = claim(tmp_path)
+        assert await pool.service.release(5.0) == [0]
+        await asyncio.sleep(0.8)
+        assert not asked.done()
+        rank.release()
+        assert [s.output_ids for s in await asked] == [s.output_ids for s in undisturbed]
+
+
+async def test_no_engine_starts_under_a_claim_and_a_start_is_not_cut_short(
+    tmp_path: Path, model: Path
+) -> None:
+    rank = claim(tmp_path)
+    async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
+        assert await pool.service.release(5.0) == []
+        await asyncio.sleep(0.3)
+        assert pool.commands.starts == {}
+        rank.release()
+        await pool.until(lambda: pool.states() == ["starting"])
+        rank.acquire()
+        assert await pool.service.release(5.0, wait_s=0.001) is None
+        both = await asyncio.gather(pool.service.release(5.0), pool.service.release(5.0))
+        assert both == [[0], [0]]
+        assert (await paths(pool, 0)).count("/release_memory_occupation") == 1
+        await publish(pool, 0, wait="none")
+        rank.release()
+        assert len(await pool.generate()) == 2
+        assert pool.seen("exit") == []
+
+
+async def test_a_release_lets_an_install_finish(tmp_path: Path, model: Path) -> None:
+    async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
+        await pool.publish(0)
+        await pool.service.release(5.0)
+        await pool.fault(0, sync_s=0.5)
+        await publish(pool, 1, 1.1, wait="none")
+        await pool.until(lambda: pool.states() == ["installing"])
+        claim(tmp_path)
+        assert await pool.service.release(5.0) == [0]
+        assert steps(await paths(pool, 0))[-1] == "/release_memory_occupation"
+        assert pool.seen("install", version=2) and pool.seen("exit") == []
+
+
+async def test_an_engine_that_dies_while_trainers_compute_is_replaced_after_them(
+    tmp_path: Path, model: Path
+) -> None:
+    async with open_pool(tmp_path, model, engines=1, **CALM) as pool:
+        await pool.publish(0)
+        await pool.service.release(5.0)
+        rank = claim(tmp_path)
+        os.kill(pool.service.status()["engines"][0]["pid"], signal.SIGKILL)
+        await pool.until(lambda: bool(pool.seen("exit")))
+        await asyncio.sleep(1.0)
+        assert pool.commands.starts == {0: 1}
+        rank.release()
+        # As a restarted rollout role would, after a batch that was dropped.
+        assert (await pool.service.wait_version(0, 15.0))["serving"] == 1
+
+
+def test_colocated_engines_get_no_warm_up_and_no_expandable_segments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:64,expandable_segments:True")
+    rollout = RolloutSection(placement="colocated")
+    command = SGLangCommands(rollout, tmp_path, RunFolder(tmp_path), on_cpu=False).prepare(0)
+    assert {"--enable-memory-saver", "--skip-server-warmup"} <= set(command.nodes[0])
+    assert (
+        command.env["PYTORCH_CUDA_ALLOC_CONF"] == "max_split_size_mb:64,expandable_segments:False"
+    )

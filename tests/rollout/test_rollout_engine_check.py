@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from rollout_parts import Host, ScriptedServing
 
+from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.engine_check import LONGEST_S, VERDICT_S, EngineCheck
@@ -98,13 +99,13 @@ async def test_colocated_engines_give_their_memory_up_before_the_batch_is_seen(c
             self.calls.append("check")
             return []
 
-        async def free_memory(self, timeout_s: float) -> list[int]:
+        async def free_memory(self, timeout_s: float, wait_s: float) -> None:
             self.calls.append("release")
             raise GenerationFailed("engine-0 is not idle after 2 s: running 1")
 
     serving, events, background = Serving(), EventList(), Background()
     serving.calls = []
-    check = EngineCheck(serving, events, 2.0, colocated=colocated)
+    check = EngineCheck(serving, events, 2.0, colocated=RolloutSection() if colocated else None)
     assert not check.poll(background)  # no batch is sealed before this is true
     await background.wait()
     assert check.poll(background)

@@ -1,4 +1,4 @@
-"""Releases the memory of colocated engines while the trainer computes.
+"""Releases the memory of one colocated engine.
 
 The order is: stop routing (PAUSED), wait for a running probe, drain, flush the prefix cache, and
 release. SGLang's scheduler exits if it is asked to release memory while it is busy. The next
@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import time
 
-from torchtitan_rl_ft.engines.drain import NotIdle, drain
+from torchtitan_rl_ft.engines.drain import NotIdle, drain_and_flush
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.engines.updates import ENGINE_ERRORS, Retire, exclusive
+from torchtitan_rl_ft.engines.updates import Retire, exclusive
 
 
 class ReleaseFailed(Exception):
@@ -20,7 +21,7 @@ class ReleaseFailed(Exception):
 
 
 async def release(engine: Engine, limit_s: float) -> None:
-    """Release a serving engine's memory. On failure, retire it and raise ReleaseFailed."""
+    """Release the memory of an engine that is up. On failure, retire it and raise ReleaseFailed."""
     end = time.monotonic() + limit_s
 
     def left_s() -> float:
@@ -32,12 +33,16 @@ async def release(engine: Engine, limit_s: float) -> None:
         async with exclusive(engine, limit_s):
             if engine.state is EngineState.SERVING:  # an install has just finished
                 engine.move(EngineState.PAUSED, "releasing its memory")
-            if engine.state is not EngineState.PAUSED:
+            if engine.state not in (EngineState.PAUSED, EngineState.STALE):
                 raise Retire(f"is {engine.state} when its memory is needed: {engine.reason}")
-            await drain(engine.name, engine.client, lambda: engine.in_flight, left_s())
-            await engine.client.flush(left_s())
+            if engine.client.all_released:
+                return
+            if engine.client.released:  # SGLang cannot release a part twice, nor flush without it
+                raise Retire(f"has restored only a part of its memory: {engine.reason}")
+            await drain_and_flush(engine, left_s())
             # From here on, its weights must not be served, even if the call fails.
             engine.version = engine.digest = None
+            engine.unproved = False
             await engine.client.release_memory(left_s())
     except (NotIdle, Retire, *ENGINE_ERRORS) as e:
         reason = f"memory not released: {e}"

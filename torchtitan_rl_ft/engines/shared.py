@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import contextlib
+import math
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import aiohttp
@@ -61,6 +63,10 @@ class Shared:
     """The present engines of the pool."""
     memory_lent: bool = False
     """The trainer has the memory of colocated engines, so no engine starts or restores memory."""
+    memory_wanted: bool = False
+    """The engines get the lent memory back as soon as no trainer rank claims it."""
+    launching: set[int] = field(default_factory=set)
+    """The slots whose engine is being launched or adopted, and is not in `engines` yet."""
 
     damaged: int | None = None
     """A version whose files cannot be installed any more, as the last engine to try has found."""
@@ -68,6 +74,18 @@ class Shared:
     parking: ParkingTimes = field(default_factory=ParkingTimes.of)
     process_launcher: ProcessLauncher = field(default_factory=LocalLauncher)
     units: dict[int, Unit] = field(default_factory=dict)
+
+    @contextlib.asynccontextmanager
+    async def launch(self, slot: int) -> AsyncGenerator[None]:
+        """Wrap the launch of an engine, so that it neither takes lent memory nor goes unnoticed by
+        a release."""
+        await self.changes.wait_until(lambda: not self.memory_lent, math.inf)
+        self.launching.add(slot)
+        try:
+            yield
+        finally:
+            self.launching.discard(slot)
+            self.changes.notify()
 
     def unit(self, plan: SlotPlan) -> Unit:
         return self.units.setdefault(plan.unit, Unit())

@@ -153,6 +153,12 @@ class PhaseFile:
             self._now["step"] = step
             self._write()
 
+    def progress(self) -> None:
+        """Report progress in the current phase."""
+        with self._lock:
+            self._mark()
+            self._write()
+
     def start_again(self, generation: int) -> None:
         """Reset to the state after a start, for an in-process restart."""
         with self._lock:

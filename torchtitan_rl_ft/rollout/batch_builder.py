@@ -34,7 +34,7 @@ class BatchBuilder:
         self.rules = schedule.Rules(
             rl.mode, rl.start_fraction, rl.max_policy_age, groups, total_steps
         )
-        colocated = rollout.placement == "colocated"
+        colocated = rollout if rollout.placement == "colocated" else None
         self.engine_check = EngineCheck(
             context.serving, context.events, rollout.health_check_timeout, colocated=colocated
         )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+from torchtitan_rl_ft.config.derived.handover import handover_timeout_s
+from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.serving_client import (
@@ -22,8 +24,8 @@ and serving finishes its check without holding up the trainers."""
 
 
 class EngineCheck:
-    """Colocated engines also free their memory, because trainers start as soon as they see the
-    batch. If serving does not answer, each of the two requests costs a timeout and a warning."""
+    """The engines of a `colocated` job also free their memory, so that trainers do not wait for
+    them inside a quorum. If serving does not answer, each request costs a timeout and a warning."""
 
     def __init__(
         self,
@@ -31,7 +33,7 @@ class EngineCheck:
         events: EventSink,
         health_check_timeout_s: float,
         *,
-        colocated: bool = False,
+        colocated: RolloutSection | None = None,
     ) -> None:
         self._serving, self._events, self._colocated = serving, events, colocated
         self._timeout_s = min(health_check_timeout_s + VERDICT_S, LONGEST_S)
@@ -45,9 +47,11 @@ class EngineCheck:
             await self._serving.check(self._timeout_s)
         except (ServingUnavailable, GenerationFailed) as e:
             self._events.emit(Kind.WARN, cause=f"engines not checked: {e}")
-        if self._colocated:
+        if (rollout := self._colocated) is not None:
             try:
-                await self._serving.free_memory(self._timeout_s)
+                await self._serving.free_memory(
+                    rollout.install_timeout_s, handover_timeout_s(rollout)
+                )
             except (ServingUnavailable, GenerationFailed) as e:
                 self._events.emit(Kind.WARN, cause=f"memory of engines not released: {e}")
         self.took_s = time.monotonic() - started_s

@@ -96,10 +96,12 @@ class ServingClient:
         body = {"timeout_s": timeout_s}
         return (await self._request("/v1/check", body, timeout_s + CHECK_GRACE_S))["retired"]
 
-    async def free_memory(self, timeout_s: float) -> list[int]:
-        """Make colocated engines free their device memory. Returns their slots."""
-        body = {"timeout_s": timeout_s}
-        return (await self._request("/v1/release", body, timeout_s + GRACE_S))["released"]
+    async def free_memory(self, timeout_s: float, wait_s: float) -> None:
+        """Make colocated engines free their device memory, and wait up to `wait_s` for that.
+        `timeout_s` is the limit for an engine that is up."""
+        body = {"timeout_s": timeout_s, "wait_s": wait_s}
+        if (await self._request("/v1/release", body, wait_s + GRACE_S)).get("pending"):
+            raise GenerationFailed(f"an engine still has its memory after {wait_s:g} s")
 
     async def profile(self, action: str, folder: Path) -> list[int]:
         """Start or stop the engines' profilers. Returns the slots that did."""

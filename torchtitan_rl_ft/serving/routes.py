@@ -36,6 +36,14 @@ class TimedRequest(msgspec.Struct):
     timeout_s: Seconds
 
 
+class ReleaseRequest(msgspec.Struct):
+    timeout_s: Seconds
+    """An engine that needs longer to drain and release is retired."""
+
+    wait_s: Seconds | None = None
+    """Answer after this at the latest. The answer has `pending` if an engine still has memory."""
+
+
 class ScaleRequest(msgspec.Struct):
     engines: int | None = None
 
@@ -146,13 +154,15 @@ class Routes:
 
     async def release(self, request: web.Request) -> web.Response:
         """Have colocated engines free their device memory for the trainer."""
-        body = await read_body(request, TimedRequest)
+        body = await read_body(request, ReleaseRequest)
         try:
-            released = await self._service.release(body.timeout_s)
+            released = await self._service.release(body.timeout_s, body.wait_s)
         except NotColocated as e:
             raise RequestError(409, str(e)) from e
         except ReleaseFailed as e:
             raise RequestError(504, str(e)) from e
+        if released is None:
+            return web.json_response({"released": [], "pending": True})
         return web.json_response({"released": released})
 
     async def scale(self, request: web.Request) -> web.Response:

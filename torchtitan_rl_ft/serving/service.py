@@ -15,6 +15,7 @@ import aiohttp
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.adoption import Inheritance, inherit
+from torchtitan_rl_ft.engines.colocation import Colocation
 from torchtitan_rl_ft.engines.deregistration import Deregistration
 from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
@@ -90,6 +91,7 @@ class ServingService:
             parking=parking or ParkingTimes.of(),
         )
         self.pool = EnginePool(self._shared)
+        self._colocation = Colocation(self._shared) if rollout.placement == "colocated" else None
         self._scaling = Scaling(self.pool, self._shared, self._records.path.with_name(SCALE_FILE))
         self._lent_slots = LentSlots(self._records.path.with_name(LENT_SLOTS_FILE))
         self.lending = Lending(self.pool.slots, self._shared, self._lent_slots)
@@ -140,7 +142,10 @@ class ServingService:
         self._scaling.finish_removals(record.slot for record, _ in found.rejected)
         held = await highest_held(self._shared.http, found.adopted.values())
         await self.releases.number_above(held)
-        self.pool.open(found.adopted, memory_lent=found.memory_lent, lent_slots=lent_slots)
+        if self._colocation is not None:
+            self._colocation.open(found.memory_lent)
+            self._background.append(asyncio.create_task(self._colocation.run()))
+        self.pool.open(found.adopted, lent_slots=lent_slots)
         self._background.append(asyncio.create_task(self.releases.restore()))
         await self.lending.reclaim(attempt)
 
@@ -157,14 +162,13 @@ class ServingService:
         await asyncio.to_thread(self._records.keep, found.adopted.values())
         return found
 
-    async def release(self, timeout_s: float) -> list[int]:
-        """Have colocated engines free their memory until the next publish or sample request.
-        Returns their slots. Raises NotColocated, ReleaseFailed."""
-        if self._rollout.placement != "colocated":
+    async def release(self, timeout_s: float, wait_s: float | None = None) -> list[int] | None:
+        """See `Colocation.release`. Raises NotColocated, ReleaseFailed."""
+        if self._colocation is None:
             raise NotColocated(
                 'engines share no devices with the trainer: rollout.placement is "separate"'
             )
-        return await self.pool.lend_memory(timeout_s)
+        return await self._colocation.release(timeout_s, wait_s)
 
     async def scale(self, engines: int | None) -> dict[str, int]:
         """Set the number of policy engines (None keeps it) and retry everything that is parked.
@@ -246,6 +250,8 @@ class ServingService:
             number = self._shared.version
             return number > max(after, 0) and self.pool.answering(number) > 0
 
+        if self._shared.version > max(after, 0) and not served():
+            self.pool.take_memory_back()  # the caller sends no request until an engine is back
         await self._changes.wait_until(served, timeout_s)
         if (release := self.releases.current) is None:
             return {"version": 0, "step": None, "token": None, "serving": 0}

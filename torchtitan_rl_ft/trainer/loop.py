@@ -13,17 +13,19 @@
     save a checkpoint        (one group, chosen by the ledger)
 
 A refused attempt changes neither the parameters, the optimizer, the scheduler, the random numbers
-nor the data position.
+nor the data position. A colocated group gives its devices to the engines while it waits for a batch
+or a quorum.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.journal.records import Decision
+from torchtitan_rl_ft.trainer.colocation.turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -62,6 +64,7 @@ class Loop:
     phases: PhaseClock
     window: WindowAttempt | None = None  # in semi-synchronous training
     dumps: TrainDumps | None = None
+    turns: Turns = field(default_factory=Turns)
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
         """Train until the ledger ends the run, and return the reason."""
@@ -80,8 +83,11 @@ class Loop:
         Raises RunStopped, NumericStop, TooManyRefusals, HealFailed, WrongResult, BatchWaitTimeout.
         """
         while True:
-            ready = self.ledger.wait_for_batch(on_publish=self.publisher.publish)
+            self.phases.enter("waiting_for_batch")
+            self.turns.release()
+            ready = self.ledger.wait_for_batch(on_publish=self._publish_while_waiting)
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
+            self.turns.take()  # in a real quorum this has happened already, before healing
             answer, nonce = self.ledger.begin(quorum)
             if answer.decision is not Decision.GO:
                 # This group is behind, or on another history. Its peers must not wait for it.
@@ -101,6 +107,11 @@ class Loop:
                 return
             self.trainer.discard()
             self.recovery.handle_refusal(work, result)
+
+    def _publish_while_waiting(self) -> None:
+        self.turns.take()
+        self.publisher.publish()
+        self.turns.release()
 
     def _train(self, work: Work) -> Result:
         if self.window is not None:  # several inner steps, then the same proof and vote

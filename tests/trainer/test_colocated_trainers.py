@@ -1,0 +1,101 @@
+"""Real colocated trainers on made-up batches hold nothing between their turns, and train the same
+bits as trainers that keep their memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from trainer_run import TrainerRun
+
+from torchtitan_rl_ft.events.jsonl import read_jsonl
+from torchtitan_rl_ft.host.device_claims import claimants
+
+pytestmark = pytest.mark.timeout(200)
+
+STEPS = 3
+SCRAPS = 0.02
+"""The share of the state that may stay: counters, the loss's sums and random states."""
+
+
+def train(
+    path: Path, placement: str, during: Callable[[TrainerRun], None] = lambda run: None, **keys
+) -> TrainerRun:
+    with TrainerRun(path / placement, steps=STEPS, forked=True, **keys) as run:
+        run.set(rollout__placement=placement, training__steps=10)  # so the end is an early exit
+        run.start_all(("--ahead", "1"))
+        during(run)
+        for group in range(run.groups):
+            assert set(run.wait_exit(f"trainer-{group}")) == {0}, run.logs()
+    return run
+
+
+def assert_same_training(colocated: TrainerRun, separate: TrainerRun) -> None:
+    for group in range(colocated.groups):
+        for rank in range(colocated.ranks):
+            ours, theirs = (run.probe(group, rank)[STEPS] for run in (colocated, separate))
+            for key in ("parameters", "optimizer", "outer"):
+                assert ours[key] == theirs[key], (group, rank, key)
+    assert not separate.events("memory")
+
+
+def offloads(run: TrainerRun, group: int, rank: int = 0) -> list[dict]:
+    found = read_jsonl(run.run.path / f"offload-{group}.{rank}.jsonl")
+    assert len(found) > STEPS
+    return found
+
+
+def assert_nothing_held(run: TrainerRun) -> None:
+    for group in range(run.groups):
+        for rank in range(run.ranks):
+            for line in offloads(run, group, rank):
+                assert line["held"] < SCRAPS * line["moved"], (group, rank, line)
+
+
+def saved(run: TrainerRun, step: int) -> dict[str, torch.Tensor]:
+    [event] = [e for e in run.events("checkpoint") if e["step"] == step]
+    dcp_to_torch_save(run.run.path / event["data"]["path"], run.run.path / "whole.pt")
+    state = torch.load(run.run.path / "whole.pt", weights_only=False)
+    optimizer = {f"optimizer.{key}": value for key, value in state["optimizer"].items()}
+    return {k: v for k, v in (state | optimizer).items() if isinstance(v, torch.Tensor)}
+
+
+def test_padded_shards_and_the_kl_reference_leave_the_device(tmp_path: Path) -> None:
+    """Three ranks divide no dimension of the model."""
+    keys = {"groups": 1, "ranks": 3, "rollout__engines": 3, "rl__kl_coef": 0.1}
+    keys |= {"training__mixed_precision_param": "bfloat16"}
+    colocated, separate = (train(tmp_path, p, **keys) for p in ("colocated", "separate"))
+    assert_same_training(colocated, separate)
+    assert_nothing_held(colocated)
+
+
+def test_a_group_heals_from_one_that_waits_without_its_device(tmp_path: Path) -> None:
+    """Step 2 is saved in the background, and step 3 at the exit, from an offloaded state."""
+
+    def kill_and_return(run: TrainerRun) -> None:
+        run.kill_at(1, "forward_backward", step=2)
+        run.wait_for(lambda: run.events("refuse") and not claimants(run.run), "a group to wait")
+        run.start("trainer-1")
+
+    keys = {"groups": 2, "fault_tolerance__min_replica_size": 2, "checkpoint__enable": True}
+    keys |= {"checkpoint__interval": 2, "checkpoint__async_mode": "async"}
+    colocated = train(tmp_path, "colocated", kill_and_return, **keys)
+    separate = train(tmp_path, "separate", **keys)
+    assert [e["name"] for e in colocated.events("heal")] == ["trainer-1"]
+    assert_same_training(colocated, separate)
+    for step in (2, 3):
+        ours, theirs = saved(colocated, step), saved(separate, step)
+        assert any("exp_avg" in key for key in ours)
+        torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
+def test_the_state_of_semi_sync_training_leaves_the_device(tmp_path: Path) -> None:
+    window = {"min_replica_size": 2, "semi_sync_method": "diloco", "sync_steps": 4}
+    window |= {"num_fragments": 2, "fragment_update_alpha": 0.5}
+    keys = {"groups": 2, **{f"fault_tolerance__{key}": value for key, value in window.items()}}
+    colocated, separate = (train(tmp_path, p, **keys) for p in ("colocated", "separate"))
+    assert_same_training(colocated, separate)
+    assert_nothing_held(colocated)

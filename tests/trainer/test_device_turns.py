@@ -1,0 +1,93 @@
+"""One rank's side of colocation: the offload, and the order of claim, request and copy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.host.device_claims import DeviceClaim, claimants
+from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.trainer.colocation import turns as turns_module
+from torchtitan_rl_ft.trainer.colocation.offload import Offload
+from torchtitan_rl_ft.trainer.colocation.turns import ColocatedTurns
+
+RELEASED, PENDING = {"released": [0]}, {"released": [], "pending": True}
+
+
+def size(tensor: torch.Tensor) -> int:
+    return tensor.untyped_storage().nbytes()
+
+
+def test_storages_are_emptied_once_and_come_back_with_their_aliases() -> None:
+    model = torch.nn.Sequential(torch.nn.Embedding(5, 3), torch.nn.Linear(3, 5, bias=False))
+    model[1].weight = weight = model[0].weight
+    model.register_buffer("odd", torch.tensor([True, False, True]))
+    model(torch.tensor([1, 2])).sum().backward()
+    weight.detach().numpy()  # after which `resize_` refuses
+    moment = torch.tensor([float("nan"), -0.0, 1e-40], dtype=torch.float64)
+    row, tensors = weight.detach()[2], [weight, weight.grad, model.odd, moment]
+    before = [t.detach().clone().view(torch.uint8) for t in tensors]
+    state, sizes_for_reader = Offload(), []
+    state.add_modules([model])
+    state.add_tensors(lambda: [moment, moment[1:], torch.empty(0)])
+    state.add_reader(lambda: sizes_for_reader.append(size(weight)))
+    for _ in range(2):
+        assert state.offload() == 60 + 60 + 3 + 24
+        assert [size(t) for t in (*tensors, row)] == [0] * 5
+        state.restore()
+        for tensor, bits in zip(tensors, before, strict=True):
+            assert torch.equal(tensor.detach().view(torch.uint8), bits)
+    assert sizes_for_reader == [60, 60]
+    row.zero_()
+    assert not model[1].weight[2].any()
+
+
+class Rank:
+    """A rank with one tensor, after its first turn. It notes what each request finds."""
+
+    def __init__(self, path: Path, **rollout: Any) -> None:
+        self.run, self.tensor = RunFolder(path), torch.arange(4.0)
+        self.answers: list[Any] = [RELEASED]
+        self.found: list[tuple[list[str], int]] = []
+        claim = DeviceClaim(self.run, "trainer-0.0")
+        self.turns = ColocatedTurns(RolloutSection(**rollout), claim, self, EventList(), dict)
+        self.turns.state.add_tensors(lambda: [self.tensor])
+        self.turns.take()
+        self.turns.release()
+        self.found.clear()
+
+    def post(self, route: str, body: dict[str, Any], *, deadline_s: float) -> Any:
+        self.found.append((claimants(self.run), size(self.tensor)))
+        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+def test_a_rank_claims_first_and_allocates_after_the_engines_have_released(tmp_path: Path) -> None:
+    rank = Rank(tmp_path)
+    assert (claimants(rank.run), size(rank.tensor)) == ([], 0)
+    rank.answers = [RoleUnreachable("restarts"), PENDING, RoleRefused(504, "retired"), RELEASED]
+    rank.turns.take()
+    rank.turns.take()
+    assert rank.found == [(["trainer-0.0"], 0)] * 4
+    assert rank.tensor.tolist() == [0, 1, 2, 3]
+
+
+def test_the_wait_is_bounded_and_only_a_last_save_goes_ahead_anyway(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rank = Rank(tmp_path, engine_start_timeout_s=0.02, install_timeout_s=0.01, cleanup_timeout=0.02)
+    rank.answers = [PENDING]
+    with pytest.raises(RoleUnreachable, match="did not release their memory within 0.05 s"):
+        rank.turns.take()
+    assert size(rank.tensor) == 0
+    monkeypatch.setattr(turns_module, "LAST_WAIT_S", 0.01)
+    rank.turns.take_for_exit()
+    assert rank.tensor.tolist() == [0, 1, 2, 3]

@@ -1,0 +1,1 @@
+"""A trainer rank that shares its device with engines."""

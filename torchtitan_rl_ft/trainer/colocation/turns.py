@@ -1,0 +1,149 @@
+"""When a rank may use its device. engines/colocation.py is the other side.
+
+A rank takes the device to compute, publish or save. It releases the device before it waits for a
+batch or a quorum, because either may depend on the engines.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import threading
+import time
+from collections.abc import Callable
+from http import HTTPStatus
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
+from torchtitan_rl_ft.config.derived.handover import POLL_S, handover_timeout_s
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.device_claims import DeviceClaim
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.trainer.colocation.offload import Offload
+from torchtitan_rl_ft.trainer.errors import JobFailed
+from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity
+
+logger = logging.getLogger(__name__)
+
+LAST_WAIT_S = 30.0
+"""How long an exiting rank waits for the engines. A scheduler's grace period may be running."""
+
+
+class Turns:
+    """A rank with a device of its own, whose turn never ends. No method is a collective, and each
+    may be repeated."""
+
+    def __init__(self) -> None:
+        self.state = Offload()
+        """What leaves the device between turns."""
+
+    def take(self) -> None:
+        """Put the state on the device. Raises RoleUnreachable, RoleRefused, JobFailed."""
+
+    def take_for_exit(self) -> None:
+        """Like `take`, but if the engines do not answer, try whether the state fits anyway."""
+
+    def release(self) -> None:
+        """Move the state to the host, and leave the device to the engines."""
+
+
+class ColocatedTurns(Turns):
+    """Thread-safe, because torchft heals on its own thread. `on_wait` reports progress."""
+
+    def __init__(
+        self,
+        rollout: RolloutSection,
+        claim: DeviceClaim,
+        serving: RoleClient,
+        events: EventSink,
+        on_wait: Callable[[], None],
+    ) -> None:
+        super().__init__()
+        self._rollout, self._claim, self._serving = rollout, claim, serving
+        self._events, self._on_wait = events, on_wait
+        self._lock = threading.Lock()
+        self._taken = False
+
+    def take(self) -> None:
+        self._take(lambda: self._wait_for_engines(handover_timeout_s(self._rollout)))
+
+    def take_for_exit(self) -> None:
+        def wait() -> None:
+            try:
+                self._wait_for_engines(LAST_WAIT_S)
+            except (RoleUnreachable, RoleRefused, JobFailed) as e:
+                logger.warning("restoring the state to save it, with engines unknown: %s", e)
+
+        self._take(wait)
+
+    def release(self) -> None:
+        with self._lock:
+            if not self._taken:
+                return
+            started_s = time.monotonic()
+            self._taken = False
+            nbytes = self.state.offload()
+            self._events.emit(
+                Kind.MEMORY,
+                phase="release",
+                seconds=round(time.monotonic() - started_s, 3),
+                bytes=nbytes,
+                reserved_bytes=self.state.reserved_bytes(),
+            )
+            self._claim.release()
+
+    def _take(self, wait: Callable[[], None]) -> None:
+        with self._lock:
+            if self._taken:
+                return
+            started_s = time.monotonic()
+            self._claim.acquire()
+            wait()
+            self.state.restore()
+            self._taken = True
+            seconds = round(time.monotonic() - started_s, 3)
+            self._events.emit(Kind.MEMORY, phase="take", seconds=seconds)
+
+    def _wait_for_engines(self, timeout_s: float) -> None:
+        body = {"timeout_s": self._rollout.install_timeout_s, "wait_s": POLL_S}
+        end_s, why = time.monotonic() + timeout_s, ""
+        while time.monotonic() < end_s:
+            self._on_wait()
+            try:
+                if not self._serving.post("/v1/release", body, deadline_s=2 * POLL_S).get(
+                    "pending"
+                ):
+                    return
+                why = "an engine is still starting, installing or draining"
+            except RoleUnreachable as e:
+                why = str(e)
+            except RoleRefused as e:
+                if e.status != HTTPStatus.GATEWAY_TIMEOUT:  # that one has retired an engine
+                    raise
+                why = str(e)
+        raise RoleUnreachable(
+            f"the colocated engines did not release their memory within {timeout_s:g} s: {why}; "
+            "see serving's log, or raise rollout.engine_start_timeout_s"
+        )
+
+
+def first_turn(rollout: RolloutSection, run: RunFolder, replica_id: int) -> Turns:
+    """Wait until this rank may allocate on its device. Raises as `Turns.take`."""
+    if rollout.placement != "colocated" or "serving" not in roles_of_trainers(rollout):
+        return Turns()
+    turns = ColocatedTurns(
+        rollout,
+        _claim(run.path, identity.rank_name(replica_id)),
+        addresses.role_client(run, "serving", fail_with_job=True),
+        identity.event_sink(run, replica_id),
+        heartbeat.begin(run.phases).progress,
+    )
+    turns.take()
+    return turns
+
+
+@functools.cache  # the claim outlives in-process restarts, as the old trainer's memory may
+def _claim(run: Path, name: str) -> DeviceClaim:
+    return DeviceClaim(RunFolder(run), name)
