@@ -36,7 +36,9 @@ EXTENDED = [
     "test_supervisor_stop.py",
     "test_transport_of_job.py",
     "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault",
+    "test_colocated_job.py",
     # Real trainers.
+    "test_colocated_trainers.py",
     "test_ended_groups.py",
     "test_trainer_isolation.py",
     "test_exactly_once.py",

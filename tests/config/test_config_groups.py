@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.rules.groups import placement
 from torchtitan_rl_ft.config.rules.job import Job, Machine
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 
-MACHINE = Machine(exists=lambda path: "missing" not in path, find_program=lambda name: name)
+MACHINE = Machine(lambda module: True, lambda path: "missing" not in path, lambda name: name)
 WITHOUT_ENGINES = GOOD.replace("engines = 2\n", "")
 
 

@@ -128,7 +128,10 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
         versions[(body["step"], body["token"])] = version
         return web.json_response({"version": version, "installed": []})
 
-    own = [web.post("/v1/publish", publish), *reader.routes()]
+    async def release(request: web.Request) -> web.Response:
+        return web.json_response({"released": []})
+
+    own = [web.post("/v1/publish", publish), web.post("/v1/release", release), *reader.routes()]
     app = make_app(run.token(), [*routes(ledger), *own])
     url, runner = await start(app)
     run.register("rollout", url)

@@ -38,6 +38,7 @@ torchtitan_cpu.install()
 
 import checkpoint_probe  # noqa: E402
 import life_probe  # noqa: E402
+import offload_probe  # noqa: E402
 import step_probe  # noqa: E402
 import torch  # noqa: E402
 import trainer_fault  # noqa: E402
@@ -178,6 +179,7 @@ def main() -> int:
     trainer_fault.install()
     life_probe.install(append)
     checkpoint_probe.install()
+    offload_probe.install()
     return entry.main()
 
 

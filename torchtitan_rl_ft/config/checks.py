@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules import (
     data,
+    engine_packages,
     engines,
     groups,
     journaling,
@@ -40,6 +41,8 @@ RULES = (
     engines.secrets,
     engines.router,
     engines.external_engines,
+    engine_packages.memory_saver,
+    engine_packages.transfer_backend,
     groups.engine_group_tables,
     groups.min_engines,
     groups.placement,

@@ -229,6 +229,10 @@ class EngineClient:
             raise AnswerInvalid(f"{self.name}: queues not understood: {e}") from e
         return dict(found)
 
+    @property
+    def all_released(self) -> bool:
+        return self.released == set(MEMORY)
+
     async def release_memory(self, timeout_s: float) -> None:
         """Free weights, KV cache and graphs. The engine must be idle, or its scheduler exits."""
         self.released = set(MEMORY)

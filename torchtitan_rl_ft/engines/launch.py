@@ -169,6 +169,11 @@ class SGLangCommands:
         if self._on_cpu:
             env |= sglang_cpu.ENVIRONMENT
         env |= host_variables(env, self._rollout.engine_python)
+        if self._rollout.placement == "colocated":  # torch_memory_saver cannot free such segments
+            for name in {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & env.keys():
+                env[name] = env[name].replace(
+                    "expandable_segments:True", "expandable_segments:False"
+                )
         env["TMPDIR"] = str(scratch)
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).

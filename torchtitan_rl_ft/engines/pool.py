@@ -17,9 +17,8 @@ from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import ExternalSlot
 from torchtitan_rl_ft.engines.groups import SlotPlan, chosen, shortage, slot_plan
 from torchtitan_rl_ft.engines.lent_slots import LentSlot
-from torchtitan_rl_ft.engines.memory import ReleaseFailed, release
 from torchtitan_rl_ft.engines.pair import Server, pairs
-from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.records import EngineRecord
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole, Promotion, promotions
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.slot import Slot
@@ -59,13 +58,11 @@ class EnginePool:
         self,
         adopted: Mapping[int, EngineRecord] | None = None,
         *,
-        memory_lent: bool = False,
         lent_slots: Mapping[int, LentSlot] | None = None,
     ) -> None:
         """Start an engine in each slot that has no `adopted` one. Starts wait while the trainer has
-        the memory (`memory_lent`) or the slot (`lent_slots`)."""
+        the memory or the slot (`lent_slots`)."""
         adopted, lent_slots = adopted or {}, lent_slots or {}
-        self._shared.memory_lent = memory_lent
         self._assigning = asyncio.create_task(self._assign_roles())
         self._assigning.add_done_callback(lambda _: self._shared.changes.notify())
         roles = inherited_roles([s.plan for s in self.slots], adopted)
@@ -176,9 +173,10 @@ class EnginePool:
         return [e for e in ready if e.group.role == "regular" or e.plan.unit in whole]
 
     def answering(self, version: int) -> int:
-        """The number of engines that serve policy `version`, or will once they get their memory
-        back."""
-        if not self._shared.memory_lent or version != self._shared.version:
+        """The number of engines that serve policy `version`, or will once a request makes them
+        take their memory back."""
+        shared = self._shared
+        if not shared.memory_lent or shared.memory_wanted or version != shared.version:
             return len(self.serving(version))
         return sum(e.plan.takes_versions and bool(e.client.released) for e in self.engines)
 
@@ -203,40 +201,6 @@ class EnginePool:
             e.group.name in names and e.state is EngineState.INSTALLING for e in self.engines
         )
 
-    async def lend_memory(self, timeout_s: float) -> list[int]:
-        """Release the memory of all engines, and return the slots that did so.
-
-        An engine that fails or is not ready is retired, and replaced when the memory is taken back.
-        In that case this raises ReleaseFailed, once the engine's memory is free too.
-        """
-        self._shared.memory_lent = True
-        present = [e for e in self.engines if not e.client.released]
-        alive = [e for e in present if e.state is not EngineState.RETIRED]
-        results = await asyncio.gather(
-            *(self._release(e, timeout_s) for e in alive), return_exceptions=True
-        )
-        failed = [r for r in results if r is not None]
-        for fault in failed:
-            if not isinstance(fault, ReleaseFailed):
-                raise fault
-        # A retired engine holds its memory until it has exited.
-        leaving = [e for e in present if e.dead_reason or not e.client.released]
-        await self._shared.changes.wait_until(
-            lambda: not any(e in leaving for e in self.engines),
-            self._shared.rollout.cleanup_timeout,
-        )
-        if failed:
-            raise ReleaseFailed("; ".join(map(str, failed)))
-        return sorted(e.slot for e in self.engines if e.client.released)
-
-    async def _release(self, engine: Engine, timeout_s: float) -> None:
-        """Store the state before and after, so that a restarted serving role knows who has the
-        memory."""
-        put = self._shared.records.put
-        await asyncio.to_thread(put, engine.record(Memory.RELEASING))
-        await release(engine, timeout_s)
-        await asyncio.to_thread(put, engine.record())
-
     @property
     def damaged(self) -> int | None:
         """The required version, if no engine holds it and its files cannot be installed. It must
@@ -245,9 +209,9 @@ class EnginePool:
         return version if self._shared.damaged == version and not self.answering(version) else None
 
     def take_memory_back(self) -> None:
-        """Let engines restore their memory with their next install."""
+        """Let engines restore their memory with their next install, once no trainer claims it."""
         if self._shared.memory_lent:
-            self._shared.memory_lent = False
+            self._shared.memory_wanted = True
             self._shared.changes.notify()
 
     def groups(self) -> list[dict[str, Any]]:

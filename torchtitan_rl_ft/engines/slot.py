@@ -72,6 +72,8 @@ class Slot(SupervisedProcess):
         self.lent = lent
         if lost and lent is None:
             self._lost = RefillGate("at_once", 0)
+        if record is not None:
+            self._shared.launching.add(self.index)
         self._task = asyncio.create_task(self._run(record), name=self.name)
         self._task.add_done_callback(lambda _: self._shared.changes.notify())
 
@@ -181,6 +183,7 @@ class Slot(SupervisedProcess):
                 engine.client.released = set(MEMORY)
                 engine.unproved = False  # it holds no weights to verify
             self.attach(engine.process.main)
+            self._shared.launching.discard(self.index)
         await self.run()
 
     async def wait_for_start(self) -> bool:
@@ -200,6 +203,10 @@ class Slot(SupervisedProcess):
         return not self.leaving and (self.lent is None or await self.wait_for_start())
 
     async def launch(self, log: Path) -> Process:
+        async with self._shared.launch(self.index):
+            return await self._launch(log)
+
+    async def _launch(self, log: Path) -> Process:
         shared = self._shared
         for _ in range(ADDRESS_TRIES):
             command = shared.commands.prepare(self.index)

@@ -53,6 +53,7 @@ class Kind(StrEnum):
     SUPERSEDE = "supersede"
     PUBLISH = "publish"
     LEND = "lend"
+    MEMORY = "memory"
     PROMOTE = "promote"
     FETCH = "fetch"
     INSTALL = "install"

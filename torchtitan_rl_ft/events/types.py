@@ -322,6 +322,10 @@ class Lend(TypedEvent, frozen=True):
     """An engine's device was lent to a trainer, or came back. Phase: lend, return."""
 
 
+class Memory(TypedEvent, frozen=True):
+    """A colocated group, or the engines, took or released device memory. Phase: take, release."""
+
+
 class Publish(TypedEvent, frozen=True):
     """A policy version was announced. Both the ledger and serving report it."""
 

@@ -14,6 +14,7 @@
 * The `torch_native` attention backend loops over requests in Python. It is batched here.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
+* `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
 
 Importing this module changes nothing and needs no torch; `main` does the work.
 """
@@ -79,6 +80,7 @@ def main(argv: Sequence[str]) -> None:
     _keep_out_of_shared_memory()
     _batch_attention()
     _prefill_shared_prefixes_once()
+    _release_weights(keep="--enable-weights-cpu-backup" in argv)
     # Everything that the children need, before they are forked.
     import sglang.srt.entrypoints.http_server
     import sglang.srt.managers.detokenizer_manager
@@ -119,6 +121,35 @@ def _keep_out_of_shared_memory() -> None:
         return path_for(ipc_name).replace("/dev/shm", tempfile.gettempdir())
 
     load_snapshot.shm_path_for = in_scratch
+
+
+def _release_weights(*, keep: bool) -> None:
+    """Do without torch_memory_saver. As on a GPU, released weights come back without their values,
+    unless SGLang is asked to `keep` a copy."""
+    import torch
+    from sglang.srt.managers.scheduler_components import weight_updater
+    from sglang.srt.utils.torch_memory_saver_adapter import TorchMemorySaverAdapter as Adapter
+
+    torch.cuda.synchronize = lambda device=None: None  # a release calls it in any CUDA build
+    create = Adapter.create
+    Adapter.create = staticmethod(lambda enable: create(False))
+    # SGLang calls this pair just before it releases the weights and just after it resumes them.
+    export, restore = weight_updater._export_static_state, weight_updater._import_static_state
+
+    def release(model: Any) -> Any:
+        buffers, sizes = export(model), {}
+        for storage in () if keep else {p.untyped_storage() for p in model.parameters()}:
+            sizes[storage] = storage.nbytes()
+            storage._swap_data_ptr_(torch.UntypedStorage(0))
+        return buffers, sizes
+
+    def resume(model: Any, static_params: Any) -> None:
+        buffers, sizes = static_params
+        for storage, nbytes in sizes.items():
+            storage.resize_(nbytes).fill_(0)
+        restore(model, buffers)
+
+    weight_updater._export_static_state, weight_updater._import_static_state = release, resume
 
 
 def _load_only_needed_model(argv: Sequence[str]) -> None:

@@ -41,6 +41,7 @@ from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, l
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
+from torchtitan_rl_ft.trainer.colocation.turns import first_turn
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
@@ -102,6 +103,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self._handle_signals(config)
         if config.fault_tolerance.enable:
             addresses.set_lighthouse(self.run_folder)
+        self.turns = first_turn(config.rollout, self.run_folder, config.fault_tolerance.replica_id)
         self.train_state = TrainState()
         # The rollout role writes to TensorBoard and W&B for the whole run.
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
@@ -132,6 +134,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self._handle_signals(self.config)
         self.loop = self._build_loop(self._connect())
         self._bind_checkpoints()
+        self._bind_turns()
         self._timeouts_shortened = False
 
     # Construction -----------------------------------------------------------------------
@@ -160,6 +163,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         model = build_reference(self.config, self.model_config, self.parallel_dims, self.device)
         directory = self.config.rl.kl_reference or self.config.hf_assets_path
         load_hf_weights([model], self._adapter, directory)
+        self.turns.state.add_modules([model])
         return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
 
     def _build_batcher(self) -> MicroBatcher:
@@ -283,6 +287,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             phases=ledger.phases,
             window=window,
             dumps=dumps,
+            turns=self.turns,
         )
 
     def _build_attempt(self, phases: PhaseClock) -> Attempt:
@@ -323,6 +328,16 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             RandomState(self.link.rank, self.device),
             saves_last=not config.recovery.disable_last_saving,
         )
+
+    def _bind_turns(self) -> None:
+        """Name what a colocated rank moves off its device while engines generate."""
+        state = self.turns.state
+        state.add_modules(self.model_parts)
+        state.add_tensors(self.state.optimizer_tensors)
+        if self.loop.window is not None:
+            state.add_tensors(self.loop.window.own_tensors)
+        state.add_reader(self.checkpointer.maybe_wait_for_staging)
+        self.ft_manager.on_quorum = self.turns.take
 
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [p for part in self.model_parts for p in part.parameters() if p.requires_grad]
@@ -383,12 +398,18 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.checkpointer.finish(wait=True)
         early = outcome == REQUEUE or self.step < self.config.training.steps
         if early and outcome not in ("failed", LEFT) and self.step > 0:
+            self._take_turn_to_save()
             self.checkpointer.save_for_exit(self.step)
 
     def _save_after_failure(self) -> None:
         self.ft_manager.leave()
+        self._take_turn_to_save()
         wait_s = self.config.recovery.batch_wait_timeout_s
         save_after_failure(self.checkpointer, self._coordinator, self.ft_manager.replica_id, wait_s)
+
+    def _take_turn_to_save(self) -> None:
+        if self.checkpointer.enable and self.train_state.step > 0:
+            self.turns.take_for_exit()
 
     def close(self) -> None:
         self._cleanup.close()

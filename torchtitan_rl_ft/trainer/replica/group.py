@@ -109,6 +109,9 @@ class ReplicaGroup(TorchFTManager):
         self.while_waiting: Callable[[], None] = lambda: None
         """Called periodically during a long wait for a quorum; it raises to give up."""
 
+        self.on_quorum: Callable[[], None] = lambda: None
+        """Called on torchft's thread when a quorum has formed, before it connects or heals."""
+
         self.quorum_id = 0
         """The lighthouse's id of the last quorum."""
 
@@ -151,7 +154,7 @@ class ReplicaGroup(TorchFTManager):
             self._manager = self._build_manager(host, timeout)
         if self._leases is not None and rank == 0:
             self._renewal = self._take_lease(self._leases, self._manager)
-        self._client = RendezvousClient(self._manager._client)
+        self._client = RendezvousClient(self._manager._client, self.on_quorum)
         self._manager._client = self._client  # type: ignore[assignment]
 
         def load(value: Any) -> None:

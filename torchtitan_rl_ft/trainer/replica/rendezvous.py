@@ -10,6 +10,7 @@ members, id and step together.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import Any
 
 ID_BITS = 48
@@ -36,8 +37,8 @@ def rendezvous_id(replica_ids: list[str], quorum_id: int, max_step: int) -> int:
 class RendezvousClient:
     """Stands in for `torchft.ManagerClient` inside a Manager."""
 
-    def __init__(self, client: Any) -> None:
-        self._client = client
+    def __init__(self, client: Any, on_quorum: Callable[[], None] = lambda: None) -> None:
+        self._client, self._on_quorum = client, on_quorum
         self._members: tuple[tuple[str, ...], int] | None = None
         self._id = -1
         self.latest: QuorumView | None = None
@@ -54,6 +55,7 @@ class RendezvousClient:
             self._id = rendezvous_id(result.replica_ids, result.quorum_id, result.max_step)
             self._members = members
         self.latest = QuorumView(result, self._id)
+        self._on_quorum()
         return self.latest
 
     def __getattr__(self, name: str) -> Any:

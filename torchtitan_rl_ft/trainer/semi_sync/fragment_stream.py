@@ -108,6 +108,9 @@ class FragmentStream:
             for shard in fragment:
                 shard.offset.mul_(self._alpha)
 
+    def offsets(self) -> list[torch.Tensor]:
+        return [shard.offset for shard in self._shards]
+
     def reset(self) -> None:
         """Start the next inner steps from the base itself."""
         for shard in self._shards:

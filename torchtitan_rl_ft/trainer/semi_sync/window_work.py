@@ -75,6 +75,9 @@ class WindowWork:
         """This rank's shards of the base's parameters."""
         return self._stash[: len(self._parameters)] if self._open else self._parameters
 
+    def stashed(self) -> list[torch.Tensor]:
+        return self._stash
+
     def write_pseudo_gradients(self, gradients: list[torch.Tensor], share: float) -> None:
         """`share` x (base - local) of each parameter, this rank's shards, into `gradients`."""
         for g, base, local in zip(gradients, self.base(), self._parameters, strict=True):

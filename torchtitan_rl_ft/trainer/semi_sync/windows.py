@@ -106,6 +106,11 @@ class WindowAttempt:
         outer = {f"outer {name}": t for name, t in self._outer.tensors().items()}
         return {names[id(p)]: base for p, base in bases} | outer
 
+    def own_tensors(self) -> list[torch.Tensor]:
+        """What semi-sync training keeps on the device besides the model and its optimizer."""
+        offsets = self._stream.offsets() if self._stream is not None else []
+        return [*self._outer.tensors().values(), *self._window.stashed(), *offsets]
+
     def reset(self) -> None:
         """Forget the current window, because the model was healed or restored."""
         self._window.forget()
