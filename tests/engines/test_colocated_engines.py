@@ -351,7 +351,7 @@ async def test_an_engine_that_dies_while_trainers_compute_is_replaced_after_them
         assert (await pool.service.wait_version(0, 15.0))["serving"] == 1
 
 
-def test_colocated_engines_get_no_warm_up_and_no_expandable_segments(
+def test_colocated_engines_get_no_expandable_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:64,expandable_segments:True")
