@@ -154,10 +154,10 @@ def test_a_template_that_names_no_file_per_rollout(tmp_path, template, said):
                 DUMPS,
                 "--fault_tolerance.ranks_per_group",
                 "2",
-                "--parallelism.context_parallel_degree",
+                "--parallelism.pipeline_parallel_degree",
                 "2",
             ],
-            ["rollout.save_debug_train_data", "parallelism.context_parallel_degree = 2"],
+            ["rollout.save_debug_train_data", "parallelism.pipeline_parallel_degree = 2"],
         ),
     ],
 )

@@ -1,6 +1,7 @@
 """Parking and scaling of engine slots, with the real service over fake engines."""
 
 import asyncio
+import json
 import os
 import signal
 
@@ -11,6 +12,7 @@ from serving_pool import open_pool
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
+from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 DIES = {"die_at_start": True}
@@ -141,10 +143,9 @@ async def test_a_change_that_is_refused_during_a_drain_is_not_applied(tmp_path, 
         ({"groups": HALVES}, 4, "rollout.groups"),
     ],
 )
-async def test_refusals(tmp_path, model, monkeypatch, settings, engines, message):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+async def test_refusals(tmp_path, model, settings, engines, message):
     async with open_pool(tmp_path, model, **settings) as pool:
-        with pytest.raises(ScaleRefused, match=message):
+        with assume_gpus([Gpu("0"), Gpu("1")]), pytest.raises(ScaleRefused, match=message):
             await pool.service.scale(engines)
         assert await pool.service.scale(None) == {"engines": 2, "previous": 2}
 
@@ -163,3 +164,23 @@ async def test_a_stored_size_holds_only_for_its_job(tmp_path, model, stored, slo
     async with open_pool(tmp_path, model) as pool:
         assert list(shown(pool, "state")) == slots
         assert len(pool.seen("warn")) == warnings
+
+
+async def test_engines_stay_off_the_gpus_of_trainers(tmp_path, model):
+    async with open_pool(tmp_path, model) as pool:
+        with pytest.raises(ScaleRefused, match="both need GPU 2"):
+            await pool.service.scale(3, gpus=[0, 1])
+        with pytest.raises(ScaleRefused, match="both need GPU 1"):  # for a new replica group
+            await pool.service.scale(None, gpus=[0])
+        assert await pool.service.scale(3, gpus=[0, 1, 2]) == {"engines": 3, "previous": 2}
+
+
+@pytest.mark.parametrize("standby", [0, 1])
+async def test_a_new_job_finds_engines_only_on_the_configured_gpus(tmp_path, model, standby):
+    (tmp_path / "serving").mkdir()
+    stored = {"attempt": "", "configured": 1, "slots": [0, 3] if standby else [3]}
+    (tmp_path / "serving" / "scale.json").write_text(json.dumps(stored))
+    async with open_pool(tmp_path, model, engines=1, standby_engines=standby) as pool:
+        await pool.service.begin_job("next", None)
+        await pool.until(lambda: list(shown(pool, "duty")) == list(range(1 + standby)))
+        assert sorted(shown(pool, "duty").values()) == ["active"] + ["standby"] * standby

@@ -18,7 +18,10 @@ from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 HARNESS = textwrap.dedent(
     """
     import asyncio, json, os, sys
+    from torchtitan_rl_ft.config.sections import Sections
     from torchtitan_rl_ft.events.log import EventLog
+    from torchtitan_rl_ft.host.gpus import Gpu
+    from torchtitan_rl_ft.supervisor.devices import TrainerDevices
     from torchtitan_rl_ft.host import process
     from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
     from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
@@ -36,6 +39,8 @@ HARNESS = textwrap.dedent(
     events = EventLog(folder.events, run="t", role="supervisor", name="supervisor")
     process.adopt_orphans()
     specs = [RoleSpec(n, RoleKind(d), tuple(argv)) for n, d, argv in job["roles"]]
+    sections, gpus = Sections(), [Gpu(name) for name in job.get("gpus", [])]
+    sections.recovery.standby = job.get("standby", "none")
 
     def ask(reason, timeout_s):
         (folder.path / "asked").write_text(reason)
@@ -51,6 +56,7 @@ HARNESS = textwrap.dedent(
             ),
             cleanup_timeout_s=job.get("cleanup_timeout_s", 6.0),
             graceful=graceful,
+            devices=TrainerDevices(sections, gpus),
             standbys=Standbys(
                 folder, events, settle_timeout_s=job.get("settle_timeout_s", 60.0)
             ),

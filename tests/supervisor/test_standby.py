@@ -8,6 +8,7 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from test_job_supervisor import FOREVER, Job, end_all, sh
 from test_restart_policy import failed_at
@@ -258,3 +259,16 @@ def test_a_job_has_the_standbys_that_it_asks_for(tmp_path):
         "standby-1": "standby-1:built",
     }
     assert names("--recovery.standby=from_rollout") == {"standby-0": "standby-0:imported"}
+
+
+def test_a_promoted_spare_and_the_lost_group_exchange_their_gpus(start, tmp_path):
+    def mask(pid):
+        return psutil.Process(pid).environ()["CUDA_VISIBLE_DEVICES"]
+
+    roles = [ROLLOUT, ("trainer-1", "worker", FOREVER), waiting(tmp_path)]
+    job = start(roles, gpus=["9", "8", "7", "6", "5"], standby="spare")
+    first, spare = job.wait_for(Kind.SPAWN, "trainer-1"), ready(job)
+    assert (mask(first.data["pid"]), mask(spare)) == ("6", "7")
+    kill(first)
+    assert job.wait_for(Kind.SPAWN, "trainer-1", n=2).data["pid"] == spare
+    assert mask(ready(job, not_pid=spare)) == "6"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Collection, Iterable
-from pathlib import Path
 
 import psutil
+
+from torchtitan_rl_ft.host.gpus import visible_gpus
 
 MIN_ENGINE_BYTES = 256 << 20
 """Importing torch alone takes this much."""
@@ -32,15 +32,17 @@ def device_problem(wanted: Collection[int], taken: Collection[int]) -> str | Non
     """Why new engines cannot have the GPUs `wanted`."""
     if shared := set(wanted) & set(taken):
         return f"GPU {min(shared)} already has an engine: remove --base-gpu-id from engine_args"
-    visible = _visible_devices()
+    visible = len(visible_gpus())
     if wanted and visible and max(wanted) >= visible:
         return f"the engines would need {max(wanted) + 1} GPUs and {visible} are visible"
     return None
 
 
-def _visible_devices() -> int:
-    """0 if unknown."""
-    for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):
-        if listed := os.environ.get(name):
-            return len(listed.split(","))
-    return len(list(Path("/dev").glob("nvidia[0-9]*")))
+def trainer_conflict(wanted: Collection[int], allowed: Collection[int] | None) -> str | None:
+    """Why engines cannot be on the GPUs `wanted`, if trainers leave them only `allowed`."""
+    if allowed is None or not (shared := set(wanted) - set(allowed)):
+        return None
+    return (
+        f"an engine and a replica group would both need GPU {min(shared)}: scale one of them down "
+        "first, and wait until it has stopped"
+    )

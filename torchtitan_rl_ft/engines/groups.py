@@ -6,8 +6,13 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from torchtitan_rl_ft.config.derived.groups import POLICY, engine_groups, takes_versions
-from torchtitan_rl_ft.config.derived.placement import engine_ranks
+from torchtitan_rl_ft.config.derived.groups import (
+    POLICY,
+    engine_groups,
+    slot_groups,
+    takes_versions,
+)
+from torchtitan_rl_ft.config.derived.placement import engine_positions
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.roles import EngineRole
 
@@ -15,7 +20,7 @@ from torchtitan_rl_ft.engines.roles import EngineRole
 @dataclass(frozen=True)
 class SlotPlan:
     """The configuration of a slot. Slots of one `unit` are retired together. `first_device` is the
-    index of its first accelerator on this node."""
+    position of its first GPU among the visible ones."""
 
     slot: int
     group: EngineGroup
@@ -39,16 +44,13 @@ def slot_plans(rollout: RolloutSection) -> list[SlotPlan]:
     stays within one unit, and the exit of a member retires the whole unit.
     """
     groups = engine_groups(rollout)
-    wanted = [(g, EngineRole.ACTIVE) for g in groups for _ in range(g.engines)]
-    regular = next((g for g in groups if g.role == "regular"), None)
-    if regular is not None:
-        wanted += [(regular, EngineRole.STANDBY)] * rollout.standby_engines
+    active = sum(g.engines for g in groups)
     found: list[SlotPlan] = []
-    device = 0
-    for slot, (group, role) in enumerate(wanted):
-        ranks = engine_ranks([*rollout.engine_args, *group.engine_args])
-        found.append(SlotPlan(slot, group, _unit(slot, group, groups), ranks, device, role))
-        device += ranks
+    for slot, group in enumerate(slot_groups(rollout)):
+        role = EngineRole.ACTIVE if slot < active else EngineRole.STANDBY
+        devices, unit = engine_positions(rollout, slot), _unit(slot, group, groups)
+        found.append(SlotPlan(slot, group, unit, len(devices), devices.start, role))
+    regular = next((g for g in groups if g.role == "regular"), None)
     return found + _external_plans(rollout, regular, len(found))
 
 
@@ -58,8 +60,7 @@ def slot_plan(rollout: RolloutSection, slot: int) -> SlotPlan:
     if slot < len(plans):
         return plans[slot]
     like, *_ = (p for p in plans if p.group.role == "regular")
-    device = sum(p.ranks for p in plans) + (slot - len(plans)) * like.ranks
-    return SlotPlan(slot, like.group, slot, like.ranks, device)
+    return SlotPlan(slot, like.group, slot, like.ranks, engine_positions(rollout, slot).start)
 
 
 def scaled_plans(rollout: RolloutSection, slots: Collection[int]) -> list[SlotPlan]:

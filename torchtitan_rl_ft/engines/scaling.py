@@ -9,11 +9,16 @@ from __future__ import annotations
 import itertools
 import json
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines, takes_versions
-from torchtitan_rl_ft.engines.capacity import device_problem, memory_problem
+from torchtitan_rl_ft.config.derived.groups import (
+    engine_groups,
+    policy_engines,
+    slot_groups,
+    takes_versions,
+)
+from torchtitan_rl_ft.engines.capacity import device_problem, memory_problem, trainer_conflict
 from torchtitan_rl_ft.engines.groups import scaled_plans
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
@@ -67,21 +72,36 @@ class Scaling:
                 self._report("removed", f"engine-{index}")
 
     def reset(self, job_id: str) -> None:
-        """Return to the configured count if `job_id` is a new job. Raises OSError."""
+        """Return to the configured slots if `job_id` is a new job, whose trainers may be placed on
+        the devices of any other slot. Raises OSError."""
         if job_id == self._job_id:
             return
         self._job_id = job_id
         if self._scaled:
-            change = self._configured - self.count
-            self._apply(self._free_slots(change), self._leavers(-change))
+            configured = range(len(slot_groups(self._shared.rollout)))
+            slots = {s.index: s for s in self._pool.slots}
+            self._apply(
+                [index for index in configured if index not in slots],
+                [slot for index, slot in slots.items() if index not in configured],
+            )
+            for slot in self._leavers(self.count - self._configured):  # a standby was removed
+                slot.assign(EngineRole.STANDBY)
 
-    def scale(self, engines: int) -> None:
-        """Does not wait for engines to start or drain. Raises ScaleRefused, OSError."""
+    def scale(self, engines: int, gpus: Collection[int] | None = None) -> None:
+        """`gpus` are those that trainers leave to the engines. Does not wait for engines to start
+        or drain. Raises ScaleRefused, OSError."""
         previous = self.count
+        if engines != previous and (
+            problem := self._layout_problem() or self._size_problem(engines)
+        ):
+            raise ScaleRefused(f"cannot scale from {previous} to {engines} engines: {problem}")
+        added = self._free_slots(engines - previous)
+        slots = [*added, *(s.index for s in self._pool.slots)]
+        devices = [d for slot in slots for d in self._shared.commands.devices(slot)]
+        if problem := trainer_conflict(devices, gpus):
+            raise ScaleRefused(problem)
         if engines != previous:
-            if problem := self._layout_problem() or self._size_problem(engines):
-                raise ScaleRefused(f"cannot scale from {previous} to {engines} engines: {problem}")
-            self._apply(self._free_slots(engines - previous), self._leavers(previous - engines))
+            self._apply(added, self._leavers(previous - engines))
 
     @property
     def _configured(self) -> int:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -57,6 +58,8 @@ class Scale(msgspec.Struct):
 class Scaler:
     def __init__(self, job: Resolved, supervisor: JobSupervisor, token: str) -> None:
         self._job, self._supervisor, self._token = job, supervisor, token
+        self._devices = supervisor.job.devices
+        self._one_at_a_time = asyncio.Lock()  # two requests must not take the same GPUs
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
@@ -73,14 +76,20 @@ class Scaler:
     async def _scale(self, request: web.Request) -> web.Response:
         """A refused request changes nothing."""
         asked = await server.read_body(request, Scale)
-        groups, engines = asked.replica_groups, asked.engines
+        async with self._one_at_a_time:
+            return await self._apply(asked.replica_groups, asked.engines)
+
+    async def _apply(self, groups: int | None, engines: int | None) -> web.Response:
         if self._supervisor.job.ending:
             raise server.RequestError(409, "the job is ending")
-        if groups is not None and (why := why_refused(self._job, groups)):
+        more = max(0, (groups or 0) - len(self._groups()))
+        if groups is not None and (why := why_refused(self._job, groups) or self._no_room(more)):
             raise server.RequestError(400, f"cannot scale to {groups} replica groups: {why}")
-        changes = {}
+        changes, gpus = {}, self._engine_gpus(more)
         if engines is not None:
-            changes["engines"] = [await self._scale_engines(engines), engines]
+            changes["engines"] = [await self._scale_engines(engines, gpus), engines]
+        elif more and gpus is not None:  # serving refuses if an engine is on the new groups' GPUs
+            await self._scale_engines(None, gpus)
         if groups is not None:
             changes["replica_groups"] = [len(self._groups()), groups]
             self._scale_groups(groups)
@@ -89,10 +98,22 @@ class Scaler:
             self._supervisor.start_task(self._try("serving", "/v1/scale", {"engines": None}))
         return web.json_response({"changes": changes, "retried": retried})
 
-    async def _scale_engines(self, count: int) -> int:
+    def _no_room(self, more: int) -> str | None:
+        if not self._devices.gpus or more <= (room := len(self._devices.free)):
+            return None
+        return f"the {len(self._devices.gpus)} visible GPUs have room for {room} more"
+
+    def _engine_gpus(self, more_groups: int) -> list[int] | None:
+        """None if engines and trainers do not compete for GPUs."""
+        rollout = self._job.sections.rollout
+        apart = rollout.placement != "colocated" and debug_mode(rollout) is DebugMode.NONE
+        return self._devices.left_to_engines(more_groups) if apart and self._devices.gpus else None
+
+    async def _scale_engines(self, count: int | None, gpus: list[int] | None) -> int:
         """Returns the previous count."""
         try:
-            answer = await self._post("serving", "/v1/scale", {"engines": count}, DRAIN_WAIT_S)
+            body = {"engines": count, "gpus": gpus}
+            answer = await self._post("serving", "/v1/scale", body, DRAIN_WAIT_S)
             return answer["previous"]
         except RoleRefused as e:
             raise server.RequestError(e.status, str(e)) from e
@@ -114,8 +135,9 @@ class Scaler:
         }
         free = (n for n in itertools.count() if n not in used)
         for _ in range(len(groups), count):
-            role = self._supervisor.add(trainer_spec(self._job.run_folder, next(free)))
-            role.emit(Kind.SCALE, phase="added", count=count)
+            spec = trainer_spec(self._job.run_folder, next(free))
+            self._devices.add(spec.name)
+            self._supervisor.add(spec).emit(Kind.SCALE, phase="added", count=count)
 
     async def _remove(self, role: Role) -> None:
         """Keep asking: the ledger forgets in a restart, and declines while too few other groups
@@ -127,6 +149,7 @@ class Scaler:
                 async with asyncio.timeout(ASK_AGAIN_S):
                     await role.gone.wait()
         del self._supervisor.job.roles[role.name]
+        self._devices.remove(role.name)
         role.unpark("removed")
         role.emit(Kind.SCALE, phase="removed", count=len(self._groups()))
 

@@ -32,6 +32,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.roles.devices import record_gpus
 from torchtitan_rl_ft.roles.session import claim_of
 from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
@@ -150,6 +151,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         stack.callback(lambda: ownership.dispose() if stop.is_set() or _by_hand() else None)
         service.releases.continue_above(RunFolder(earlier))
         session.write_token(folder.token())
+        record_gpus(session)
         hold_memory(setup, session)
         reaper = ReaperProcess(ownership, events)
         await reaper.open()

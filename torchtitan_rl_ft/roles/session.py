@@ -18,6 +18,7 @@ from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt, end_recorded
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.roles.devices import require_same_gpus
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session.ownership import Claim, why_not_attached
@@ -106,6 +107,7 @@ class Session:
         # Serving makes the binding decision. This check also covers a dead serving role.
         if reason := why_not_attached(record, claim):
             raise ConfigError(reason)
+        require_same_gpus(self.folder)
         if record.serving.alive() and self._attach(record.serving, claim):
             self.serving = record.serving
 

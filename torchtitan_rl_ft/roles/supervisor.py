@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.report import SUPERVISOR as NAME
@@ -36,6 +37,7 @@ from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import exits
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
+from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.minimums import Minimums
@@ -130,6 +132,7 @@ async def _supervise(
         ),
         cleanup_timeout_s=sections.rollout.cleanup_timeout,
         standbys=Standbys(folder, events, _borrowed_slots(resolved, session, events)),
+        devices=TrainerDevices(sections, visible_gpus()),
         graceful=exits.graceful_exit(resolved, env[TOKEN_ENV]),
     )
     minimums = Minimums(ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s)

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.roles.devices import trainer_env
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
 from torchtitan_rl_ft.run_folder import (
@@ -111,6 +112,9 @@ def group_env(
     if STANDBY_ENV in base:
         env[STANDBY_PORT_ENV] = str(free_port())
     env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: ranks share the cores
+    if "PYTORCH_CUDA_ALLOC_CONF" not in env:  # the older name of the same setting
+        # Micro-batches differ in length, which fragments segments of a fixed size.
+        env.setdefault("PYTORCH_ALLOC_CONF", "expandable_segments:True")
     if lighthouse_url is not None:
         env[LIGHTHOUSE_ENV] = lighthouse_url
     return env
@@ -144,6 +148,8 @@ def main(resolved: Resolved) -> int:
     except (RoleMissing, FileNotFoundError) as e:
         print(f"torchtitan: error: {name}: {e}", file=sys.stderr)
         return ExitCode.FAILED
+    if ATTEMPT_ENV not in os.environ:  # otherwise the supervisor has selected the GPUs
+        env |= trainer_env(resolved.sections)
     command = [sys.executable, *RANK_COMMAND]
     if section.ranks_per_group == 1:
         sys.stdout.flush()

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.escalation import Rung
 from torchtitan_rl_ft.supervisor.exits import GracefulExit
 from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessLauncher, ProcessSpec
@@ -41,6 +42,7 @@ class Job:
     limits: RestartLimits
     cleanup_timeout_s: float
     standbys: Standbys
+    devices: TrainerDevices
     graceful: GracefulExit | None = None
     """Handles SIGTERM. Without it, SIGTERM ends the job at once."""
 
@@ -130,12 +132,14 @@ class Role(SupervisedProcess):
         self.attempt, standby = promoted
         former = self._job.roles[standby.name]
         self.places, former.places, former.process = former.places, self.places, None
+        self._job.devices.promote(standby.name, self.name)
         self.attach(standby.process)
         self.spawned("promoted")
         return True
 
     async def launch(self, log: Path) -> Process:
-        env = {**self._job.env, **self.spec.env, ATTEMPT_ENV: str(self.attempt)}
+        env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
+        env[ATTEMPT_ENV] = str(self.attempt)
         spec = ProcessSpec(self.spec.argv, env, log, self.spec.outlives_parent)
         return await self.launcher.start(self.places[0], spec)
 

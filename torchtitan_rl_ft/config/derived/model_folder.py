@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import check_tokenizer, check_weights
-from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
 from torchtitan_rl_ft.models.served_model import check_unquantized
 
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 KEY = "model.hf_assets_path"
+NO_MOE = "mixture-of-experts (MoE) models are not supported; train a dense model"
+_EXPERT_FIELDS = ("num_experts", "num_local_experts", "n_routed_experts")
 
 
 def model_folder(resolved: Resolved) -> Path:
@@ -72,6 +74,9 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
     """Raises ModelConfigError, OSError."""
     check_unquantized(folder)
     if has_trainers(resolved):
+        hf = read_hf_config(folder)
+        if field := next((name for name in _EXPERT_FIELDS if hf.get(name)), None):
+            raise ModelConfigError(f"config.json has {field} = {hf[field]}: {NO_MOE}")
         read_architecture(folder)
         if weights:
             check_weights(folder)

@@ -1,11 +1,29 @@
-"""Counts the devices of engines and trainers."""
+"""Gives every engine, replica group and standby its devices.
+
+Engines fill a host's devices from the front and trainers from the back. So the engines' devices do
+not depend on the trainers' layout, which may change while a serving session is kept, and either
+side can grow into the devices between them. A *position* is an index into the host's devices.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.sections import FaultToleranceSection, RolloutSection
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.groups import engine_groups, slot_groups
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections import (
+    EngineGroup,
+    FaultToleranceSection,
+    RolloutSection,
+    Sections,
+)
+
+D = TypeVar("D")
+
+BASE_GPU = ("--base-gpu-id",)
 
 _RANK_OPTIONS = (
     ("--tp-size", "--tensor-parallel-size", "--tp"),
@@ -15,6 +33,104 @@ _RANK_OPTIONS = (
 `--enable-dp-attention` splits the tensor-parallel ranks; without it, it multiplies them."""
 
 _DATA_PARALLEL = ("--dp-size", "--data-parallel-size", "--dp")
+
+
+@dataclass(frozen=True)
+class Placement(Generic[D]):
+    """The devices of each role, one for each rank."""
+
+    engines: dict[str, tuple[D, ...]]
+    trainers: dict[str, tuple[D, ...]]
+    """Replica groups, then spare standbys. A standby that borrows from an engine has none."""
+
+    free: list[tuple[D, ...]]
+    """Room for more replica groups, in the order in which to use it."""
+
+
+def place(sections: Sections, devices: Sequence[D]) -> Placement[D]:
+    """Divide a host's `devices` among the roles of a job that has passed its checks.
+
+    Raises ConfigError if there are too few.
+    """
+    if len(devices) < devices_needed(sections):
+        raise ConfigError(_too_few(sections, len(devices)))
+    engines, names = _engines(sections), _trainer_names(sections)
+    ranks = sections.fault_tolerance.ranks_per_group
+    taken = sorted(position for engine in engines for position in engine)
+    if _colocated(sections):
+        blocks = [taken[i : i + ranks] for i in range(0, len(taken) - ranks + 1, ranks)]
+    else:
+        rest = [position for position in range(len(devices)) if position not in taken]
+        blocks = [rest[end - ranks : end] for end in range(len(rest), ranks - 1, -ranks)]
+    groups = [tuple(devices[position] for position in block) for block in blocks]
+    return Placement(
+        {f"engine-{i}": tuple(devices[p] for p in engine) for i, engine in enumerate(engines)},
+        dict(zip(names, groups[: len(names)], strict=True)),
+        groups[len(names) :],
+    )
+
+
+def devices_needed(sections: Sections) -> int:
+    engines = _engines(sections)
+    trainers = len(_trainer_names(sections)) * sections.fault_tolerance.ranks_per_group
+    ranks = sum(map(len, engines)) + (0 if _colocated(sections) else trainers)
+    return max([ranks, *(engine.stop for engine in engines)])
+
+
+def engine_positions(rollout: RolloutSection, slot: int) -> range:
+    """Slots follow one another, unless `--base-gpu-id` pins one. Slots beyond the configured ones
+    extend the first regular group. Raises ValueError if an argument is not a number."""
+    groups = engine_groups(rollout)
+    runs = [(group, group.engines) for group in groups]
+    runs += [(group, slot + 1) for group in groups if group.role == "regular"][:1]
+    start = 0
+    for group, count in runs:
+        arguments = engine_arguments(rollout, group)
+        ranks = engine_ranks(arguments)
+        if slot < count:
+            first = int(option(arguments, BASE_GPU) or start + slot * ranks)
+            return range(first, first + ranks)
+        start, slot = start + count * ranks, slot - count
+    raise ValueError("only a regular group can have more engines than configured")
+
+
+def _engines(sections: Sections) -> list[range]:
+    rollout = sections.rollout
+    if debug_mode(rollout) is DebugMode.TRAIN_ONLY:
+        return []
+    return [engine_positions(rollout, slot) for slot in range(len(slot_groups(rollout)))]
+
+
+def _trainer_names(sections: Sections) -> list[str]:
+    if debug_mode(sections.rollout) is DebugMode.ROLLOUT_ONLY:
+        return []
+    spares = sections.recovery.standby_groups if sections.recovery.standby == "spare" else 0
+    groups = [f"trainer-{n}" for n in range(sections.fault_tolerance.replica_groups)]
+    return groups + [f"standby-{n}" for n in range(spares)]
+
+
+def _colocated(sections: Sections) -> bool:
+    return sections.rollout.placement == "colocated" and bool(_engines(sections))
+
+
+def _too_few(sections: Sections, available: int) -> str:
+    engines, groups = _engines(sections), len(_trainer_names(sections))
+    ranks = sections.fault_tolerance.ranks_per_group
+    uses = [f"{sum(map(len, engines))} for engines"] if engines else []
+    if groups and not _colocated(sections):
+        uses.append(f"{groups} x {ranks} for replica groups and their standbys")
+    if engines and (last := max(engine.stop for engine in engines)) > sum(map(len, engines)):
+        uses.append(f"--base-gpu-id puts an engine on GPU {last - 1}")
+    return (
+        f"the job needs {devices_needed(sections)} GPUs ({', '.join(uses)}) but has {available}: "
+        "lower rollout.engines, fault_tolerance.replica_groups or fault_tolerance.ranks_per_group, "
+        'set rollout.placement = "colocated", or run on the CPU with CUDA_VISIBLE_DEVICES=""'
+    )
+
+
+def engine_arguments(rollout: RolloutSection, group: EngineGroup) -> list[str]:
+    """The user's arguments for the engines of `group`."""
+    return [*rollout.engine_args, *group.engine_args]
 
 
 def option(arguments: Sequence[str], names: Sequence[str]) -> str | None:
@@ -43,7 +159,7 @@ def engine_ranks(arguments: Sequence[str]) -> int:
 def engine_devices(rollout: RolloutSection) -> int:
     """Devices of all engines that the job starts."""
     groups = engine_groups(rollout)
-    return sum(g.engines * engine_ranks([*rollout.engine_args, *g.engine_args]) for g in groups)
+    return sum(g.engines * engine_ranks(engine_arguments(rollout, g)) for g in groups)
 
 
 def slot_ranks(ft: FaultToleranceSection, rollout: RolloutSection) -> dict[str, int]:

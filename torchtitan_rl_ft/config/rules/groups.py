@@ -10,9 +10,17 @@ from torchtitan_rl_ft.config.derived.groups import (
     POLICY,
     engine_groups,
     policy_engines,
+    slot_groups,
     takes_versions,
 )
-from torchtitan_rl_ft.config.derived.placement import engine_devices, engine_ranks
+from torchtitan_rl_ft.config.derived.placement import (
+    BASE_GPU,
+    engine_arguments,
+    engine_devices,
+    engine_positions,
+    engine_ranks,
+    option,
+)
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.sections import EngineGroup
 
@@ -55,8 +63,7 @@ def _nodes(job: Job, i: int, group: EngineGroup) -> Iterator[str]:
         return
     try:
         ranks = engine_ranks([*job.resolved.sections.rollout.engine_args, *group.engine_args])
-    except ValueError as e:
-        yield _wrong(job, i, "engine_args", f"a parallel degree is not a number ({e})")
+    except ValueError:  # `engine_gpus` reports it
         return
     if ranks % group.nodes_per_engine:
         yield _wrong(
@@ -105,6 +112,47 @@ def min_engines(job: Job) -> Iterator[str]:
         )
 
 
+def engine_gpus(job: Job) -> Iterator[str]:
+    """The SGLang arguments that say how many GPUs an engine takes, and which."""
+    rollout = job.resolved.sections.rollout
+    for i, group in enumerate(engine_groups(rollout)):
+        if problem := _gpu_arguments(engine_arguments(rollout, group), group.nodes_per_engine):
+            if group.engine_args:
+                yield _wrong(job, i, "engine_args", problem)
+            else:
+                yield job.broken(problem, "rollout.engine_args")
+            return
+    if not any(option(engine_arguments(rollout, g), BASE_GPU) for g in engine_groups(rollout)):
+        return
+    owners: dict[int, int] = {}
+    for slot in range(len(slot_groups(rollout))):
+        for gpu in engine_positions(rollout, slot):
+            if owners.setdefault(gpu, slot) != slot:
+                yield job.broken(
+                    f"--base-gpu-id puts engine-{owners[gpu]} and engine-{slot} on GPU {gpu}; "
+                    "remove it, and select GPUs with CUDA_VISIBLE_DEVICES",
+                    "rollout.engine_args",
+                    TABLE if rollout.groups else "rollout.engines",
+                )
+                return
+
+
+def _gpu_arguments(arguments: Sequence[str], nodes: int) -> str | None:
+    try:
+        if engine_ranks(arguments) < 1:
+            return "a parallel degree must be at least 1"
+    except ValueError as e:
+        return f"a parallel degree is not a number ({e})"
+    if option(arguments, ("--gpu-id-step",)) not in (None, "1"):
+        return "--gpu-id-step is not supported; order the GPUs in CUDA_VISIBLE_DEVICES instead"
+    base = option(arguments, BASE_GPU)
+    if base is not None and not base.isdecimal():
+        return "--base-gpu-id must be a number from 0"
+    if base is not None and nodes > 1:
+        return "--base-gpu-id would put all nodes of an engine on the same GPUs; remove it"
+    return None
+
+
 def placement(job: Job) -> Iterator[str]:
     """Colocated trainers run on the devices of the engines and on no others."""
     rollout = job.resolved.sections.rollout
@@ -121,8 +169,7 @@ def placement(job: Job) -> Iterator[str]:
     ft = job.resolved.sections.fault_tolerance
     try:
         available = engine_devices(rollout)
-    except ValueError as e:
-        yield job.broken(f"a parallel degree is not a number ({e})", "rollout.engine_args")
+    except ValueError:  # `engine_gpus` reports it
         return
     if (needed := ft.replica_groups * ft.ranks_per_group) > available:
         yield job.broken(

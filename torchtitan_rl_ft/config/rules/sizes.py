@@ -26,6 +26,12 @@ def parallelism(job: Job) -> Iterator[str]:
         for path in wrong or [shard]:
             yield job.broken(f"{path} must be positive", path)
         return
+    if get(context := "parallelism.context_parallel_degree") > 1:
+        yield job.broken(
+            "context parallelism is not supported; use tensor_parallel_degree for long sequences",
+            context,
+        )
+        return
     if ft.enable and get("parallelism.data_parallel_replicate_degree") > 1:
         yield job.broken(
             "with fault tolerance, replicate with fault_tolerance.replica_groups instead",
@@ -41,22 +47,13 @@ def parallelism(job: Job) -> Iterator[str]:
             *(path for path in degrees if get(path) > 1),
             shard,
         )
-    divisor = _sequence_divisor(job)
-    if get("training.seq_len") % divisor:
+    tensor = "parallelism.tensor_parallel_degree"
+    if get("parallelism.enable_sequence_parallel") and get("training.seq_len") % get(tensor):
         yield job.broken(
-            f"with this sequence and context parallelism, seq_len must be a multiple of {divisor}",
+            f"with sequence parallelism, seq_len must be a multiple of {get(tensor)}",
             "training.seq_len",
-            "parallelism.tensor_parallel_degree",
-            "parallelism.context_parallel_degree",
+            tensor,
         )
-
-
-def _sequence_divisor(job: Job) -> int:
-    get = job.resolved.get
-    tensor = get("parallelism.tensor_parallel_degree")
-    context = get("parallelism.context_parallel_degree")
-    sequence = tensor if get("parallelism.enable_sequence_parallel") else 1
-    return sequence * (2 * context if context > 1 else 1)
 
 
 def batch(job: Job) -> Iterator[str]:

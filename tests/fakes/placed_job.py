@@ -1,0 +1,32 @@
+"""`torchtitan` with the real supervisor, serving role and trainer launchers. Engines are fakes that
+get the real GPU arguments, and ranks and rollout only wait.
+
+    python placed_job.py ARGUMENTS...
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.engines.launch import SGLangCommands
+from torchtitan_rl_ft.roles import job, trainer
+
+WAIT = ("-c", "import time; time.sleep(600)  # waits")
+FAKE_ENGINE = str(Path(__file__).with_name("fake_sglang.py"))
+
+
+def spec(folder, name, role, *rest):
+    real = real_spec(folder, name, role, *rest)
+    arguments = WAIT if role == "rollout" else (__file__, *real.argv[3:])
+    return replace(real, argv=(sys.executable, *arguments))
+
+
+if __name__ == "__main__":
+    real_spec, job._spec = job._spec, spec
+    trainer.RANK_COMMAND = WAIT
+    trainer.roles_of_trainers = lambda rollout: ()
+    SGLangCommands._program = lambda self: [sys.executable, FAKE_ENGINE]
+    sys.exit(cli.main(sys.argv[1:]))

@@ -1,0 +1,73 @@
+"""Checks the GPUs before a job starts, and selects those of a role that is started by hand."""
+
+from __future__ import annotations
+
+import json
+
+from torchtitan_rl_ft.config.derived.groups import slot_groups
+from torchtitan_rl_ft.config.derived.placement import devices_needed, engine_positions, place
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.host.gpus import only, visible_gpus
+from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.session_folder import SessionFolder
+
+GPUS_FILE = "gpus.json"
+
+
+def require_gpus(sections: Sections, role: str | None) -> None:
+    """Raises ConfigError if some GPUs are visible, but too few for `role` (None: the whole job)."""
+    if not (gpus := visible_gpus()):
+        return
+    if role is None:
+        place(sections, gpus)
+    elif role == "trainer":
+        trainer_env(sections)
+    elif role == "serving":
+        slots = range(len(slot_groups(sections.rollout)))
+        needed = max((engine_positions(sections.rollout, s).stop for s in slots), default=0)
+        if needed > len(gpus):
+            raise ConfigError(
+                f"the engines need {needed} GPUs but serving has {len(gpus)}: lower rollout.engines"
+            )
+
+
+def trainer_env(sections: Sections) -> dict[str, str]:
+    """Selects the GPUs of a replica group that is started by hand. If it sees one for each rank,
+    they are its own. Otherwise it shares the host with the whole job. Raises ConfigError."""
+    gpus, ft = visible_gpus(), sections.fault_tolerance
+    if len(gpus) in (0, ft.ranks_per_group):
+        return {}
+    name, needed = f"trainer-{ft.replica_id}", devices_needed(sections)
+    if len(gpus) < needed or not (own := place(sections, gpus).trainers.get(name)):
+        raise ConfigError(
+            f"{name} sees {len(gpus)} GPUs: set CUDA_VISIBLE_DEVICES to its own "
+            f"{ft.ranks_per_group}, or to the {needed} of the whole job"
+        )
+    return only(own)
+
+
+def record_gpus(session: SessionFolder) -> None:
+    """Store the GPUs among which the session's engines are placed."""
+    write_atomic(session.path / GPUS_FILE, json.dumps(_identities()).encode())
+
+
+def require_same_gpus(session: SessionFolder) -> None:
+    """Engines are placed by position, so a job that takes over a session must number the GPUs as
+    the session does. It may see more or fewer of them. Raises ConfigError."""
+    try:
+        theirs = json.loads((session.path / GPUS_FILE).read_bytes())
+    except (FileNotFoundError, ValueError):  # release 0.1.0 did not store them
+        return
+    ours = _identities()
+    if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:
+        raise ConfigError(
+            f"serving session {session.id} runs on {', '.join(theirs) or 'the CPU'}, but this job "
+            f"sees {', '.join(ours) or 'no GPU'}: list the same GPUs first in "
+            f"CUDA_VISIBLE_DEVICES, or end the session with `torchtitan stop {session.id}`"
+        )
+
+
+def _identities() -> list[str]:
+    """UUIDs where they are known, because a scheduler numbers each allocation from 0."""
+    return [gpu.uuid or gpu.id for gpu in visible_gpus()]

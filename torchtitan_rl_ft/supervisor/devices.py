@@ -1,0 +1,50 @@
+"""Tracks which GPUs each replica group and spare standby holds while a job runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torchtitan_rl_ft.config.derived.placement import place
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.host.gpus import Gpu, only
+
+
+class TrainerDevices:
+    """A role keeps its GPUs across restarts. Without `gpus`, no role holds any."""
+
+    def __init__(self, sections: Sections, gpus: Sequence[Gpu]) -> None:
+        """Raises ConfigError if there are too few GPUs."""
+        self.gpus = gpus
+        self._held: dict[str, tuple[Gpu, ...]] = {}
+        self._blocks: list[tuple[Gpu, ...]] = []
+        if gpus:
+            placement = place(sections, gpus)
+            self._held = placement.trainers
+            self._blocks = [*placement.trainers.values(), *placement.free]
+
+    @property
+    def free(self) -> list[tuple[Gpu, ...]]:
+        """The GPUs that further groups would get. Added engines may be using them."""
+        return [block for block in self._blocks if block not in self._held.values()]
+
+    def env(self, role: str) -> dict[str, str]:
+        """Hides all GPUs but the role's own. Other roles than trainers see every GPU."""
+        return only(self._held[role]) if role in self._held else {}
+
+    def left_to_engines(self, more_groups: int) -> list[int]:
+        """The positions of the GPUs that no trainer would hold after adding `more_groups`."""
+        held = {gpu for block in (*self._held.values(), *self.free[:more_groups]) for gpu in block}
+        return [position for position, gpu in enumerate(self.gpus) if gpu not in held]
+
+    def promote(self, standby: str, group: str) -> None:
+        """`group` continues on the standby's GPUs, and the next standby gets those that it left. A
+        standby that borrows an engine's GPUs has none, so the group keeps its own for a restart."""
+        if standby in self._held:
+            self._held[group], self._held[standby] = self._held[standby], self._held[group]
+
+    def add(self, group: str) -> None:
+        if self.gpus:
+            self._held[group] = self.free[0]
+
+    def remove(self, group: str) -> None:
+        self._held.pop(group, None)
