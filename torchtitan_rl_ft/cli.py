@@ -28,11 +28,13 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.roles.devices import require_gpus
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.commands.target import Target
+    from torchtitan_rl_ft.models.size import ModelSize
 
 __all__ = ["ROLES", "main", "role_module"]
 
@@ -65,6 +67,8 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
     if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
         _quick_checks(resolved, starting=True)
+    if ATTEMPT_ENV not in os.environ:
+        require_gpus(resolved.sections, args.role)
     if args.role is None and resolved.sections.data.path and _generates(resolved):
         from torchtitan_rl_ft.commands.preview import check_data
 
@@ -94,23 +98,31 @@ def _role_main(role: str, resolved: Resolved) -> int:
 
 
 def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
+    from torchtitan_rl_ft.commands import check
     from torchtitan_rl_ft.config import listing
 
-    resolved = _resolve(args.file, None, overrides, command="check")
-    with ignore_broken_pipe():
-        listing.show(resolved)
-    session = identify(resolved)
-    _say(f"serving session {session.id} ({session.rule})")
-    _quick_checks(resolved, starting=False)
-    if not args.quick:
-        from torchtitan_rl_ft.commands.preview import check_inputs
-        from torchtitan_rl_ft.config import deep_checks
-
-        _say(deep_checks.run(resolved))
-        if _generates(resolved):
-            _say(check_inputs(resolved, _warn))
+    with check.machine(args.gpus, args.gpu_memory_gb):
+        resolved = _resolve(args.file, None, overrides, command="check")
+        with ignore_broken_pipe():
+            listing.show(resolved)
+        session = identify(resolved)
+        _say(f"serving session {session.id} ({session.rule})")
+        _quick_checks(resolved, starting=False)
+        require_gpus(resolved.sections, None)
+        size = None if args.quick else _check_model(resolved)
+        check.show_plan(resolved, size, _say, this_host=args.gpus is None)
+    if not args.quick and _generates(resolved):
+        check.try_data(resolved, _say, this_host=args.gpus is None)
     _say("the configuration is valid")
     return ExitCode.DONE
+
+
+def _check_model(resolved: Resolved) -> ModelSize:
+    from torchtitan_rl_ft.config import deep_checks
+
+    name, size = deep_checks.run(resolved)
+    _say(f"model {name}: {size.parameters:,} parameters in {size.layers} layers")
+    return size
 
 
 def _init(args: argparse.Namespace, overrides: list[Override]) -> int:

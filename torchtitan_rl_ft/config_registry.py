@@ -103,6 +103,16 @@ def qwen3_8b_math() -> RLFaultTolerantTrainer.Config:
     return _shipped("qwen3_8b_math.toml")
 
 
+def qwen3_gsm8k_1gpu() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3-0.6B GSM8K recipe for one GPU."""
+    return _shipped("qwen3_gsm8k_1gpu.toml")
+
+
+def qwen3_gsm8k_4gpu() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3-0.6B GSM8K recipe for four GPUs."""
+    return _shipped("qwen3_gsm8k_4gpu.toml")
+
+
 def smollm2_135m() -> RLFaultTolerantTrainer.Config:
     """A trainer of the SmolLM2-135M-Instruct example."""
     return _shipped("smollm2_135m.toml")

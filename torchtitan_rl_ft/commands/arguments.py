@@ -120,10 +120,15 @@ def _setup_commands(commands: Any) -> None:
         "check",
         "check a configuration without starting anything",
         "Print every value with its origin and check the values. Then build TorchTitan's config "
-        "and the model (without weights), open the data, and call the reward once.",
+        "and the model (without weights), show each role's GPUs and estimated memory, open the "
+        "data, and call the reward once.",
     )
     _add_file(check)
     check.add_argument("--quick", action="store_true", help="check only the values")
+    check.add_argument("--gpus", type=int, metavar="N", help="plan for another host with N GPUs")
+    check.add_argument(
+        "--gpu-memory-gb", type=float, metavar="GB", help="plan for GPUs with this much memory each"
+    )
 
     doctor = _command(
         commands,

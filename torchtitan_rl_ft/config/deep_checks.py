@@ -15,10 +15,11 @@ from torchtitan_rl_ft.config import overlay, registry
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.models.size import ModelSize
 
 
-def run(resolved: Resolved) -> str:
-    """Returns a line that describes the model. Raises ConfigError."""
+def run(resolved: Resolved) -> tuple[str, ModelSize]:
+    """Returns the model's name and size. Raises ConfigError."""
     logging.disable(logging.WARNING)  # TorchTitan warns about configs that are not yet overlaid
     try:
         with tempfile.TemporaryDirectory(prefix="torchtitan-check-") as scratch:
@@ -48,7 +49,7 @@ def _trainer_config(resolved: Resolved, scratch: Path) -> Any:
     return overlay.refusing(lambda: dataclasses.replace(config, model_spec=spec))
 
 
-def _check_model(resolved: Resolved, config: Any) -> str:
+def _check_model(resolved: Resolved, config: Any) -> tuple[str, ModelSize]:
     """Build the model on the meta device and check the optimizer against it. Raises ConfigError."""
     import torch
 
@@ -80,7 +81,20 @@ def _check_model(resolved: Resolved, config: Any) -> str:
     from_folder = section.hf_assets_path and section.flavor in ("tiny", "hf")
     name = section.hf_assets_path if from_folder else section.flavor
     parameters = sum(p.numel() for p in model.parameters())
-    return (
-        f"model {config.model_spec.name} {name}: {parameters:,} parameters in "
-        f"{len(model_config.layers)} layers"
+    return f"{config.model_spec.name} {name}", _size(model_config, parameters)
+
+
+def _size(model_config: Any, parameters: int) -> ModelSize:
+    """Read from TorchTitan's config, because a registry flavor has no config.json."""
+    layer = model_config.layers[0]
+    attention = layer.attention
+    return ModelSize(
+        parameters=parameters,
+        layers=len(model_config.layers),
+        vocab_size=model_config.vocab_size,
+        dim=model_config.dim,
+        hidden_dim=layer.feed_forward.w1.out_features,
+        q_dim=attention.n_heads * attention.head_dim,
+        kv_dim=attention.n_kv_heads * attention.head_dim,
+        tied_embeddings=model_config.enable_weight_tying,
     )

@@ -1,0 +1,110 @@
+"""`torchtitan check` places and sizes the GPU recipes, on a machine without GPUs."""
+
+import re
+
+import huggingface_hub.constants
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.commands.preview import preview
+from torchtitan_rl_ft.config import deep_checks
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+
+LOCAL_DATA = ["--data.path", "gsm8k"]
+
+
+@pytest.fixture(autouse=True)
+def offline(tmp_path, monkeypatch):
+    """Rows written for this test, in the folders, columns and answer format of GSM8K."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    for subset in ("main", "socratic"):
+        (tmp_path / "gsm8k" / subset).mkdir(parents=True)
+        for split, counts in (("train", (2, 3, 4)), ("test", (5, 6))):
+            rows = [
+                {
+                    "question": f"A crate holds 600 figs. How many are in {n} crates?",
+                    "answer": f"There are {n}*600 = <<{n}*600={n * 600}>>{n * 600} figs.\n"
+                    f"#### {n * 600:,}",
+                }
+                for n in counts
+            ]
+            file = tmp_path / "gsm8k" / subset / f"{split}-00000-of-00001.parquet"
+            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), file)
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/math.jsonl").write_text('{"problem": "1+1", "answer": "2"}')
+
+
+def check(capsys, *argv, code=0):
+    found, said = cli.main(["check", *argv]), capsys.readouterr().err
+    assert found == code, said
+    return said
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    ("argv", "gpus", "gb", "engines", "trainers"),
+    [
+        (["qwen3_gsm8k_1gpu.toml", *LOCAL_DATA], 1, 24, ["0"], ["0"]),
+        (["qwen3_gsm8k_4gpu.toml", *LOCAL_DATA], 4, 24, ["0", "1"], ["3", "2"]),
+        (["qwen3_8b_math.toml"], 8, 80, ["0", "1"], ["5,6,7", "2,3,4"]),
+    ],
+)
+def test_the_recipes_fit_their_machines(capsys, argv, gpus, gb, engines, trainers):
+    said = check(capsys, *argv, "--gpus", str(gpus), "--gpu-memory-gb", str(gb))
+    assert f"uses {gpus} of {gpus} GPUs" in said and "not fit" not in said
+    for role, wanted in (("engine", engines), ("trainer", trainers)):
+        assert re.findall(rf"{role}-\d +(\S+) +[\d.]+ GiB +[\d.]+ GiB", said) == wanted
+    assert "gets reward 1" in said
+
+
+def test_what_does_not_fit_is_named_with_a_remedy(capsys):
+    said = check(capsys, "qwen3_8b_math.toml", "--gpus", "8", "--gpu-memory-gb", "16")
+    assert re.search(r"trainer-0 does not fit: .*optimizer 20\.3.* has 16\.0 GiB; lower", said)
+    assert re.search(r"engine-1 does not fit: .*weights 15\.3.*--tp-size", said)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--gpus 7", "needs 8 GPUs (2 for engines, 2 x 3 for replica groups"),
+        ("--gpus -1", "--gpus must be from 0"),
+        ("--gpus 8 --gpu-memory-gb nan", "must be a size"),
+        ("--gpus 0 --gpu-memory-gb 80", "add --gpus N"),
+    ],
+)
+def test_refusals(capsys, options, message):
+    assert message in check(capsys, "qwen3_8b_math.toml", *options.split(), code=2)
+
+
+def test_missing_data_is_a_warning_only_while_the_job_is_not_set_up_here(capsys, tmp_path):
+    (tmp_path / "data/math.jsonl").unlink()
+    said = check(capsys, "qwen3_8b_math.toml")
+    assert "--gpus 8 plans it for GPUs" in said and "were not checked: data/math.jsonl" in said
+    absent = ["rl_ft.toml", "--data.path", "absent.jsonl"]
+    assert "were not checked: absent.jsonl" in check(capsys, *absent, "--gpus", "4")
+    assert "error: absent.jsonl" in check(capsys, *absent, code=2)
+
+
+def test_another_machine_gets_the_defaults_of_gpus(capsys):
+    said = check(capsys, "smollm2_135m.toml", "--quick", "--gpus", "4")
+    assert "activation_checkpoint.mode = 'full'" in said and re.search(r"trainer-1 +2\n", said)
+
+
+def test_torchtitan_and_config_json_agree_on_the_size(tmp_path):
+    size = ModelSize.of(read_architecture(make_tiny_model(tmp_path / "model", 0)))
+    assert deep_checks.run(resolve(["--job.config_file", "rl_ft.toml"]))[1] == size
+
+
+@pytest.mark.parametrize(("response", "reward"), [(r"So \boxed{1200}.", 1), (r"\boxed{600}", 0)])
+def test_the_gsm8k_recipe_reads_and_scores_its_layout(response, reward):
+    tiny = ["--model.flavor", "tiny", "--model.hf_assets_path", ""]
+    job = resolve(["--job.config_file", "qwen3_gsm8k_4gpu.toml", *LOCAL_DATA, *tiny])
+    found = preview(job, response, print)
+    assert (found["rows"], found["eval_prompts"], found["reward"]) == (3, 2, reward)
+    assert "in 2 crates?" in found["prompt"] and r"\boxed{}" in found["prompt"]

@@ -1,0 +1,155 @@
+"""The table of `torchtitan check`: each role's GPUs and estimated memory, and what does not fit."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.config.derived import memory
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.groups import slot_groups, takes_versions
+from torchtitan_rl_ft.config.derived.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
+from torchtitan_rl_ft.config.derived.placement import devices_needed, place
+from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.host.gpus import Gpu
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.size import ModelSize
+
+OTHER_ROLES_BYTES = 384 << 20
+"""The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""
+
+TRAINER_REMEDY = (
+    'lower training.local_batch_size, set activation_checkpoint.mode = "full", or raise '
+    "fault_tolerance.ranks_per_group"
+)
+
+
+@dataclass(frozen=True)
+class RolePlan:
+    name: str
+    gpus: tuple[Gpu, ...] = ()
+    memory: Memory | None = None
+    """None if the model's size is unknown."""
+
+    shared_bytes: int = 0
+
+
+def plan(job: Resolved, gpus: Sequence[Gpu], model: ModelSize | None) -> list[RolePlan]:
+    """Without `gpus`, the plan for the CPU. Raises ConfigError if there are too few."""
+    sections, on_gpu = job.sections, bool(gpus)
+    placement = place(sections, gpus or [Gpu("")] * devices_needed(sections))
+    roles = []
+    groups = slot_groups(sections.rollout)
+    for (name, own), group in zip(placement.engines.items(), groups, strict=False):
+        size = _served_model(group, model) if model else None
+        needs = memory.engine(job, group, size, on_gpu=on_gpu) if size else None
+        roles.append(RolePlan(name, own if on_gpu else (), needs))
+    for name, own in placement.trainers.items():
+        needs = _replica_group(job, model, on_gpu) if model else None
+        roles.append(RolePlan(name, own if on_gpu else (), needs))
+    if model is not None:
+        others = Memory(host={"processes": OTHER_ROLES_BYTES})
+        roles.append(RolePlan("other roles", (), others, _shared_bytes(job, model, on_gpu)))
+    return roles
+
+
+def _replica_group(job: Resolved, model: ModelSize, on_gpu: bool) -> Memory:
+    rank = memory.trainer_rank(job, model, on_gpu=on_gpu)
+    ranks = job.sections.fault_tolerance.ranks_per_group
+    return Memory(rank.device, {name: ranks * size for name, size in rank.host.items()})
+
+
+def _served_model(group: EngineGroup, policy: ModelSize) -> ModelSize | None:
+    if takes_versions(group):
+        return policy
+    with contextlib.suppress(ModelConfigError, OSError):  # SGLang serves more families
+        return ModelSize.of(read_architecture(group.model))
+    return None
+
+
+def _shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
+    """The versions that the weight servers hold."""
+    rollout = job.sections.rollout
+    on_disk = rollout.weight_transport == "disk" or rollout.external_urls
+    if on_disk or debug_mode(rollout) is not DebugMode.NONE:
+        return 0
+    return shared_memory_bytes(job, model.parameters, on_cpu=not on_gpu)
+
+
+def render(roles: Sequence[RolePlan]) -> list[str]:
+    rows: list[tuple[str, ...]] = [("role", "GPUs", "per GPU", "host", "shared", "")]
+    for role in roles:
+        needs = role.memory or Memory()
+        sizes = (needs.device_bytes, needs.host_bytes, role.shared_bytes)
+        where = ",".join(gpu.id[:12] for gpu in role.gpus) or "-"
+        rows.append((role.name, where, *map(_gib, sizes), _details(role)))
+    rows.append(("total", "", "", _gib(_host(roles)), _gib(_shared(roles)), ""))
+    if not any(role.memory for role in roles):
+        rows = [row[:2] for row in rows[:-1]]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def _details(role: RolePlan) -> str:
+    needs, capacity = role.memory, _capacity(role)
+    if isinstance(needs, EngineMemory) and capacity:
+        tokens = needs.cache_tokens(capacity)
+        return f"grows to {needs.static_fraction:.0%} of the GPU, to cache {tokens:,} tokens"
+    return ""
+
+
+def shortfalls(job: Resolved, roles: Sequence[RolePlan]) -> Iterator[str]:
+    """One message for each role that is estimated not to fit on its GPUs."""
+    # A colocated role finds the other's CUDA context on its GPU.
+    neighbour = GPU_CONTEXT if job.sections.rollout.placement == "colocated" else 0
+    for role in roles:
+        needs, capacity = role.memory, _capacity(role)
+        if needs is None or not capacity:
+            continue
+        is_engine = isinstance(needs, EngineMemory)
+        if (needed := needs.device_bytes + neighbour) > capacity:
+            parts = ", ".join(f"{name} {n / GIB:.1f}" for name, n in needs.device.items())
+            yield (
+                f"{role.name} does not fit: it needs about {_gib(needed)} on each GPU ({parts}) "
+                f"and has {_gib(capacity)}; "
+                + ("raise --tp-size in rollout.engine_args" if is_engine else TRAINER_REMEDY)
+            )
+        elif (
+            isinstance(needs, EngineMemory)
+            and needs.cache_tokens(capacity) * needs.token_bytes < needs.device["KV cache"]
+        ):
+            yield (
+                f"{role.name} does not fit: {needs.static_fraction:.0%} of {_gib(capacity)} cannot "
+                "hold the weights and the KV cache of one sample; raise --mem-fraction-static or "
+                "--tp-size in rollout.engine_args"
+            )
+
+
+def host_shortfalls(roles: Sequence[RolePlan], host_bytes: int) -> Iterator[str]:
+    """The same for a host with this much main memory."""
+    if (needed := _host(roles) + _shared(roles)) > host_bytes:
+        yield (
+            f"the job does not fit: it needs about {_gib(needed)} of host memory, shared memory "
+            f"included, and this host has {_gib(host_bytes)}; use fewer replica groups or engines"
+        )
+
+
+def _capacity(role: RolePlan) -> int:
+    """The memory of the role's smallest GPU, or 0 if it is unknown."""
+    return min((gpu.memory_bytes or 0 for gpu in role.gpus), default=0)
+
+
+def _host(roles: Sequence[RolePlan]) -> int:
+    return sum(role.memory.host_bytes for role in roles if role.memory)
+
+
+def _shared(roles: Sequence[RolePlan]) -> int:
+    return sum(role.shared_bytes for role in roles)
+
+
+def _gib(size: int) -> str:
+    return f"{size / GIB:.1f} GiB" if size else "-"
