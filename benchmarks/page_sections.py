@@ -360,6 +360,16 @@ def run_trace(r: Result) -> list[str]:
     ]
 
 
+def memory_estimate(r: Result) -> list[str]:
+    rows = r.figures["rows"]
+    ratios = _span((row["estimated"] / row["measured"] for row in rows), ".2f")
+    return [
+        f"""The [estimates](docs/gpus.md#memory) of `torchtitan check` are {ratios} times the
+        measured peaks of each role, in {_count(len({row["case"] for row in rows}), "job")} with
+        {r.figures["model"]} on the CPU."""
+    ]
+
+
 def simulator(r: Result) -> list[str]:
     f = r.figures
     gpus = max(row["gpus"] for row in f["scales"])
@@ -393,7 +403,8 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     for section in (
         *(replica_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
         *(train_throughput, overhead, weight_sync, weight_handover, packed_rows, semi_sync),
-        *(loss_memory, publish_latency, partials, data_loading, run_trace, simulator),
+        *(loss_memory, memory_estimate, publish_latency),
+        *(partials, data_loading, run_trace, simulator),
     )
 }
 """By result file, in the order of the page."""

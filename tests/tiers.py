@@ -30,6 +30,7 @@ EXTENDED = [
     "test_holders_job.py",
     "test_standby_job.py",
     "test_resubmit_job.py",
+    "test_placed_job.py",
     "test_trainer_outage.py",
     "test_wedged_groups.py",
     "test_supervisor_by_hand.py",

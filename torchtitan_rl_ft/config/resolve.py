@@ -29,6 +29,7 @@ from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
@@ -203,6 +204,7 @@ def resolve_overrides(
     anchor_paths(draft.values, Path.cwd())
     if draft.values["data"]["path"]:
         draft.put_data_defaults()
+    draft.put_gpu_defaults()
     return draft.finish()
 
 
@@ -233,6 +235,12 @@ class _Draft:
         rollout = self.values["rollout"]
         longest = rollout["max_prompt_tokens"] + rollout["max_response_tokens"]
         put_default("training.seq_len", -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE)
+
+    def put_gpu_defaults(self) -> None:
+        path = "activation_checkpoint.mode"
+        unset = self.origins[path].startswith(f"{REGISTRY}{OWN_MODULE}:")
+        if unset and self.values["model"]["hf_assets_path"] and visible_gpus():
+            self.put(path, "full", f"{CHOSEN}to save GPU memory")
 
     def finish(self) -> Resolved:
         """Derive the automatic values, replacing any that were derived earlier."""

@@ -17,13 +17,12 @@ from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
 from torchtitan_rl_ft.engines.environment import compiler_problem, host_variables, make_scratch
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform import sglang_cpu, sglang_server
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.proof import EngineLayout
-
-_ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd")
 
 
 @dataclass(frozen=True)
@@ -87,8 +86,7 @@ class SGLangCommands:
         plan = slot_plan(self._rollout, slot)
         if self._on_cpu:
             return []
-        first = option(self._fixed(plan.group), ("--base-gpu-id",)) or plan.first_device
-        return [int(first) + i for i in range(plan.ranks)]
+        return list(range(plan.first_device, plan.first_device + plan.ranks))
 
     def prepare(self, slot: int) -> EngineCommand:
         plan = slot_plan(self._rollout, slot)
@@ -197,8 +195,8 @@ def stream_arguments(rollout: RolloutSection) -> list[str]:
 
 
 def has_accelerator() -> bool:
-    """Whether this node has a GPU. Needs no GPU library."""
-    return any(Path(p).exists() for p in _ACCELERATORS)
+    """Whether a GPU is visible. Needs no GPU library."""
+    return bool(visible_gpus())
 
 
 def check_model_folder(path: Path) -> str | None:

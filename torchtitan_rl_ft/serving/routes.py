@@ -46,6 +46,8 @@ class ReleaseRequest(msgspec.Struct):
 
 class ScaleRequest(msgspec.Struct):
     engines: int | None = None
+    gpus: list[int] | None = None
+    """The GPUs that trainers leave to the engines. null: all."""
 
 
 class Routes:
@@ -169,7 +171,7 @@ class Routes:
         """Set the number of policy engines (null keeps it) and retry all parked processes."""
         body = await read_body(request, ScaleRequest)
         try:
-            return web.json_response(await self._service.scale(body.engines))
+            return web.json_response(await self._service.scale(body.engines, body.gpus))
         except ScaleRefused as e:
             raise RequestError(409, str(e)) from e
 

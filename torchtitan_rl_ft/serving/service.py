@@ -170,7 +170,7 @@ class ServingService:
             )
         return await self._colocation.release(timeout_s, wait_s)
 
-    async def scale(self, engines: int | None) -> dict[str, int]:
+    async def scale(self, engines: int | None, gpus: list[int] | None = None) -> dict[str, int]:
         """Set the number of policy engines (None keeps it) and retry everything that is parked.
         Raises ScaleRefused, OSError."""
         if engines is not None:
@@ -178,8 +178,7 @@ class ServingService:
         if self._closing is not None:
             raise ScaleRefused("serving is shutting down")
         previous = self._scaling.count
-        if engines is not None:
-            self._scaling.scale(engines)
+        self._scaling.scale(previous if engines is None else engines, gpus)
         self._retry_parked()
         return {"engines": self._scaling.count, "previous": previous}
 

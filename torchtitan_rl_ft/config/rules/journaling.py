@@ -101,12 +101,6 @@ def debug_modes(job: Job) -> Iterator[str]:
             yield job.broken("rollout_only needs a path for the dumps it writes", MODE, SAVE)
     if rollout.debug_mode == DebugMode.TRAIN_ONLY and not rollout.load_debug_rollout_data:
         yield job.broken("train_only needs the path of the dumps to train on", MODE, LOAD)
-    split = [
-        f"parallelism.{kind}_parallel_degree"
-        for kind in ("context", "pipeline")
-        if get(f"parallelism.{kind}_parallel_degree") > 1
-    ]
-    if rollout.save_debug_train_data and split:
-        yield job.broken(
-            "training dumps do not support context or pipeline parallelism", TRAIN, *split
-        )
+    pipeline = "parallelism.pipeline_parallel_degree"
+    if rollout.save_debug_train_data and get(pipeline) > 1:
+        yield job.broken("training dumps do not support pipeline parallelism", TRAIN, pipeline)
