@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 MAX_GPUS = 4096
 
@@ -51,6 +52,8 @@ def show_plan(
     warnings = [*plan.shortfalls(job, roles)]
     if this_host:
         warnings += plan.host_shortfalls(roles, psutil.virtual_memory().total)
+        if model is not None and (small := small_memory_warning(job, model.parameters)):
+            warnings.append(small)
     if model is not None and not all(gpu.memory_bytes for gpu in gpus):
         warnings.append("the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits")
     for warning in warnings:
