@@ -10,6 +10,7 @@ import pytest
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
@@ -69,7 +70,8 @@ def test_only_a_frozen_group_may_have_them(tmp_path, text):
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        ("tp-size: 1\nquantization: fp8", QUANTIZED),
+        ("log-level: info\nquantization: fp8", QUANTIZED),
+        ("tp-size: 2", "has --tp-size in its --config file"),
         ("speculative-algorithm: EAGLE", DRAFT),
         ("api-k: hunter2", "secrets do not belong"),
         ("api-key: [hunter2", "not valid YAML"),
@@ -83,6 +85,11 @@ def test_sglangs_config_file_is_read_too(tmp_path, content, why):
         file.write_text(content)
     [problem] = problems(tmp_path, ["--config", str(file)])
     assert why in problem and "hunter2" not in problem
+
+
+@pytest.mark.parametrize("text", ["--tp 2", "--tp-s=2", "--tensor-par 2", "--dp 2 --enable-dp-lm"])
+def test_abbreviated_degrees_count_as_devices(text):
+    assert engine_ranks(text.split()) == 2
 
 
 def test_the_command_line_overrides_the_config_file(tmp_path):
@@ -127,6 +134,7 @@ READ = [
     *("--quantization", "--load-format", "--json-model-override-args", "--quantize-and-serve"),
     *("--modelopt-quant", "--modelopt-checkpoint-restore-path", "--context-length"),
     *("--speculative-algorithm", "--speculative-draft-model-path", "--api-key", "--admin-api-key"),
+    *("--tp-size", "--base-gpu-id", "--gpu-id-step", "--dtype", "--enable-dp-attention"),
 ]
 
 

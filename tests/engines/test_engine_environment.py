@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from requests.utils import should_bypass_proxies
 
-from torchtitan_rl_ft.config.derived.placement import option
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines import launch
 from torchtitan_rl_ft.engines.environment import compiler_problem, make_scratch

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_rl_ft.config.derived.placement import option
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,

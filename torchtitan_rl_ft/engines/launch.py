@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Protocol
 
 from torchtitan_rl_ft.config.derived.groups import takes_versions
-from torchtitan_rl_ft.config.derived.placement import engine_ranks, option
+from torchtitan_rl_ft.config.derived.placement import engine_ranks
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
 from torchtitan_rl_ft.engines.environment import compiler_problem, host_variables, make_scratch

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks, option
+from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
@@ -35,8 +36,9 @@ STATIC_FRACTION = 0.8
 CPU_LOSS_CHUNK, GPU_LOSS_CHUNK = 256, 1024
 """The tokens whose logits exist at a time (trainer/losses/packed_loss.py)."""
 
-LOSS_BYTES_PER_LOGIT = 16
-"""Within one chunk: float32 logits, their softmax and the gradients of both."""
+LOSS_BYTES_PER_LOGIT = 21
+"""Within one chunk, as benchmarks/loss_memory.py measures it: float32 logits, their tempered copy,
+the softmax and gradients."""
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Generic, TypeVar
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, slot_groups
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import (
     EngineGroup,
@@ -24,15 +26,20 @@ from torchtitan_rl_ft.config.sections import (
 D = TypeVar("D")
 
 BASE_GPU = ("--base-gpu-id",)
+GPU_STEP = ("--gpu-id-step",)
 
 _RANK_OPTIONS = (
-    ("--tp-size", "--tensor-parallel-size", "--tp"),
+    ("--tp-size", "--tensor-parallel-size"),
     ("--pp-size", "--pipeline-parallel-size"),
 )
 """SGLang's degrees that multiply to the ranks of an engine. Data parallelism with
 `--enable-dp-attention` splits the tensor-parallel ranks; without it, it multiplies them."""
 
-_DATA_PARALLEL = ("--dp-size", "--data-parallel-size", "--dp")
+_DATA_PARALLEL = ("--dp-size", "--data-parallel-size")
+_DP_ATTENTION = ("--enable-dp-attention",)
+
+DEVICE_OPTIONS = (*chain(*_RANK_OPTIONS), *_DATA_PARALLEL, *_DP_ATTENTION, *BASE_GPU, *GPU_STEP)
+"""All options that decide which devices an engine takes."""
 
 
 @dataclass(frozen=True)
@@ -133,16 +140,6 @@ def engine_arguments(rollout: RolloutSection, group: EngineGroup) -> list[str]:
     return [*rollout.engine_args, *group.engine_args]
 
 
-def option(arguments: Sequence[str], names: Sequence[str]) -> str | None:
-    """The last value of an option in a command line (`--a v` or `--a=v`)."""
-    found = None
-    for i, word in enumerate(arguments):
-        name, equals, value = word.partition("=")
-        if name in names:
-            found = value if equals else (arguments[i + 1] if i + 1 < len(arguments) else None)
-    return found
-
-
 def engine_ranks(arguments: Sequence[str]) -> int:
     """The ranks, and so devices, of an engine with these arguments, over all its nodes.
 
@@ -151,7 +148,7 @@ def engine_ranks(arguments: Sequence[str]) -> int:
     ranks = 1
     for names in _RANK_OPTIONS:
         ranks *= int(option(arguments, names) or 1)
-    if "--enable-dp-attention" not in arguments:
+    if option(arguments, _DP_ATTENTION) is None:
         ranks *= int(option(arguments, _DATA_PARALLEL) or 1)
     return ranks
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.derived.placement import option
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

@@ -18,8 +18,19 @@ _MODELOPT = ("--modelopt-quant", "--modelopt-checkpoint-restore-path", "--quanti
 _FACTORS = {"": 1, "k": 10**3, "M": 10**6, "Ki": 2**10, "Mi": 2**20}
 
 
+def option(words: Sequence[str], names: Sequence[str]) -> str | None:
+    """The last value of an option on a command line, which may abbreviate it or use `=`."""
+    found = None
+    for word, following in zip(words, [*words[1:], ""], strict=False):
+        given, equals, value = word.partition("=")
+        is_name = given.startswith("--") and given not in _WHOLE_NAMES
+        if is_name and any(name.startswith(given) for name in names):
+            found = value if equals else following
+    return found
+
+
 class SGLangArguments:
-    """Options may be abbreviated, written with `=`, repeated, or given in a `--config` file."""
+    """The options of a command line and of its `--config` file."""
 
     def __init__(self, words: Sequence[str]) -> None:
         """Raises ValueError if the `--config` file cannot be read."""
@@ -29,12 +40,7 @@ class SGLangArguments:
 
     def value(self, name: str) -> str | None:
         """The option's last value, or None. For a flag, only "not None" has a meaning."""
-        found = None
-        for word, following in zip(self._words, [*self._words[1:], ""], strict=False):
-            given, equals, value = word.partition("=")
-            if given.startswith("--") and given not in _WHOLE_NAMES and name.startswith(given):
-                found = value if equals else following
-        return found
+        return option(self._words, (name,))
 
     def quantization(self) -> str | None:
         """The option that quantizes the weights, or None."""

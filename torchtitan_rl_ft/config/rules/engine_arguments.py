@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
+from torchtitan_rl_ft.config.derived.placement import DEVICE_OPTIONS
+from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments, option
 from torchtitan_rl_ft.config.rules.job import Job
 
 SHARED = "rollout.engine_args"
@@ -53,13 +54,16 @@ def _problems(words: Sequence[str], takes_versions: bool) -> Iterator[str]:
                 f"contains {name}: secrets do not belong in a configuration; the job sets the "
                 "engines' key"
             )
-    if takes_versions and (option := arguments.quantization()):
+    for name in (*DEVICE_OPTIONS, "--dtype"):  # other processes read these, without the file
+        if arguments.value(name) is not None and option(words, (name,)) is None:
+            yield f"has {name} in its --config file: move it into the list itself"
+    if takes_versions and (found := arguments.quantization()):
         yield (
-            f"contains {option}: FP8 and other quantized engines cannot load new policy versions; "
+            f"contains {found}: FP8 and other quantized engines cannot load new policy versions; "
             "remove it, or give it only to a frozen group"
         )
-    if takes_versions and (option := arguments.draft_model()):
+    if takes_versions and (found := arguments.draft_model()):
         yield (
-            f"contains {option}: engines with a draft model cannot load new policy versions; "
+            f"contains {found}: engines with a draft model cannot load new policy versions; "
             "remove it, or use --speculative-algorithm NGRAM"
         )

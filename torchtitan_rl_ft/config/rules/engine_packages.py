@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.derived.placement import option
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.rules.job import Job
 
 BACKEND_OPTION = "--disaggregation-transfer-backend"

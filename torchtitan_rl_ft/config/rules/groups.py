@@ -15,12 +15,13 @@ from torchtitan_rl_ft.config.derived.groups import (
 )
 from torchtitan_rl_ft.config.derived.placement import (
     BASE_GPU,
+    GPU_STEP,
     engine_arguments,
     engine_devices,
     engine_positions,
     engine_ranks,
-    option,
 )
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.sections import EngineGroup
 
@@ -143,7 +144,7 @@ def _gpu_arguments(arguments: Sequence[str], nodes: int) -> str | None:
             return "a parallel degree must be at least 1"
     except ValueError as e:
         return f"a parallel degree is not a number ({e})"
-    if option(arguments, ("--gpu-id-step",)) not in (None, "1"):
+    if option(arguments, GPU_STEP) not in (None, "1"):
         return "--gpu-id-step is not supported; order the GPUs in CUDA_VISIBLE_DEVICES instead"
     base = option(arguments, BASE_GPU)
     if base is not None and not base.isdecimal():
