@@ -29,6 +29,8 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --progress-bar off
 
 export OMP_NUM_THREADS ?= 1
+# These jobs and tests are sized for a CPU, also on a host with GPUs.
+export CUDA_VISIBLE_DEVICES =
 
 .PHONY: run demo test test-all test-extended test-left-out
 .PHONY: soak slurm lint format wheel environment environment-key clean
