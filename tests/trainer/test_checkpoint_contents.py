@@ -191,6 +191,14 @@ def test_in_another_layout_random_numbers_are_not_those_of_a_rank_that_is_gone(o
     assert draws() == own != expected
 
 
+def test_a_checkpoint_from_a_cpu_resumes_on_a_device_with_new_random_numbers(one_rank, tmp_path):
+    saved, found = saved_once(tmp_path), TinyTrainer(tmp_path)
+    found.manager.bind(found, found.link, RandomState(0, torch.device("cuda")))
+    found.manager.restore(saved.path())
+    assert found.told == ["restored 1, differs: device"]
+    assert torch.equal(found.model.weight, saved.model.weight)
+
+
 def test_random_numbers_follow_from_seed_step_and_rank():
     def of(*args):
         seed_all(*args)

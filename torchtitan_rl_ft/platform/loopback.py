@@ -1,7 +1,8 @@
-"""Keeps the servers of torch, gloo and torchft on loopback when a job runs on one host.
+"""Keeps the servers of torch, gloo, NCCL and torchft on loopback when a job runs on one host.
 
 None of them asks for a credential. torch's store and torchft's manager listen on all interfaces
-whatever host they are given, and gloo listens on the address of the host name.
+whatever host they are given, gloo on the address of the host name, and NCCL on the first interface
+that is not loopback.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ def process_groups() -> Generator[None]:
     stores = []
     if on_one_host():
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
         if os.environ.get("RANK") == "0" and os.getenv("TORCHELASTIC_USE_AGENT_STORE") != "True":
             stores.append(serve_store(int(os.environ["MASTER_PORT"])))
     try:

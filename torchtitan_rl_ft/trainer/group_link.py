@@ -15,10 +15,16 @@ class PeerRankFailed(Exception):
 
 
 class GroupLink:
+    """Messages travel over gloo. Over NCCL they would need device memory, and a rank that waits for
+    rank 0 would keep its GPU busy."""
+
     def __init__(self) -> None:
+        """Collective over the group."""
         self._alone = not dist.is_initialized() or dist.get_world_size() == 1
         self.rank = 0 if self._alone else dist.get_rank()
         self.is_leader = self.rank == 0
+        has_gloo = self._alone or "gloo" in dist.get_backend()
+        self._group: Any = None if has_gloo else dist.new_group(backend="gloo")
 
     def ask(self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
@@ -43,15 +49,14 @@ class GroupLink:
         if self._alone:
             return [value]
         values: list[Any] = [None] * dist.get_world_size()
-        dist.all_gather_object(values, value)
+        dist.all_gather_object(values, value, group=self._group)
         return values
 
     def all_agree(self, mine: bool) -> bool:
         """Whether `mine` is true on every rank."""
         return all(self.gather(mine))
 
-    @staticmethod
-    def _broadcast(value: Any) -> Any:
+    def _broadcast(self, value: Any) -> Any:
         box = [value]
-        dist.broadcast_object_list(box, src=0)
+        dist.broadcast_object_list(box, src=0, group=self._group)
         return box[0]

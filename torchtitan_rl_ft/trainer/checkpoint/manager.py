@@ -151,12 +151,15 @@ class RLCheckpointManager(CheckpointManager):
             marker = read_marker(path)
             here = self._coordinator.marker()
             self._verify_files(path, marker)
-            self._require_compatible(path, marker, here)
+            metadata = FileSystemReader(path).read_metadata().state_dict_metadata
+            self._require_compatible(path, metadata, marker, here)
             changed = sorted(
                 key
                 for key in {*marker.layout, *here.layout}
                 if marker.layout.get(key) != here.layout.get(key)
             )
+            if not self.states[RNG].fits(key for key in metadata if key.startswith(f"{RNG}.")):
+                changed.append("device")
             # Random states are per rank, so they do not carry over to another layout.
             self._without_rng = bool(changed)
             self._load_from(marker.step, path)
@@ -174,8 +177,9 @@ class RLCheckpointManager(CheckpointManager):
         finally:
             self._load_path = None
 
-    def _require_compatible(self, path: Path, marker: Marker, here: Marker) -> None:
-        metadata = FileSystemReader(path).read_metadata().state_dict_metadata
+    def _require_compatible(
+        self, path: Path, metadata: Mapping[str, Any], marker: Marker, here: Marker
+    ) -> None:
         why = _model_mismatch(metadata, self.states[MODEL].state_dict())
         if why or marker.model != here.model:
             raise CheckpointUnusable(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -28,6 +29,10 @@ class RandomState:
 
     def __init__(self, rank: int, device: torch.device) -> None:
         self._name, self._device = f"rank-{rank}", device
+
+    def fits(self, keys: Iterable[str]) -> bool:
+        """Whether a checkpoint with these keys has the state of this rank's kind of device."""
+        return self._device.type == "cpu" or any(k.endswith(".device") for k in keys)
 
     def state_dict(self) -> dict[str, Any]:
         version, words, gauss = random.getstate()

@@ -144,7 +144,7 @@ def _tear_down() -> None:
     """Destroy all state of torch.distributed and free unreferenced memory."""
     gc.collect()
     if dist.is_initialized():
-        if dist.get_backend() == "nccl":  # a kernel that waits for a dead peer never ends
+        if "nccl" in dist.get_backend():  # a kernel that waits for a dead peer never ends
             dist.distributed_c10d._abort_process_group()
         else:
             dist.destroy_process_group()

@@ -175,11 +175,11 @@ class WindowAttempt:
             retry=self._started_window == _key(work),
             leader=self._attempt.dp.is_leader,
         )
-        self._attempt.sum_over_ranks(vector)
+        total = self._attempt.sum_over_ranks(vector)
         status, cause = None, self._attempt.failure()
         if not cause:
             try:
-                status = window_plan.read_status(vector, work.claim, work.quorum.participants)
+                status = window_plan.read_status(total, work.claim, work.quorum.participants)
             except CoverageError as e:
                 cause = str(e)
         # The sum may have failed on one rank only, and inner steps need all ranks of the group.

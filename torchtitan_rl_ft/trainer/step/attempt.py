@@ -190,10 +190,14 @@ class Attempt:
         return total, logprobs
 
     def sum_over_ranks(self, vector: torch.Tensor) -> torch.Tensor:
-        """Sum `vector` in place over the data-parallel ranks of all groups."""
-        self.dp.sum(vector)
-        self.group.all_reduce(vector)()
-        return vector
+        """The sum of a host vector over the data-parallel ranks of all groups, on the host.
+
+        It travels on the device of the gradients, because NCCL accepts no host tensors.
+        """
+        total = vector.to(self.parameters[0].device)
+        self.dp.sum(total)
+        self.group.all_reduce(total)()
+        return total.cpu()
 
     def failure(self) -> str:
         """The first error of this attempt on this rank, or an empty string."""
