@@ -41,7 +41,7 @@ class Served:
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
     events = EventList()
     with Journal.open(tmp_path / "journal", events=events) as journal:
-        ledger = make_ledger(journal, tmp_path, events)
+        ledger = make_ledger(journal, tmp_path, events, gone=lambda member: member.uuid == "gone")
         url, runner = await start(make_app(TOKEN, routes(ledger)))
         yield Served(ledger, journal, events, url, tmp_path)
         await runner.cleanup()
@@ -194,6 +194,15 @@ async def test_beats_keep_a_member_alive(served: Served) -> None:
     await asyncio.to_thread(beats.stop)
     (seen,) = served.ledger.status()["members"]
     assert seen["uuid"] == "a" and seen["alive"] and seen["phase"] == "starting"
+
+
+async def test_a_group_is_dead_when_none_of_its_processes_lives(served: Served) -> None:
+    gone = served.client("gone", replica_id=1).member
+    served.ledger.attach(served.client("a").member)
+    served.ledger.live(gone, Version(0, GENESIS), "reduce")
+    assert await asyncio.to_thread(served.client("a").dead_groups, 5) == {1}
+    served.ledger.attach(served.client("c", replica_id=1).member)
+    assert await asyncio.to_thread(served.client("a").dead_groups, 5) == set()
 
 
 async def test_every_route_needs_the_token(served: Served) -> None:

@@ -84,6 +84,19 @@ def test_a_paused_group_keeps_its_place(run):
     assert {e["data"]["participants"] for e in run.events("commit")[seen:]} == {2}
 
 
+def test_a_group_that_the_ledger_stops_hearing_is_not_waited_for_in_a_sum(tmp_path):
+    """A stopped process closes no connection and keeps its lease, like one on a failed host."""
+    with TrainerRun(tmp_path / "run", steps=100_000, groups=2, forked=True, **KEYS) as run:
+        run.start_all(host_args=SLOWLY)
+        fill(run)
+        run.order(1, "allreduce", act="stop")
+        run.wait_for(lambda: run.events("refuse"), "the refusal", 25)
+        assert "trainer-1 ended during a collective" in run.events("refuse")[0]["cause"]
+        run.processes["trainer-1"][0].send_signal(signal.SIGCONT)
+        wait_commits(run, 2)
+        assert_each_step_once(run)
+
+
 def test_groups_that_are_not_next_to_the_lost_one_do_not_wait_either(tmp_path):
     """In a ring of four, one group exchanges nothing with the lost one. Then group 0, which
     serves the store, dies in the rendezvous that the loss of another group causes."""

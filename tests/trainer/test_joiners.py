@@ -33,13 +33,13 @@ KEYS = {
 }
 
 
-def pair_of_free_ports() -> int:
-    """The lower one of two neighbours."""
+def pair_of_free_ports(count: int = 2) -> int:
+    """The lowest of two, or `count`, neighbours."""
     while True:
         with ExitStack() as stack:
             low = free_port()
             try:
-                for port in (low, low + 1):
+                for port in range(low, low + count):
                     stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
             except OSError:
                 continue
@@ -166,6 +166,37 @@ def test_a_slow_heal_is_told_with_its_phases(alone, joiner):
     assert told.phase_s["transfer"] > 1.0
     assert sum(told.phase_s.values()) == pytest.approx(told.total_s, rel=0.05)
     assert_groups_equal(run, (0, 1), at_least=3)
+
+
+def test_a_long_heal_costs_no_step_and_survives_the_loss_of_a_third_group(tmp_path):
+    """Group 0 is the donor, and its state takes longer to fetch than a collective may wait."""
+    listening, reached = pair_of_free_ports(3), pair_of_free_ports(3)
+    keys = {
+        "fault_tolerance__process_group_timeout_ms": 2000,
+        "fault_tolerance__heal_port": listening,
+        "fault_tolerance__heal_address": f"127.0.0.1:{reached}",
+    }
+    with (
+        SlowLinkThread(f"http://127.0.0.1:{listening}", reached) as thread,
+        TrainerRun(tmp_path / "run", steps=100_000, groups=3, forked=True, **keys) as run,
+    ):
+        thread.link.rate_bytes_s = 300_000.0
+        run.start("host", "lighthouse", "trainer-0", host_args=("--slow-s", "0.05"))
+        go_on(run, 1)
+        run.start("trainer-2")
+        go_on(run, 2)
+        (heal,) = run.events("heal")
+        assert heal["data"]["transfer_s"] > 3 and not run.events("refuse")
+
+        run.order(1, "transfer", act="sleep", sleep_s=0)
+        run.start("trainer-1")
+        run.wait_for(lambda: not (run.run.path / "order-1.0").exists(), "the transfer")
+        time.sleep(1)
+        run.kill("trainer-2")
+        run.wait_for(lambda: len(run.probe(1)) >= 2, "two steps of the joiner", 30)
+        assert len(run.events("heal")) == 2
+        assert_groups_equal(run, (0, 1), at_least=2)
+        assert_each_step_once(run)
 
 
 REJOINS = 20

@@ -3,7 +3,6 @@
 import copy
 import threading
 import time
-import weakref
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -15,6 +14,7 @@ from torchtitan.components.optimizer import (
     default_adamw,
 )
 
+from torchtitan_rl_ft.trainer.replica import state_transport
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState, StateMismatch
 from torchtitan_rl_ft.trainer.replica.rendezvous import RendezvousClient, rendezvous_id
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
@@ -126,24 +126,81 @@ def fetch(transport, address, step=3):
     return transport.recv_checkpoint(0, address, step, timedelta(seconds=5))
 
 
-def test_state_travels_bitwise_and_the_donor_may_go_on(transports):
-    donor, joiner = transports
-    live = {"w": torch.arange(6.0).view(2, 3), "lr": 0.25, "nested": {"steps": [1, "a", None]}}
-    offer(donor, live)
-    live["w"].fill_(-1)
-    got = fetch(joiner, donor.metadata())
-    assert torch.equal(got["w"], torch.arange(6.0).view(2, 3))
-    assert got["lr"] == 0.25 and got["nested"] == {"steps": [1, "a", None]}
+@pytest.fixture
+def make_joiner():
+    made = []
+
+    def make_joiner(**options):
+        made.append(StateTransport("127.0.0.1", TOKEN, timedelta(seconds=5), **options))
+        return made[-1]
+
+    yield make_joiner
+    for t in made:
+        t.shutdown()
 
 
-def test_the_donor_frees_its_copy_once_every_joiner_has_it(transports):
+def test_state_travels_bitwise_to_every_joiner(transports):
     donor, joiner = transports
-    donor.send_checkpoint([1, 2], 3, {"w": torch.ones(1)}, timedelta(seconds=5))
-    freed = threading.Event()
-    weakref.finalize(donor._staged[1][-1].untyped_storage(), freed.set)
+    tensors = {
+        "several chunks": torch.randn(state_transport.CHUNK_BYTES // 2 + 3),
+        "transposed": torch.arange(6.0).view(2, 3).T,
+        "column": torch.arange(6).view(1, 6)[:, 4],
+        "others": [torch.tensor(7.0), torch.zeros(0, 4), torch.randn(3).bfloat16()],
+        "complex": torch.polar(torch.ones(2), torch.randn(2)),
+    }
+    plain = {"lr": 0.25, "nested": {"steps": [1, "a", None], "betas": (0.9, 0.95)}}
+    offer(donor, {"tensors": tensors, "plain": plain})
     for _ in range(2):
-        assert torch.equal(fetch(joiner, donor.metadata())["w"], torch.ones(1))
-    assert freed.wait(10)
+        got = fetch(joiner, donor.metadata())
+        torch.testing.assert_close(got["tensors"], tensors, rtol=0, atol=0)
+        assert got["plain"] == plain
+
+
+def test_a_joiner_receives_into_its_own_tensors(transports, make_joiner):
+    donor, joiner = make(1), make(2)
+    train(donor, 5)
+    offer(transports[0], donor.state.state_dict())
+    got = fetch(make_joiner(own_state=joiner.state.state_dict), transports[0].metadata())
+    assert got["parameters"]["0.0.weight"].data_ptr() == joiner.model[0].weight.data_ptr()
+    joiner.state.load_state_dict(got)
+    assert_equal(donor, joiner)
+
+
+def test_a_fetched_state_of_another_shape_is_refused(transports, make_joiner):
+    joiner = make(2)
+    offer(transports[0], make(1, width=6).state.state_dict())
+    got = fetch(make_joiner(own_state=joiner.state.state_dict), transports[0].metadata())
+    with pytest.raises(StateMismatch, match=r"0\.0\.weight"):
+        joiner.state.load_state_dict(got)
+
+
+def test_a_frozen_joiner_neither_blocks_the_donor_nor_gets_its_later_state(transports, make_joiner):
+    donor, live = transports[0], torch.ones(16 << 20)  # more than the sockets hold
+    own = torch.zeros_like(live)
+    offer(donor, {"w": live})
+
+    def freeze():
+        if live[0] == 1:  # meanwhile the donor gives up and trains on
+            donor.finish_transfers(stall_s=0.2)
+            donor.disallow_checkpoint()
+            live.fill_(2)
+
+    joiner = make_joiner(own_state=lambda: {"w": own}, on_progress=freeze)
+    with pytest.raises(ConnectionError, match="broke off"):
+        fetch(joiner, donor.metadata())
+    assert own.max() == 1 and joiner.transfer is None
+
+
+def test_the_time_limit_grows_with_the_bytes_received(transports, make_joiner, monkeypatch):
+    donor, joiner = transports[0], make_joiner(on_progress=lambda: time.sleep(0.15))
+    offer(donor, {"w": torch.ones(5 * state_transport.CHUNK_BYTES // 4)})
+    limit = timedelta(seconds=0.5)
+    monkeypatch.setattr(state_transport, "MIN_BYTES_PER_S", 1e12)
+    with pytest.raises(TimeoutError):
+        joiner.recv_checkpoint(0, donor.metadata(), 3, limit)
+    monkeypatch.setattr(state_transport, "MIN_BYTES_PER_S", 1e3)
+    joiner.recv_checkpoint(0, donor.metadata(), 3, limit)
+    assert joiner.transfer.seconds > 0.5
 
 
 @pytest.mark.parametrize("step", [2, 4])
@@ -154,7 +211,7 @@ def test_another_step_is_refused(transports, step):
         fetch(joiner, donor.metadata(), step)
 
 
-def test_a_joiner_that_asks_too_early_waits_for_the_copy(transports):
+def test_a_joiner_that_asks_too_early_waits_for_the_offer(transports):
     donor, joiner = transports
     later = threading.Timer(0.3, offer, (donor, {"w": torch.ones(1)}))
     later.start()

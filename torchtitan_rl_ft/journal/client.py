@@ -152,9 +152,7 @@ class LedgerClient:
 
     def dead_groups(self, deadline_s: float) -> set[int]:
         """Replica ids of the groups that the ledger knows and that have no live process."""
-        members = self._rpc.get("/v1/ledger/status", deadline_s=deadline_s)["members"]
-        alive = {member["replica_id"] for member in members if member["alive"]}
-        return {member["replica_id"] for member in members} - alive
+        return set(self._rpc.get("/v1/ledger/dead", deadline_s=deadline_s)["replica_ids"])
 
     def _post(
         self, route: str, request: msgspec.Struct, response: type[T], deadline_s: float = 0.0
@@ -191,10 +189,12 @@ class LiveBeats:
             self._thread.join(timeout=2 * self._interval_s)
 
     def _run(self) -> None:
-        while not self._stop.wait(self._interval_s):
+        # The first one goes out at once: loading a large model has kept this group silent.
+        while not self._stop.is_set():
             assert self._current is not None
             try:
                 self._client.live(*self._current, deadline_s=self._interval_s)
             except (RoleUnreachable, RoleRefused) as e:
                 # The ledger may be restarting. If it stays down, the training loop's calls fail.
                 logger.debug("heartbeat to the ledger failed: %s", e)
+            self._stop.wait(self._interval_s)

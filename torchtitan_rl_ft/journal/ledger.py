@@ -455,6 +455,11 @@ class Ledger:
             self.set_outcome("failed", f"{reason}: {cause}")
         return action
 
+    def dead_groups(self) -> list[int]:
+        """Replica ids of the known groups without a live process. Waiting ranks poll this, so it
+        does not read the journal."""
+        return self._members.dead_groups()
+
     def status(self) -> dict[str, Any]:
         tip, head, published = self.journal.tip, self.journal.head(), self.journal.published()
         return {

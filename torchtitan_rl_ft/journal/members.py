@@ -70,6 +70,10 @@ class Members:
     def living(self) -> frozenset[str]:
         return frozenset(u for u in self._entries if self.alive(u))
 
+    def dead_groups(self) -> list[int]:
+        known = {entry.member.replica_id for entry in self._entries.values()}
+        return sorted(known - {self.replica_of(uuid) for uuid in self.living()})
+
     def replica_of(self, uuid: str) -> int:
         return self._entries[uuid].member.replica_id
 

@@ -67,6 +67,9 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         with _http_errors(ledger):
             return _json(ledger.status())
 
+    async def dead(request: web.Request) -> web.Response:
+        return _json({"replica_ids": ledger.dead_groups()})
+
     async def batch_bytes(request: web.Request) -> web.Response:
         with _http_errors(ledger):
             data = ledger.journal.batch_bytes(int(request.match_info["batch_id"]))
@@ -91,6 +94,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         ),
         web.get("/v1/ledger/next", next_batch),
         web.get("/v1/ledger/status", status),
+        web.get("/v1/ledger/dead", dead),
         web.get(r"/v1/batches/{batch_id:\d+}", batch_bytes),
     ]
 

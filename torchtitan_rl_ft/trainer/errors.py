@@ -35,6 +35,10 @@ class MinimumMismatch(Exception):
     """The lighthouse forms quorums that are smaller than `fault_tolerance.min_replica_size`."""
 
 
+class BackendUnavailable(ValueError):
+    """This rank cannot use the backend that `fault_tolerance.process_group` names."""
+
+
 class FoldersDiffer(Exception):
     """The ranks of one group see different checkpoint folders."""
 
@@ -57,6 +61,7 @@ class WrongResult(Exception):
 
 CONFIG_ERRORS = (
     ModelConfigError,
+    BackendUnavailable,
     CheckpointUnusable,
     FoldersDiffer,
     MinimumMismatch,

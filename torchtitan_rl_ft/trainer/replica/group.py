@@ -12,22 +12,22 @@ from typing import Any
 
 import torch
 import torchft
-from torch.distributed.distributed_c10d import AllToAllOptions, ReduceOp
 from torchft.coordination import LighthouseClient
-from torchft.manager import REPLICA_ID_KEY
+from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
 from torchtitan.config import Configurable
 from torchtitan.experiments.torchft.manager import TorchFTManager
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.platform import loopback
-from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.trainer.errors import MinimumMismatch, NoQuorum
+from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
 from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
+from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
 from torchtitan_rl_ft.trainer.replica.manager import Manager
-from torchtitan_rl_ft.trainer.replica.process_group import InterruptibleGloo
+from torchtitan_rl_ft.trainer.replica.process_group import InterruptibleGroup
 from torchtitan_rl_ft.trainer.replica.rendezvous import RendezvousClient
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
 
@@ -52,7 +52,7 @@ def trainer_name(member: str) -> str:
 @dataclass(frozen=True)
 class Heal:
     """A completed heal, with the seconds spent forming the quorum and its process group,
-    transferring the state, and copying it into place."""
+    transferring the tensors, and loading the rest of the state."""
 
     source: str
     n_bytes: int
@@ -85,8 +85,8 @@ class ReplicaGroup(TorchFTManager):
     """TorchTitan's manager with our timeouts, transport and rendezvous.
 
     The quorum is synchronous: when `start_quorum` returns, this group is healed and takes part.
-    No state is sent or received while FSDP computes. That costs one round trip to the lighthouse
-    per step and avoids the races of torchft's asynchronous mode.
+    So are all others: no state is sent or received while FSDP computes. That costs one round trip
+    to the lighthouse per step and avoids the races of torchft's asynchronous mode.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -104,7 +104,13 @@ class ReplicaGroup(TorchFTManager):
         run = os.environ.get(RUN_ENV)
         self._leases = Leases(RunFolder(run)) if run else None
         self._renewal: LeaseRenewal | None = None
-        self._broken = False  # a collective has failed since the last vote
+        self._lost = LostMembers(self._leases, lambda: self.dead_groups())
+        self._process_group = InterruptibleGroup(
+            config.process_group if config.enable else "gloo",
+            timedelta(milliseconds=config.process_group_timeout_ms),
+            self._lost_members,
+        )
+        self._heal_barrier: HealBarrier | None = None
         self._load_s = 0.0
         self.while_waiting: Callable[[], None] = lambda: None
         """Called periodically during a long wait for a quorum; it raises to give up."""
@@ -117,6 +123,15 @@ class ReplicaGroup(TorchFTManager):
 
         self.collective_failed = False
         """Whether an error was reported in the last attempt, before its vote."""
+
+        self.while_healing: Callable[[], None] = lambda: None
+        """Called periodically while the heal of any member advances."""
+
+        self.before_overwrite: Callable[[], None] = lambda: None
+        """Called before a heal writes to this group's tensors."""
+
+        self.dead_groups: Callable[[], set[int]] = set
+        """Asks the ledger for the ids of dead groups. Called from other threads."""
 
     @property
     def enabled(self) -> bool:
@@ -142,6 +157,14 @@ class ReplicaGroup(TorchFTManager):
         timeout = timedelta(seconds=c.manager_timeout_s)
         host = loopback.advertised_host()
         rank = int(os.environ.get("RANK", "0"))
+
+        def own_state() -> dict[str, Any]:
+            self.before_overwrite()
+            return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
+
+        self._heal_barrier = HealBarrier(
+            self._process_group, state.device, c.process_group_timeout_ms / 1000, self.while_healing
+        )
         self._transport = StateTransport(
             host,
             secret,
@@ -149,6 +172,8 @@ class ReplicaGroup(TorchFTManager):
             advertised=c.heal_address,
             port=c.heal_port,
             port_offset=c.replica_id * c.ranks_per_group + rank,
+            own_state=own_state,
+            on_progress=self._heal_barrier.report_progress,
         )
         with loopback.manager_server():
             self._manager = self._build_manager(host, timeout)
@@ -176,8 +201,8 @@ class ReplicaGroup(TorchFTManager):
         """TORCHFT_* variables override these limits; a supervised job has none set."""
         c = self.config
         return Manager(
-            while_waiting=self.while_waiting,
-            pg=_process_group(c, self.ended_members),
+            while_waiting=self._while_no_quorum,
+            pg=self._process_group,
             min_replica_size=c.min_replica_size,
             load_state_dict=None,
             state_dict=None,
@@ -203,12 +228,20 @@ class ReplicaGroup(TorchFTManager):
         lighthouse = LighthouseClient(os.environ[LIGHTHOUSE_ENV], connect_timeout)
         return LeaseRenewal(leases, member, lighthouse, self.config.heartbeat_interval_ms / 1000)
 
-    def ended_members(self) -> list[str]:
+    def _while_no_quorum(self) -> None:
+        """A group that gives up saves its state, so it must not give up during a heal."""
+        if self._client is not None and self._client.latest is None:
+            self.while_waiting()
+
+    def _lost_members(self, waited_s: float) -> list[str]:
         """Names of the groups in the latest quorum that have died or left."""
-        latest = self._client.latest if self._client is not None else None
-        if latest is None or self._leases is None:
+        client = self._client
+        if client is None or (latest := client.latest) is None:
             return []
-        return [trainer_name(m) for m in latest.replica_ids if self._leases.has_ended(m)]
+        members = {
+            member: extract_trailing_digits(member.split(":")[0]) for member in latest.replica_ids
+        }
+        return [f"trainer-{i}" for i in self._lost.among(members, self.replica_id, waited_s)]
 
     def set_step(self, step: int, batches_committed: int | None = None) -> None:
         """Tell torchft how many commits this state holds. Step 0 makes the next quorum heal it."""
@@ -219,8 +252,9 @@ class ReplicaGroup(TorchFTManager):
             self._manager.load_state_dict(state)
 
     def start_quorum(self) -> Quorum:
-        """Wait for a quorum, and heal if this group is behind. A failure of the process group or of
-        the transfer goes to `errored` and refuses this attempt.
+        """Wait for a quorum, and until the members that are behind have healed. A failure of the
+        process group goes to `errored` and refuses this attempt. After a failed heal, this group's
+        state is undefined.
 
         Raises NoQuorum, MinimumMismatch, or the error from loading a peer's state.
         """
@@ -239,17 +273,26 @@ class ReplicaGroup(TorchFTManager):
                 "could be committed. Start the lighthouse with the configuration of the job"
             )
         must_heal = bool(latest.heal)
-        if must_heal:
-            trim_heap()  # the received copy has been freed
         healed = must_heal and self._manager.errored() is None
+        heal = self._last_heal(started_s) if healed else None
+        if latest.max_world_size < latest.replica_world_size and healed == must_heal:
+            self._wait_for_joiners()
         return Quorum(
             participants=self._manager.num_participants(),
             rank=self._manager.participating_rank(),
             quorum_id=latest.lighthouse_quorum_id,
             members=list(latest.replica_ids),
             must_heal=must_heal,
-            heal=self._last_heal(started_s) if healed else None,
+            heal=heal,
         )
+
+    def _wait_for_joiners(self) -> None:
+        """Joiners read this group's live tensors, which may change once this returns."""
+        assert self._transport is not None and self._heal_barrier is not None
+        self._heal_barrier.wait()
+        # If the barrier failed because another member was lost, a joiner can still finish.
+        self._transport.finish_transfers(self.config.process_group_timeout_ms / 1000)
+        self._transport.disallow_checkpoint()
 
     def _request_quorum(self) -> None:
         assert self._manager is not None and self._client is not None
@@ -284,10 +327,9 @@ class ReplicaGroup(TorchFTManager):
 
         A failure does not raise; it goes to `errored` and refuses the commit.
         """
-        if self._manager is None:
+        if self._manager is None or self.errored() is not None:
             return lambda: None
-        work = self._manager.allreduce(tensor, reduce_op=ReduceOp.SUM)
-        return lambda: self._wait(work)
+        return self._process_group.start_all_reduce(tensor)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Callable[[], None]:
         """Start sending row i of `sent` to the group of rank i and receiving row i of `received`
@@ -295,28 +337,7 @@ class ReplicaGroup(TorchFTManager):
         if self._manager is None or self.errored() is not None:
             received.copy_(sent)
             return lambda: None
-        try:
-            work = self._manager._pg.alltoall_base(received, sent, [], [], AllToAllOptions())
-        except Exception as e:
-            self.report_error(e)
-            return lambda: None
-        return lambda: self._wait(work)
-
-    def _wait(self, work: Any) -> None:
-        try:
-            completed = work.wait()  # torchft's own work reports its error and returns False
-        except Exception as e:
-            self.report_error(e)
-            completed = False
-        self._broken |= not completed
-
-    def _disconnect(self, manager: torchft.Manager) -> None:
-        """Close the connections after a failure. In gloo's ring only the neighbors of a dead group
-        see an error, and the others would wait for them until the timeout. The refused vote makes
-        all groups form a new process group."""
-        if (error := self.errored()) is not None and isinstance(manager._pg, InterruptibleGloo):
-            error.__traceback__ = None  # its frames hold the work, which keeps the sockets open
-            manager._pg.shutdown()
+        return self._process_group.start_all_to_all(received, sent)
 
     def report_error(self, error: Exception) -> None:
         if self._manager is not None:
@@ -324,17 +345,16 @@ class ReplicaGroup(TorchFTManager):
 
     def errored(self) -> Exception | None:
         """The first failure of this step."""
-        wrapped = self._manager.errored() if self._manager is not None else None
-        return wrapped.original_exception if wrapped is not None else None
+        if self._manager is None:
+            return None
+        wrapped = self._manager.errored()
+        return wrapped.original_exception if wrapped else self._process_group.errored()
 
     def should_commit(self, local: bool) -> bool:
         """True only if `local` is true on every rank and enough groups take part."""
         if self._manager is None:
             return local
-        self.collective_failed = self._manager.errored() is not None
-        if self._broken:
-            self._broken = False
-            self._disconnect(self._manager)
+        self.collective_failed = self.errored() is not None
         if not local and not self.collective_failed:
             self._manager.report_error(RuntimeError("this rank refuses the step"))
         return self._manager.should_commit()
@@ -347,16 +367,5 @@ class ReplicaGroup(TorchFTManager):
         if self._manager is not None:
             self._manager.shutdown(wait=False)
             # Free its sockets and threads, because the trainer may restart in this process.
-            self._manager._pg.abort()
+            self._process_group.shutdown()
             self._manager = self._client = None
-
-
-def _process_group(config: ReplicaGroup.Config, ended: Callable[[], list[str]]) -> Any:
-    timeout = timedelta(milliseconds=config.process_group_timeout_ms)
-    if config.process_group == "gloo":
-        return InterruptibleGloo(timeout, ended)
-    if config.process_group == "nccl":
-        return torchft.ProcessGroupNCCL(timeout=timeout)
-    raise ValueError(
-        f"fault_tolerance.process_group {config.process_group!r} is not one of gloo, nccl"
-    )

@@ -46,6 +46,7 @@ class LiveState:
         for i, part in enumerate(model_parts):
             for name, tensor in [*part.named_parameters(), *part.named_buffers()]:
                 self._parameters[f"{i}.{name}"] = local_shard(tensor.detach())
+        self.device = next(model_parts[0].parameters()).device
         self._optimizers = list(optimizers)
         for optimizer in self._optimizers:
             init_optim_state(optimizer)
@@ -78,7 +79,8 @@ class LiveState:
         return found
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Copy a peer's state in place. Raises StateMismatch before anything is changed."""
+        """Copy a peer's state in place. Tensors that were received in place are skipped.
+        Raises StateMismatch before this call changes anything."""
         own = self.state_dict()
         pairs = _match(own["parameters"], state["parameters"], "model")
         pairs += _match(own["outer"], state["outer"], "outer optimizer")
@@ -86,7 +88,8 @@ class LiveState:
             pairs += _match(mine, theirs, "optimizer")
         with torch.no_grad():
             for mine, theirs in pairs:
-                mine.copy_(theirs)
+                if mine is not theirs:
+                    mine.copy_(theirs)
         self._lr_schedulers.load_state_dict(state["lr_scheduler"])
         for optimizer, groups in zip(self._optimizers, state["param_groups"], strict=True):
             for group, values in zip(optimizer.param_groups, groups, strict=True):

@@ -1,10 +1,14 @@
 """How a healing group fetches the state of a living one.
 
-torchft's HTTP transport listens on all interfaces, asks for no credentials and unpickles what it
-receives. This one binds one host, requires the run's secret, and loads only tensors and plain
-values. The donor copies its state before serving it, so a joiner that freezes during a transfer
-never blocks the donor. It sends the structure and then one tensor at a time, and frees each tensor
-once every joiner has it.
+torchft's HTTP transport listens on all interfaces, asks for no credentials, unpickles what it
+receives, and needs host memory for a whole state on both sides. This one binds one host, requires
+the run's secret, and loads only plain values. The bytes go from the donor's live tensors into the
+joiner's, one chunk at a time:
+
+    | length of the structure | the structure, with meta tensors | the bytes of each tensor |
+
+The donor holds no lock while it sends. It can withdraw its offer at any time and continue to
+train, so a frozen joiner never blocks it.
 """
 
 from __future__ import annotations
@@ -12,26 +16,30 @@ from __future__ import annotations
 import hmac
 import io
 import logging
+import struct
 import threading
 import time
 import urllib.request
-from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import torch
-from torch.distributed._serialization import _streaming_load, _streaming_save
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_flatten_with_path, tree_leaves, tree_map_only, tree_unflatten
 from torchft.checkpointing.transport import CheckpointTransport
-
-from torchtitan_rl_ft.platform.heap import trim_heap
 
 logger = logging.getLogger(__name__)
 
-BUFFER_BYTES = 1024 * 1024
-TRIM_INTERVAL = 64  # tensors sent
+CHUNK_BYTES = 1 << 20
+"""Of the buffer between a tensor and the socket. It is not pinned: allocating pinned memory can
+wait for a running NCCL kernel, which in turn waits for this transfer."""
+
+MIN_BYTES_PER_S = 20e6
+"""A transfer may take the timeout plus the time that its bytes need at this rate."""
+
+_LENGTH = struct.Struct("<Q")
 
 
 @dataclass(frozen=True)
@@ -44,12 +52,21 @@ class Transfer:
     seconds: float
 
 
+@dataclass
+class _Offer:
+    step: int
+    structure: bytes
+    tensors: list[torch.Tensor]
+    senders: int = 0  # transfers in progress
+    last_read_s: float = 0.0
+
+
 class StateTransport(CheckpointTransport[Any]):
     """Serves the state of one step at `http://host:port/state/<step>`.
 
     `advertised` is the host or host:port at which other groups reach this server, if that differs
     from where it listens. `port_offset` is added to fixed ports, so that each rank has its own.
-    `timeout` limits a whole transfer.
+    `timeout` limits a stall of a transfer.
     """
 
     def __init__(
@@ -61,12 +78,17 @@ class StateTransport(CheckpointTransport[Any]):
         advertised: str = "",
         port: int = 0,
         port_offset: int = 0,
+        own_state: Callable[[], Any] = dict,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        """Raises OSError when the port is taken."""
-        self.transfer: Transfer | None = None  # the last state that was fetched
-        self._secret = secret
-        self._staged: tuple[int, list[Any]] | None = None
-        self._unserved = 0  # joiners that have not asked for the staged state yet
+        """A fetched tensor overwrites the one with the same path, shape and dtype in `own_state()`,
+        if there is one. `on_progress` is called whenever bytes arrive.
+
+        Raises OSError when the port is taken.
+        """
+        self.transfer: Transfer | None = None  # set if the last fetch succeeded
+        self._secret, self._own_state, self._on_progress = secret, own_state, on_progress
+        self._offer: _Offer | None = None
         self._attempts = 0  # the donor's finished attempts
         self._changed = threading.Condition()
         self._timeout_s = timeout.total_seconds()
@@ -77,11 +99,11 @@ class StateTransport(CheckpointTransport[Any]):
             timeout = limit_s
 
             def do_GET(self) -> None:
-                parts = transport._accept(self)
-                while parts:
-                    _streaming_save(parts.popleft(), self.wfile)
-                    if len(parts) % TRIM_INTERVAL == 0:
-                        trim_heap()
+                try:
+                    if (offer := transport._accept(self)) is not None:
+                        transport._send(offer, self.wfile)
+                except OSError as e:
+                    logger.warning("the state transfer to a healing group ended early: %s", e)
 
             def log_message(self, format: str, *args: Any) -> None:
                 logger.debug(format, *args)
@@ -106,93 +128,165 @@ class StateTransport(CheckpointTransport[Any]):
     def metadata(self) -> str:
         return self._address
 
-    def send_checkpoint(
-        self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta
-    ) -> None:
-        structure = tree_map_only(torch.Tensor, lambda _: torch.empty(0), state_dict)
-        tensors = [t for t in tree_leaves(state_dict) if isinstance(t, torch.Tensor)]
-        copy = [structure, *(t.detach().to("cpu", copy=True) for t in tensors)]
-        trim_heap()
-        with self._changed:
-            self._staged, self._unserved = (step, copy), len(dst_ranks)
-            self._changed.notify_all()
-
-    def disallow_checkpoint(self) -> None:
-        """End the attempt. A transfer in progress keeps its copy. A joiner that is still waiting
-        gets an error, because no new quorum can form while it waits."""
-        with self._changed:
-            self._staged = None
-            self._attempts += 1
-            self._changed.notify_all()
-
-    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        """Raises OSError (unreachable, refused, too slow) or torch's unpickling error."""
-        started_s, limit_s = time.monotonic(), timeout.total_seconds()
-        request = urllib.request.Request(
-            f"{metadata}{step}", headers={"Authorization": f"Bearer {self._secret}"}
-        )
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(request, timeout=limit_s) as body:
-            reader = BoundedReader(body, started_s + limit_s)
-            stream = io.BufferedReader(reader, BUFFER_BYTES)
-            structure = _streaming_load(stream, weights_only=True)
-            state = tree_map_only(
-                torch.Tensor, lambda _: _streaming_load(stream, weights_only=True), structure
-            )
-        seconds = time.monotonic() - started_s
-        self.transfer = Transfer(metadata, reader.n_bytes, started_s, seconds)
-        return state
-
     def shutdown(self, wait: bool = True) -> None:
+        self.disallow_checkpoint()
         self._server.shutdown()
         self._server.server_close()
         if wait:
             self._thread.join()
 
-    def _accept(self, request: BaseHTTPRequestHandler) -> deque[Any] | None:
-        """Send the response's headers. Returns the parts of its body, or None after an error."""
+    # The donor --------------------------------------------------------------------------
+
+    def send_checkpoint(
+        self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta
+    ) -> None:
+        """Offer the state. Its tensors must not change until `disallow_checkpoint` returns."""
+        _synchronize()
+        structure = io.BytesIO()
+        torch.save(tree_map_only(torch.Tensor, _meta, state_dict), structure)
+        tensors = [t.detach() for t in tree_leaves(state_dict) if isinstance(t, torch.Tensor)]
+        with self._changed:
+            self._offer = _Offer(step, structure.getvalue(), tensors)
+            self._changed.notify_all()
+
+    def finish_transfers(self, stall_s: float) -> None:
+        """Wait for the transfers in progress, until none has advanced for `stall_s`."""
+        with self._changed:
+            while (offer := self._offer) is not None and offer.senders:
+                if (left_s := offer.last_read_s + stall_s - time.monotonic()) <= 0:
+                    return
+                self._changed.wait(left_s)
+
+    def disallow_checkpoint(self) -> None:
+        """Withdraw the offer. A transfer that has not read all of it fails. So does a joiner that
+        is still waiting for it, because no new quorum can form meanwhile."""
+        with self._changed:
+            self._offer = None
+            self._attempts += 1
+            self._changed.notify_all()
+
+    def _accept(self, request: BaseHTTPRequestHandler) -> _Offer | None:
+        """Send the response's headers. Returns None after an error."""
         given = request.headers.get("Authorization", "")
         if not hmac.compare_digest(given.encode(), f"Bearer {self._secret}".encode()):
             request.send_error(401, "missing or wrong token")
             return None
         step = request.path.removeprefix("/state/")
         with self._changed:
-            # The joiner may know of the quorum before this donor has copied its state.
+            # The joiner may know of the quorum before this donor does.
             now = self._attempts
             self._changed.wait_for(
-                lambda: self._staged is not None or self._attempts != now, self._timeout_s
+                lambda: self._offer is not None or self._attempts != now, self._timeout_s
             )
-            staged = self._staged
-            if staged is not None and step == str(staged[0]):
-                self._unserved -= 1
-                if not self._unserved:
-                    self._staged = None
-        if staged is None or step != str(staged[0]):
-            have = "nothing" if staged is None else f"step {staged[0]}"
+            offer = self._offer
+        if offer is None or step != str(offer.step):
+            have = "nothing" if offer is None else f"step {offer.step}"
             request.send_error(409, f"asked for step {step}, offering {have}")
             return None
         request.send_response(200)
         request.send_header("Content-Type", "application/octet-stream")
         request.end_headers()
-        return deque(staged[1])
+        return offer
+
+    def _send(self, offer: _Offer, out: io.BufferedIOBase) -> None:
+        buffer = torch.empty(CHUNK_BYTES, dtype=torch.uint8)
+        with self._changed:
+            offer.senders, offer.last_read_s = offer.senders + 1, time.monotonic()
+        try:
+            out.write(_LENGTH.pack(len(offer.structure)) + offer.structure)
+            for tensor in offer.tensors:
+                for start in range(0, tensor.nbytes, CHUNK_BYTES):
+                    staged = buffer[: tensor.nbytes - start]
+                    with self._changed:
+                        if self._offer is not offer:
+                            raise ConnectionAbortedError("this group stopped waiting for it")
+                        if start == 0:
+                            tensor = _bytes(tensor.contiguous())
+                        staged.copy_(tensor[start : start + CHUNK_BYTES])
+                        offer.last_read_s = time.monotonic()
+                    out.write(staged.numpy().data)
+        finally:
+            with self._changed:
+                offer.senders -= 1
+                self._changed.notify_all()
+
+    # The joiner -------------------------------------------------------------------------
+
+    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
+        """Raises OSError (unreachable, refused, too slow) or torch's unpickling error. The own
+        state may then be partly overwritten."""
+        self.transfer = None
+        started_s, limit_s = time.monotonic(), timeout.total_seconds()
+        request = urllib.request.Request(
+            f"{metadata}{step}", headers={"Authorization": f"Bearer {self._secret}"}
+        )
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        _synchronize()
+        with opener.open(request, timeout=limit_s) as response:
+            body = _Body(response.fp, started_s + limit_s, self._on_progress)
+            (length,) = _LENGTH.unpack(body.read(_LENGTH.size))
+            structure = torch.load(io.BytesIO(body.read(length)), weights_only=True)
+            own = dict(tree_flatten_with_path(self._own_state())[0])
+            leaves, spec = tree_flatten_with_path(structure)
+            values = [
+                body.read_tensor(leaf, own.get(path)) if isinstance(leaf, torch.Tensor) else leaf
+                for path, leaf in leaves
+            ]
+        self.transfer = Transfer(metadata, body.n_bytes, started_s, time.monotonic() - started_s)
+        return tree_unflatten(values, spec)
 
 
-class BoundedReader(io.RawIOBase):
-    """Reads `body` until a monotonic deadline, so that a slow sender times out too."""
+class _Body:
+    """A response that must arrive by `end_s`, which each received byte postpones."""
 
-    def __init__(self, body: Any, end_s: float) -> None:
-        self._body, self._end_s = body, end_s
+    def __init__(self, stream: Any, end_s: float, on_progress: Callable[[], None]) -> None:
+        self._stream, self._end_s, self._on_progress = stream, end_s, on_progress
+        self._buffer = torch.empty(CHUNK_BYTES, dtype=torch.uint8)
         self.n_bytes = 0
 
-    def readable(self) -> bool:
-        return True
+    def read(self, n_bytes: int) -> bytearray:
+        data = bytearray(n_bytes)
+        self._fill(memoryview(data))
+        return data
 
-    def readinto(self, buffer: Any) -> int:
-        """Raises TimeoutError after the end."""
-        if time.monotonic() > self._end_s:
-            raise TimeoutError(f"the state transfer timed out after {self.n_bytes} bytes")
-        # read1 returns what has arrived, so the deadline is checked within a large tensor too.
-        data = self._body.read1(len(buffer))
-        buffer[: len(data)] = data
-        self.n_bytes += len(data)
-        return len(data)
+    def read_tensor(self, like: torch.Tensor, own: object) -> torch.Tensor:
+        """Read into `own` if it fits, and otherwise into a new tensor on the host."""
+        if not (isinstance(own, torch.Tensor) and _layout(own) == _layout(like)):
+            own = torch.empty(like.shape, dtype=like.dtype)
+        chunks: Sequence[torch.Tensor] = _bytes(own).split(CHUNK_BYTES) if own.numel() else ()
+        for chunk in chunks:
+            staged = chunk if chunk.is_cpu else self._buffer[: len(chunk)]
+            self._fill(staged.numpy().data)
+            if staged is not chunk:
+                chunk.copy_(staged)
+        return own
+
+    def _fill(self, target: memoryview) -> None:
+        while target:
+            if time.monotonic() > self._end_s + self.n_bytes / MIN_BYTES_PER_S:
+                raise TimeoutError(f"the state transfer timed out after {self.n_bytes} bytes")
+            # readinto1 returns what has arrived, so the limit holds within a chunk too.
+            if not (count := self._stream.readinto1(target)):
+                raise ConnectionError(f"the state transfer broke off after {self.n_bytes} bytes")
+            self.n_bytes += count
+            target = target[count:]
+            self._on_progress()
+
+
+def _meta(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+
+
+def _layout(tensor: torch.Tensor) -> tuple[torch.Size, torch.dtype, bool]:
+    return tensor.shape, tensor.dtype, tensor.is_contiguous()
+
+
+def _bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """A view of a contiguous tensor that is not empty."""
+    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def _synchronize() -> None:
+    """torchft heals on a stream of its own, which does not wait for the last optimizer step."""
+    if torch.accelerator.is_available():
+        torch.accelerator.synchronize()

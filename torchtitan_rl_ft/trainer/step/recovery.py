@@ -13,13 +13,14 @@ from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
 from torchtitan_rl_ft.journal.client import BeginAnswer
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.records import Decision
+from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.diagnostics.flight_record import FlightRecord
-from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, TooManyRefusals
+from torchtitan_rl_ft.trainer.errors import HealFailed, JobFailed, NumericStop, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup, trainer_name
 from torchtitan_rl_ft.trainer.step.attempt import Result, Work
-from torchtitan_rl_ft.trainer.step.ledger import RETRY_DELAY_S, GroupLedger
+from torchtitan_rl_ft.trainer.step.ledger import DEAD_GROUPS_DEADLINE_S, RETRY_DELAY_S, GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
@@ -45,6 +46,10 @@ class Recovery:
     _refusals: int = 0  # in a row, with that step and those members
     _refused_members: list[str] = field(default_factory=list)  # until the next quorum
 
+    def __post_init__(self) -> None:
+        self.group.while_healing = lambda: self.phases.enter("quorum")  # reports progress
+        self.group.dead_groups = self._dead_groups
+
     def attach(self) -> None:
         """Load the state that the ledger names for a new process, skipping damaged checkpoints."""
         self.phases.enter("attach")
@@ -66,7 +71,8 @@ class Recovery:
         self.phases.enter("quorum")
         from_step = self.state.step
         quorum = self.group.start_quorum()
-        if quorum.must_heal and (error := self.group.errored()) is not None:
+        if quorum.must_heal and quorum.heal is None:
+            error = self.group.errored()
             raise HealFailed(f"could not fetch the state of a peer: {error}") from error
         if quorum.heal is not None:
             self._report_heal(quorum.heal, from_step)
@@ -111,6 +117,13 @@ class Recovery:
             if action == "stop":
                 raise NumericStop(f"step {work.step}: {result.cause}")
         self._count_refusal(work.step, work.quorum.members, result.cause)
+
+    def _dead_groups(self) -> set[int]:
+        """Every rank asks for itself, because each waits in a process group of its own."""
+        try:
+            return self.ledger.client.dead_groups(DEAD_GROUPS_DEADLINE_S)
+        except (RoleUnreachable, RoleRefused, JobFailed):
+            return set()
 
     def _count_refusal(self, step: int, members: list[str], cause: str) -> None:
         # The count starts over when the members change, so that a flapping joiner cannot end
