@@ -3,7 +3,7 @@
 The product knows nothing of it: the probe wraps the trainer from outside and appends to
 RUN/probe-<replica>.<rank>.jsonl, one line per step: step, token, digests, learning rates.
 PROBE_CLOCK_SKEW_S in its environment sets the clocks of its process that much forward;
-PROBE_POLICY adds the digest of the whole model.
+PROBE_POLICY adds the digest of the whole model; PROBE_DEVICE trains on simulated_device.py.
 
 What a test asks of this rank is in RUN/order-<replica>.<rank>, JSON: {"act": "kill" | "stop" |
 "sleep" | "hold" | "fail" | "raise", "point": "reduce", "step": 0, "sleep_s": 6}: the rank does it
@@ -39,6 +39,7 @@ torchtitan_cpu.install()
 import checkpoint_probe  # noqa: E402
 import life_probe  # noqa: E402
 import offload_probe  # noqa: E402
+import simulated_device  # noqa: E402
 import step_probe  # noqa: E402
 import torch  # noqa: E402
 import trainer_fault  # noqa: E402
@@ -141,6 +142,7 @@ def held(trainer: RLFaultTolerantTrainer) -> dict:
                 for t in [torch.cat([v.reshape(-1).float() for v in o.values()])]
             }
         ),
+        "device": next(iter(state["parameters"].values())).device.type,
         "outer": digest(state["outer"]),
         "lr": [g["lr"] for groups in state["param_groups"] for g in groups],
         "scheduler": state["lr_scheduler"],
@@ -173,6 +175,8 @@ def probe_commits() -> None:
 
 
 def main() -> int:
+    if "PROBE_DEVICE" in os.environ:
+        simulated_device.train_on_device()
     obey_orders()
     probe_commits()
     window_probe.install(held, append)
