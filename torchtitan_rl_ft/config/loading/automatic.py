@@ -8,6 +8,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DEFAULT_DUMPS, DebugMode
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.host.gpus import visible_gpus
 
 
 def automatic_values(
@@ -22,6 +23,10 @@ def automatic_values(
                 found[path] = (ft[entry.equals.partition(".")[2]], entry.equals)
         if origins["training.disable_cuda_graphs"] == "default":
             found["training.disable_cuda_graphs"] = (True, "fault_tolerance.enable")
+        offloaded = values["training"]["enable_cpu_offload"]  # gradients are then on the host
+        chosen = origins["fault_tolerance.process_group"] != "default"
+        if not chosen and not offloaded and visible_gpus():
+            found["fault_tolerance.process_group"] = ("nccl", "the visible GPUs")
     elif origins["fault_tolerance.replica_groups"] == "default":
         found["fault_tolerance.replica_groups"] = (1, "fault_tolerance.enable = false")
     rollout = values["rollout"]

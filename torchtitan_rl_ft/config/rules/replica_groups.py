@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import LAST_PORT
 
 FT = "fault_tolerance"
@@ -26,10 +28,7 @@ def torchft_installed(job: Job) -> Iterator[str]:
 
 def replica_groups(job: Job) -> Iterator[str]:
     ft, groups = job.resolved.sections.fault_tolerance, f"{FT}.replica_groups"
-    if ft.process_group not in PROCESS_GROUPS:
-        hint = near_miss(ft.process_group, PROCESS_GROUPS)
-        rule = f"process_group must be one of {', '.join(PROCESS_GROUPS)}{hint}"
-        yield job.broken(rule, f"{FT}.process_group")
+    yield from _process_group(job)
     if ":" in ft.heal_address and not _has_port(ft.heal_address):
         yield job.broken("expected host or host:port", f"{FT}.heal_address")
     if not ft.enable and ft.replica_groups > 1:
@@ -45,6 +44,27 @@ def replica_groups(job: Job) -> Iterator[str]:
     for path, entry in NO_EFFECT.items():
         if entry.equals and job.resolved.get(path) != job.resolved.get(entry.equals):
             yield job.broken(f"{path} must be 0 or equal to {entry.equals}", path, entry.equals)
+
+
+def _process_group(job: Job) -> Iterator[str]:
+    ft, key = job.resolved.sections.fault_tolerance, f"{FT}.process_group"
+    if ft.process_group not in PROCESS_GROUPS:
+        hint = near_miss(ft.process_group, PROCESS_GROUPS)
+        yield job.broken(f"process_group must be one of {', '.join(PROCESS_GROUPS)}{hint}", key)
+    if ft.process_group != "nccl" or not ft.enable:
+        return
+    if job.resolved.get(offload := "training.enable_cpu_offload"):
+        rule = 'nccl cannot sum gradients that are offloaded; set process_group to "gloo"'
+        yield job.broken(rule, key, offload)
+
+
+def nccl_devices(job: Job) -> Iterator[str]:
+    """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
+    sections = job.resolved.sections
+    ft, trains = sections.fault_tolerance, sections.rollout.debug_mode != DebugMode.ROLLOUT_ONLY
+    if trains and ft.enable and ft.process_group == "nccl" and not visible_gpus():
+        rule = 'nccl needs GPUs, and none is visible; set process_group to "gloo"'
+        yield job.broken(rule, f"{FT}.process_group")
 
 
 def timeouts(job: Job) -> Iterator[str]:

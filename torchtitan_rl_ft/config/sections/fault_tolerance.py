@@ -25,11 +25,12 @@ class FaultToleranceSection:
     False: a single group trains without torchft."""
 
     process_group: str = "gloo"
-    """Backend for collectives between replica groups: "gloo" or "nccl"."""
+    """Backend for collectives between replica groups: "gloo" or "nccl". If you do not set it, a job
+    on GPUs uses nccl, unless training.enable_cpu_offload is on."""
 
     process_group_timeout_ms: PositiveInt = 10000
-    """Timeout of a collective between replica groups, in milliseconds. After a timeout the step is
-    retried."""
+    """Timeout of a collective between replica groups, and of a stall in a heal, in milliseconds.
+    After a timeout the step is retried."""
 
     replica_id: int = 0
     """This replica group's id, from 0. Set it only for a trainer that you start with --role
@@ -99,7 +100,8 @@ class FaultToleranceSection:
     """Timeout for connecting to a torchft manager or the lighthouse, in seconds."""
 
     manager_timeout_s: PositiveInt = 60
-    """Timeout for a commit vote and for the state transfer that heals a group, in seconds."""
+    """Timeout for a commit vote, in seconds. The state transfer that heals a group may take this
+    long, plus a second for every 20 MB of a rank's state."""
 
     max_commit_retries: PositiveInt = 20
     """Times that a group retries a refused step with the same quorum members before it fails."""

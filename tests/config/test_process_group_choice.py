@@ -1,0 +1,39 @@
+"""Which backend the replica groups use, with and without GPUs."""
+
+from __future__ import annotations
+
+import pytest
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
+
+KEY = "fault_tolerance.process_group"
+ON, OFFLOAD = "--fault_tolerance.enable", "--training.enable_cpu_offload"
+
+
+@pytest.mark.parametrize(
+    ("gpus", "flags", "backend"),
+    [(0, [], "gloo"), (8, [], "nccl"), (8, [f"--{KEY}=gloo"], "gloo"), (8, [OFFLOAD], "gloo")],
+)
+def test_gpus_use_nccl_unless_the_job_rules_it_out(gpus, flags, backend):
+    with assume_gpus([Gpu(str(i)) for i in range(gpus)]):
+        assert resolve([ON, *flags]).get(KEY) == backend
+
+
+def test_nccl_is_refused_for_offloaded_gradients():
+    problems = check(resolve([ON, OFFLOAD, f"--{KEY}=nccl"])).problems
+    assert any("nccl cannot sum gradients that are offloaded" in p for p in problems)
+
+
+def test_without_a_gpu_nccl_passes_check_and_stops_run_in_one_line(tmp_path, capsys):
+    flags = ["rl_ft_debug.toml", f"--{KEY}=nccl", f"--job.dump_folder={tmp_path / 'run'}"]
+    with assume_gpus([]):
+        assert cli.main(["check", "--quick", *flags]) == ExitCode.DONE
+        capsys.readouterr()
+        assert cli.main(["run", *flags]) == ExitCode.CONFIG
+    (error,) = [line for line in capsys.readouterr().err.splitlines() if "error" in line]
+    assert "nccl needs GPUs" in error and KEY in error
+    assert not (tmp_path / "run").exists()
