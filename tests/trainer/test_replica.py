@@ -3,18 +3,22 @@
 import copy
 import threading
 import time
+from concurrent.futures import Future
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
+import torchft
 from torchtitan.components.optimizer import (
     LRSchedulersContainer,
     OptimizersContainer,
     default_adamw,
 )
 
-from torchtitan_rl_ft.trainer.replica import state_transport
+from torchtitan_rl_ft.trainer.errors import JobFailed
+from torchtitan_rl_ft.trainer.replica import manager, state_transport
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState, StateMismatch
 from torchtitan_rl_ft.trainer.replica.rendezvous import RendezvousClient, rendezvous_id
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
@@ -260,6 +264,26 @@ def test_code_in_a_state_is_not_run(transports):
     offer(donor, {"w": Evil()})
     with pytest.raises(Exception, match="[Ww]eights.only|Unsupported"):
         fetch(joiner, donor.metadata())
+
+
+def test_a_group_either_gives_up_waiting_or_is_overwritten_by_a_heal(monkeypatch):
+    monkeypatch.setattr(manager, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(torchft.Manager, "__init__", lambda self: None)
+
+    def waiting():
+        made = manager.Manager(while_waiting=Mock(side_effect=JobFailed))
+        made._quorum_future = Future()
+        return made
+
+    healing = waiting()
+    healing.begin_overwrite()
+    threading.Timer(0.1, healing._quorum_future.set_result, (None,)).start()
+    healing.wait_quorum()
+
+    with pytest.raises(JobFailed):
+        (gave_up := waiting()).wait_quorum()
+    with pytest.raises(RuntimeError, match="stopped waiting"):
+        gave_up.begin_overwrite()
 
 
 # Rendezvous ---------------------------------------------------------------------------------

@@ -98,7 +98,7 @@ class ReplicaGroup(TorchFTManager):
         self.replica_id = config.replica_id
         self.group_size = config.group_size
         self.use_async_quorum = False
-        self._manager: torchft.Manager | None = None
+        self._manager: Manager | None = None
         self._client: RendezvousClient | None = None
         self._transport: StateTransport | None = None
         run = os.environ.get(RUN_ENV)
@@ -159,6 +159,8 @@ class ReplicaGroup(TorchFTManager):
         rank = int(os.environ.get("RANK", "0"))
 
         def own_state() -> dict[str, Any]:
+            assert self._manager is not None, "this group has left"
+            self._manager.begin_overwrite()
             self.before_overwrite()
             return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
 
@@ -197,11 +199,11 @@ class ReplicaGroup(TorchFTManager):
                 "behind a firewall"
             )
 
-    def _build_manager(self, host: str, timeout: timedelta) -> torchft.Manager:
+    def _build_manager(self, host: str, timeout: timedelta) -> Manager:
         """TORCHFT_* variables override these limits; a supervised job has none set."""
         c = self.config
         return Manager(
-            while_waiting=self._while_no_quorum,
+            while_waiting=self.while_waiting,
             pg=self._process_group,
             min_replica_size=c.min_replica_size,
             load_state_dict=None,
@@ -227,11 +229,6 @@ class ReplicaGroup(TorchFTManager):
         connect_timeout = timedelta(seconds=self.config.connect_timeout_s)
         lighthouse = LighthouseClient(os.environ[LIGHTHOUSE_ENV], connect_timeout)
         return LeaseRenewal(leases, member, lighthouse, self.config.heartbeat_interval_ms / 1000)
-
-    def _while_no_quorum(self) -> None:
-        """A group that gives up saves its state, so it must not give up during a heal."""
-        if self._client is not None and self._client.latest is None:
-            self.while_waiting()
 
     def _lost_members(self, waited_s: float) -> list[str]:
         """Names of the groups in the latest quorum that have died or left."""
