@@ -286,6 +286,16 @@ def publish_latency(r: Result) -> list[str]:
     ]
 
 
+def heal_speed(r: Result) -> list[str]:
+    ours, torchft = r.figures["ours"], r.figures["torchft"]
+    return [
+        f"""A rank fetches a state of {ours["gb"]:.1f} GB over loopback at {ours["gb_per_s"]:.2f}
+        GB/s, and at {torchft["gb_per_s"]:.2f} GB/s with torchft's HTTP transport. Besides the
+        state, the joiner needs {ours["joiner_extra"]:.0%} of its size in host memory, and
+        {torchft["joiner_extra"]:.0%} with torchft's."""
+    ]
+
+
 def packed_rows(r: Result) -> list[str]:
     packed, padded = r.figures["packed"], r.figures["padded"]
     return [
@@ -403,7 +413,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     for section in (
         *(replica_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
         *(train_throughput, overhead, weight_sync, weight_handover, packed_rows, semi_sync),
-        *(loss_memory, memory_estimate, publish_latency),
+        *(loss_memory, memory_estimate, publish_latency, heal_speed),
         *(partials, data_loading, run_trace, simulator),
     )
 }

@@ -40,6 +40,7 @@ EXTENDED = [
     "test_colocated_job.py",
     # Real trainers.
     "test_colocated_trainers.py",
+    "test_simulated_device.py",
     "test_ended_groups.py",
     "test_trainer_isolation.py",
     "test_exactly_once.py",

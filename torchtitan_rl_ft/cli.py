@@ -69,6 +69,8 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         _quick_checks(resolved, starting=True)
     if ATTEMPT_ENV not in os.environ:
         require_gpus(resolved.sections, args.role)
+    if args.role in (None, "trainer") and (problems := checks.check_trainer_host(resolved)):
+        raise ConfigError(problems)
     if args.role is None and resolved.sections.data.path and _generates(resolved):
         from torchtitan_rl_ft.commands.preview import check_data
 

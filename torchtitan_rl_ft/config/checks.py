@@ -78,6 +78,11 @@ def check_weights(resolved: Resolved) -> list[str]:
     return [*job.declared_ranges("weights"), *weights.holders(job)]
 
 
+def check_trainer_host(resolved: Resolved) -> list[str]:
+    """The problems of starting the job's trainers on this machine."""
+    return list(replica_groups.nccl_devices(Job(resolved, Machine())))
+
+
 def check_inputs(resolved: Resolved) -> list[str]:
     """The problems in the model, the data and the plug-ins, for `torchtitan preview`."""
     job = Job(resolved, Machine())

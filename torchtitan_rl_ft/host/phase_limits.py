@@ -49,7 +49,7 @@ def waiting_limits(
     """Limits for the phases in which a trainer waits for others, under its own timeout."""
     return {
         "waiting_for_batch": batch_wait_timeout_s + WAIT_MARGIN_S,
-        # This phase includes healing, which the manager's timeout bounds.
+        # This phase includes healing, which reports progress while its transfer advances.
         "quorum": quorum_timeout_s + 2 * manager_timeout_s + WAIT_MARGIN_S,
         "standby": UNLIMITED,
     }

@@ -59,6 +59,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
+from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -140,6 +141,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     # Construction -----------------------------------------------------------------------
 
     def init_distributed(self) -> ParallelDims:
+        if self.config.fault_tolerance.enable:
+            nccl.disable_monitor()
         parallel_dims = super().init_distributed()
         # TorchTitan's base trainer makes this call, and its fault-tolerant trainer does not.
         dist_utils.set_spmd_backend(self.config.parallelism.spmd_backend)
@@ -353,6 +356,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         trim_heap()  # initialization and loading have freed large buffers
         state = self.train_state
         self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
+        self.ft_manager.before_overwrite = self.checkpointer.maybe_wait_for_staging
         self.ft_manager.join(
             self.state, self.run_folder.token(), state.step, state.batches_committed
         )

@@ -35,9 +35,12 @@ PEERS_TIMEOUT_S = 4 * POLL_S
 
 
 def dump() -> bytes:
-    """torch's record of this process's collectives, pickled."""
+    """torch's record of this process's collectives, pickled. NCCL has a recorder of its own."""
+    import torch
     from torch._C import _distributed_c10d
 
+    if torch.cuda.is_available():
+        return _distributed_c10d._dump_nccl_trace()  # pyrefly: ignore[missing-attribute]
     return _distributed_c10d._dump_fr_trace()  # pyrefly: ignore[missing-attribute]
 
 
