@@ -2,6 +2,7 @@
 
 entry.py        the main function of one rank
 rl_trainer.py   the TorchTitan trainer: it builds the model and the parts of the loop
+titan.py        the names that are imported from TorchTitan
 loop.py         the training loop
 throughput.py   tokens per second, MFU and peak memory
 step/           the parts of one step: compute, prove, vote, recover, report
@@ -9,6 +10,7 @@ losses/         policy losses and micro-batches
 replica/        one replica group in torchft: quorum, all-reduce, healing
 checkpoint/     saving and restoring
 publishing/     sending new weights to serving
+colocation/     sharing a device with engines
 semi_sync/      LocalSGD and DiLoCo
 guards/         detection of anomalies and silent data corruption
 process/        the life cycle of a rank: standby, signals, in-process restart

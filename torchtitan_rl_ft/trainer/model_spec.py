@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from torchtitan.models.qwen3 import Qwen3Model, parallelize_qwen3
-from torchtitan.models.qwen3 import model_registry as qwen3_registry
-from torchtitan.protocols.model_spec import ModelSpec
-
 from torchtitan_rl_ft.models.families import FAMILIES, architecture_of
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.titan import DecoderAdapter, model_config
+from torchtitan_rl_ft.trainer.titan import ModelSpec, Qwen3Model, parallelize_qwen3, qwen3_registry
 
 __all__ = ["ModelConfigError", "build_model_spec"]
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torchtitan.components.optimizer import OptimizersContainer
+
+from torchtitan_rl_ft.trainer.titan import OptimizersContainer
 
 
 class RLOptimizers(OptimizersContainer):

@@ -21,9 +21,6 @@ from typing import Any
 
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
-from torchtitan.distributed import ParallelDims, full_dtensor
-from torchtitan.distributed import utils as dist_utils
-from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -72,6 +69,12 @@ from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher, build_transport
 from torchtitan_rl_ft.trainer.step.recovery import Recovery
 from torchtitan_rl_ft.trainer.throughput import ModelFlops, Throughput
+from torchtitan_rl_ft.trainer.titan import (
+    FaultTolerantTrainer,
+    ParallelDims,
+    dist_utils,
+    full_dtensor,
+)
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torchtitan.components.dataloader import BaseDataLoader
+
+from torchtitan_rl_ft.trainer.titan import BaseDataLoader
 
 
 class SealedBatchLoader(BaseDataLoader):

@@ -7,8 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
-from torchtitan.distributed import ParallelDims
-from torchtitan.trainer import Trainer
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.checkpoints import Marker
@@ -16,6 +14,7 @@ from torchtitan_rl_ft.journal.protocol import SAVE
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
 from torchtitan_rl_ft.trainer.replica.shards import all_finite
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+from torchtitan_rl_ft.trainer.titan import ParallelDims, Trainer
 from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)

@@ -21,13 +21,6 @@ from typing import Any, Protocol
 import torch
 from torch.distributed.checkpoint import CheckpointException, FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
-from torchtitan.components.checkpoint import (
-    DATALOADER,
-    MODEL,
-    OPTIMIZER,
-    AsyncMode,
-    CheckpointManager,
-)
 
 from torchtitan_rl_ft.export.dcp import checkpoint_weights
 from torchtitan_rl_ft.export.writer import ExportError, write_export
@@ -50,6 +43,13 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.titan import (
+    DATALOADER,
+    MODEL,
+    OPTIMIZER,
+    AsyncMode,
+    CheckpointManager,
+)
 
 logger = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, write_atomic
 
 if TYPE_CHECKING:
-    from torchtitan.config import CommConfig
+    from torchtitan_rl_ft.trainer.titan import CommConfig
 
 logger = logging.getLogger(__name__)
 

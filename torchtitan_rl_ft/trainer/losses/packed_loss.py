@@ -7,10 +7,10 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
-from torchtitan.components.loss import BaseLoss, ChunkedLossWrapper
 
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper
 
 # Answer tokens whose logits exist at a time. A GPU needs larger products to run at full speed.
 CPU_CHUNK_TOKENS = 256

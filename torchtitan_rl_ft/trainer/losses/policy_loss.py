@@ -7,8 +7,6 @@ from enum import IntEnum
 from typing import Any
 
 import torch
-from torchtitan.components.loss import BaseLoss, compute_logprobs
-from torchtitan.config import CompileConfig
 
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
 from torchtitan_rl_ft.trainer.losses.rows import (
@@ -18,6 +16,7 @@ from torchtitan_rl_ft.trainer.losses.rows import (
     TARGET,
     WEIGHT,
 )
+from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
 
 MAX_LOG_RATIO = 20.0  # exp(20) is far outside every clip range and far inside float32
 GREEDY_BELOW = 1e-6  # SGLang decodes greedily below this temperature

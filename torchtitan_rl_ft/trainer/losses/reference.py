@@ -6,19 +6,21 @@ from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
-from torchtitan.components.checkpoint import ModelWrapper
-from torchtitan.config import TORCH_DTYPE_MAP
-from torchtitan.distributed import ParallelDims
-from torchtitan.distributed.utils import SpmdContext
-from torchtitan.protocols import BaseModel
-from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
-from torchtitan.tools.utils import set_default_dtype
-from torchtitan.trainer import Trainer
 
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
+from torchtitan_rl_ft.trainer.titan import (
+    TORCH_DTYPE_MAP,
+    BaseModel,
+    BaseStateDictAdapter,
+    ModelWrapper,
+    ParallelDims,
+    SpmdContext,
+    Trainer,
+    set_default_dtype,
+)
 
 
 def load_hf_weights(

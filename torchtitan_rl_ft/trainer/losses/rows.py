@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
-from torchtitan.components.loss import IGNORE_INDEX
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.trainer.titan import IGNORE_INDEX
 
 # Channels of the labels. Everything the loss needs travels in that one tensor, which TorchTitan
 # cuts into chunks along with the logits. float32 holds token ids exactly up to 2**24.

@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 import torch
-from torchtitan.components.checkpoint import ModelWrapper
-from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
 from torchtitan_rl_ft.config.derived.published import Precision, narrowed
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
@@ -23,6 +21,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
+from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter, ModelWrapper
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.publisher import image_of, publish
 

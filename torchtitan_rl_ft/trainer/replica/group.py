@@ -14,8 +14,6 @@ import torch
 import torchft
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
-from torchtitan.config import Configurable
-from torchtitan.experiments.torchft.manager import TorchFTManager
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.host.leases import Leases
@@ -30,6 +28,7 @@ from torchtitan_rl_ft.trainer.replica.manager import Manager
 from torchtitan_rl_ft.trainer.replica.process_group import InterruptibleGroup
 from torchtitan_rl_ft.trainer.replica.rendezvous import RendezvousClient
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
+from torchtitan_rl_ft.trainer.titan import Configurable, TorchFTManager
 
 logger = logging.getLogger(__name__)
 

@@ -12,10 +12,13 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
-from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
-from torchtitan.components.optimizer.utils import init_optim_state
 
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
+from torchtitan_rl_ft.trainer.titan import (
+    LRSchedulersContainer,
+    OptimizersContainer,
+    init_optim_state,
+)
 
 
 class StateMismatch(Exception):

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from torchtitan.protocols.state_dict_adapter import BaseStateDictAdapter
 
 from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.trainer.publishing.publisher import (
     PublishSettings,
 )
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter
 
 
 @dataclass(frozen=True)
