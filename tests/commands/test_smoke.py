@@ -10,7 +10,14 @@ from job_run import COMMAND
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.smoke.checks import CHECKS
+from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, MODEL, Layout
+from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.derived.placement import devices_needed
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 
 def smoke(tmp_path, *arguments):
@@ -53,6 +60,17 @@ def test_a_job_that_fails_shows_its_error_and_keeps_its_files(tmp_path):
     kept, *output = found["files"]["text"].splitlines()
     assert (Path(kept.removeprefix("kept in ")) / "console.log").exists()
     assert any("/no/such/python" in line for line in output)
+
+
+@pytest.mark.parametrize("count", range(10))
+def test_the_job_is_valid_and_fits_any_number_of_gpus(tmp_path, count):
+    model = make_tiny_model(tmp_path / "model", seed=0, spec=MODEL)
+    keys = Layout.for_gpus(count).keys() | {"model.hf_assets_path": str(model)}
+    keys |= {"job.config_file": BASE_FILE, "job.dump_folder": str(tmp_path / "run")}
+    with assume_gpus([Gpu(str(i)) for i in range(count)]):
+        job = resolve_overrides([Override(*item) for item in keys.items()])
+        assert check(job, starting=True).problems == []
+    assert count == 0 or devices_needed(job.sections) == min(count, 6)
 
 
 def test_a_job_file_is_refused(capsys):

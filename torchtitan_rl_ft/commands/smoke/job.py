@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE
+from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, WAIT_S
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.metric_rows import Row, committed_rows, read_metrics
 from torchtitan_rl_ft.events.types import Commit, Exit, TypedEvent, decode_line
@@ -21,9 +21,6 @@ from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.run_folder import RunFolder
 
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
-
-WAIT_S = 900.0
-"""The limit of every wait. On GPUs, the first start compiles kernels for minutes."""
 
 _POLL_S = 0.1
 

@@ -9,6 +9,9 @@ from torchtitan_rl_ft.models.tiny import TinySpec
 
 BASE_FILE = "rl_ft.toml"
 
+WAIT_S = 1200.0
+"""The limit of every wait. On GPUs, the first start compiles kernels for minutes."""
+
 MODEL = TinySpec(
     hidden_size=256, intermediate_size=512, head_dim=64, init_std=0.05, tie_word_embeddings=True
 )
@@ -61,6 +64,9 @@ class Layout:
         if self.on_gpus:
             keys["training.mixed_precision_param"] = "bfloat16"
             keys["fault_tolerance.process_group"] = "nccl"
+            keys["fault_tolerance.process_group_timeout_ms"] = 60_000  # NCCL connects slowly
+            keys["rollout.engine_start_timeout_s"] = WAIT_S
+            keys["rollout.health_check_timeout"] = 120.0
             # Left alone, SGLang would fill the GPU with a cache for this small model.
             keys["rollout.engine_args"] = [
                 f"--tp-size={self.engine_ranks}",
