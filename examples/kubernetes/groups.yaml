@@ -17,7 +17,7 @@ spec:
     spec:
       restartPolicy: OnFailure
       shareProcessNamespace: true   # roles on one host identify each other by pid
-      terminationGracePeriodSeconds: 300
+      terminationGracePeriodSeconds: 600   # one step and one checkpoint
       initContainers:
         - &role
           name: lighthouse
@@ -25,7 +25,8 @@ spec:
           image: registry.example/torchtitan-rl-ft:latest
           command: ["torchtitan", "run", "--role", "lighthouse"]
           args: &config
-            - --job.config_file=rl_ft.toml
+            - --job.config_file=qwen3_gsm8k_4gpu.toml
+            - --fault_tolerance.process_group=nccl   # the first role to start sees no GPU
             - --job.dump_folder=/runs/run-1
             - --recovery.exit_signal_handler
             - --recovery.auto_continue_train
@@ -38,6 +39,7 @@ spec:
         - <<: *role
           name: serving
           command: ["torchtitan", "run", "--role", "serving"]
+          resources: {limits: {nvidia.com/gpu: 2}}    # one for each engine
       containers:
         - name: rollout
           image: &image registry.example/torchtitan-rl-ft:latest
@@ -48,12 +50,14 @@ spec:
         - name: trainer-0
           image: *image
           command: ["torchtitan", "run", "--role", "trainer", "--fault_tolerance.replica_id=0"]
+          resources: {limits: {nvidia.com/gpu: 1}}
           args: *config
           env: *token
           volumeMounts: *mounts
         - name: trainer-1
           image: *image
           command: ["torchtitan", "run", "--role", "trainer", "--fault_tolerance.replica_id=1"]
+          resources: {limits: {nvidia.com/gpu: 1}}
           args: *config
           env: *token
           volumeMounts: *mounts

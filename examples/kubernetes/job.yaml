@@ -30,22 +30,27 @@ spec:
   template:
     spec:
       restartPolicy: Never
-      terminationGracePeriodSeconds: 300   # enough for one step and one checkpoint
+      terminationGracePeriodSeconds: 900   # one step, and a checkpoint of 98 GB
       containers:
         - name: job
-          image: registry.example/torchtitan-rl-ft:latest
+          image: registry.example/torchtitan-rl-ft:latest   # with the CUDA toolkit
+          workingDir: /runs                # holds assets/hf/Qwen3-8B and data/math.jsonl
           command: ["torchtitan", "run"]
           args:
-            - --job.config_file=rl_ft.toml
+            - --job.config_file=qwen3_8b_math.toml
             - --job.dump_folder=/runs/run-1
             - --recovery.exit_signal_handler
             - --recovery.auto_continue_train
             - --rollout.retain_ttl=0       # engines cannot outlive the container
+          resources:
+            limits:                        # `torchtitan check --gpus 8` estimates both
+              nvidia.com/gpu: 8
+              memory: 512Gi                # /dev/shm counts too
           volumeMounts:
             - {name: runs, mountPath: /runs}
             - {name: shm, mountPath: /dev/shm}
       volumes:
         - name: runs
           persistentVolumeClaim: {claimName: runs}
-        - name: shm
-          emptyDir: {medium: Memory, sizeLimit: 16Gi}
+        - name: shm                        # without it, /dev/shm has 64 MB
+          emptyDir: {medium: Memory, sizeLimit: 64Gi}

@@ -1,7 +1,9 @@
 #!/bin/bash
 # A job that is requeued until it is done.
 #
-#   sbatch examples/slurm/train.sbatch rl_ft.toml --job.dump_folder /shared/run-1 [--section.key ...]
+#   sbatch examples/slurm/train.sbatch qwen3_8b_math.toml --job.dump_folder /shared/run-1 [...]
+#
+# It asks for a whole node of eight GPUs. Options of sbatch win: --gres=gpu:4, --time=24:00:00.
 #
 # Before the time limit, and on preemption (docs/schedulers.md), Slurm signals this shell, which
 # forwards the signal. The job saves at the next step boundary and exits with 75. Only that code is
@@ -9,8 +11,14 @@
 #SBATCH --job-name=torchtitan-rl-ft
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
+#SBATCH --gres=gpu:8
+#SBATCH --exclusive
+# All of the node's memory: published weights in /dev/shm count against the job's limit.
+#SBATCH --mem=0
+#SBATCH --time=08:00:00
 #SBATCH --requeue
-#SBATCH --signal=B:TERM@120
+# Time to finish a step and to save an 8B model with its optimizer (98 GB).
+#SBATCH --signal=B:TERM@900
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
 

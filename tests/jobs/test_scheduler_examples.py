@@ -1,6 +1,7 @@
 """The schedulers' examples: they parse, and map exit codes as the product means them."""
 
 import os
+import re
 import signal
 import subprocess
 import time
@@ -10,6 +11,8 @@ import pytest
 import yaml
 
 from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.derived.placement import devices_needed
+from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
 
@@ -87,6 +90,13 @@ def test_what_slurm_starts_is_a_job(slurm, tmp_path):
     assert "#SBATCH --requeue" in text and "#SBATCH --signal=B:TERM@" in text
 
 
+def test_slurm_asks_for_the_gpus_and_the_time_that_its_recipe_needs():
+    text = SBATCH.read_text()
+    job = resolve(["--job.config_file", re.search(r"train.sbatch (\S+\.toml)", text)[1]]).sections
+    assert f"#SBATCH --gres=gpu:{devices_needed(job)}\n" in text and "#SBATCH --mem=0\n" in text
+    assert int(re.search(r"TERM@(\d+)", text)[1]) <= job.recovery.batch_wait_timeout_s
+
+
 # Kubernetes -----------------------------------------------------------------------------
 
 
@@ -114,6 +124,24 @@ def test_kubernetes_starts_again_at_one_code_and_never_at_two():
     job = checked(container["args"])
     budget_s = job.sections.rollout.cleanup_timeout
     assert pod["terminationGracePeriodSeconds"] > 2 * budget_s
+
+
+def gpus(container):
+    return container.get("resources", {}).get("limits", {}).get("nvidia.com/gpu", 0)
+
+
+@pytest.mark.parametrize("name", ["job.yaml", "groups.yaml"])
+def test_kubernetes_asks_for_the_gpus_and_shared_memory_that_its_recipe_needs(name):
+    pod = kubernetes_job(name)["template"]["spec"]
+    containers = [*pod.get("initContainers", []), *pod["containers"]]
+    job = checked(containers[-1]["args"])
+    assert sum(map(gpus, containers)) == devices_needed(job.sections)
+    (shm,) = (volume["emptyDir"] for volume in pod["volumes"] if volume["name"] == "shm")
+    parameters = float(job.sections.model.flavor.removesuffix("B")) * 1.3e9  # names round down
+    assert shm["medium"] == "Memory"
+    assert int(shm["sizeLimit"].removesuffix("Gi")) << 30 > shared_memory_bytes(
+        job, parameters, on_cpu=False
+    )
 
 
 def test_kubernetes_keeps_each_role_up_by_itself():

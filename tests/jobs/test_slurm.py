@@ -36,7 +36,8 @@ def test_a_job_is_requeued_at_its_exit_code_and_completes(cluster, tmp_path):
     keys = ["--job.dump_folder", folder.path, "--training.steps", STEPS, "--rollout.engines", 1]
     keys += ["--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 100]
     log = tmp_path / "job.log"
-    job = cluster.submit(SCRIPT, "rl_ft_debug.toml", *map(str, keys), flags=(f"--output={log}",))
+    flags = (f"--output={log}", "--gres=none")  # this node has no GPU
+    job = cluster.submit(SCRIPT, "rl_ft_debug.toml", *map(str, keys), flags=flags)
 
     def step():
         return len(read_jsonl(folder.metrics)) if folder.metrics.exists() else 0
