@@ -28,7 +28,7 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
-from torchtitan_rl_ft.roles.devices import require_gpus
+from torchtitan_rl_ft.roles.devices import hide_unused_gpus, require_gpus
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
@@ -64,6 +64,8 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
     resolved = _resolve(args.file, args.run_folder, overrides, command="run")
+    if note := hide_unused_gpus(resolved.sections):
+        _say(note)
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
     if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
         _quick_checks(resolved, starting=True)
@@ -103,8 +105,10 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import check
     from torchtitan_rl_ft.config import listing
 
-    with check.machine(args.gpus, args.gpu_memory_gb):
+    machine = args.gpus, args.gpu_memory_gb
+    with check.machine(*machine):
         resolved = _resolve(args.file, None, overrides, command="check")
+    with check.machine(*machine if resolved.sections.job.use_gpus else (0, None)):
         with ignore_broken_pipe():
             listing.show(resolved)
         session = identify(resolved)

@@ -108,3 +108,9 @@ def test_the_gsm8k_recipe_reads_and_scores_its_layout(response, reward):
     found = preview(job, response, print)
     assert (found["rows"], found["eval_prompts"], found["reward"]) == (3, 2, reward)
     assert "in 2 crates?" in found["prompt"] and r"\boxed{}" in found["prompt"]
+
+
+def test_a_job_that_uses_no_gpus_is_planned_for_the_cpu(capsys):
+    assert "job.use_gpus is false" in check(capsys, "rl_ft.toml", "--quick", "--gpus=1")
+    said = check(capsys, "rl_ft.toml", "--quick", "--gpus=1", "--job.use_gpus", code=2)
+    assert "needs 4 GPUs" in said

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import option
 JOB = [sys.executable, str(Path(__file__).parents[1] / "fakes" / "placed_job.py")]
 RUN = ["run", "rl_ft.toml", "--job.dump_folder", "run", "--rollout.weight_transport", "disk"]
 RUN += ["--rollout.engine_args", '["--tp-size=2"]', "--recovery.auto_continue_train"]
+RUN += ["--job.use_gpus"]
 RUN += ["--rollout.engine_python", sys.executable]  # the fakes need no CUDA toolkit
 TWO_RANKS = ["--fault_tolerance.ranks_per_group", "2"]
 MASK = "11,10,9,8,7,6,5,4,3,2"
@@ -118,3 +119,21 @@ def test_groups_that_are_started_by_hand(machine):
     machine.until(group(1, 3) | group(0, 0))
     unclear = machine.command(*by_hand, "0", CUDA_VISIBLE_DEVICES="0,1")
     assert unclear.returncode == 2 and "to its own 1, or to the 6" in unclear.stderr
+
+
+def test_the_default_job_runs_on_the_cpu_of_a_host_with_one_gpu(machine):
+    def masks():
+        found = {}
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                env = process.environ()
+                if env.get("PLACED_IN") == str(machine.folder) and "LOCAL_RANK" in env:
+                    found[env["TORCHTITAN_RL_FT_REPLICA_ID"]] = env["CUDA_VISIBLE_DEVICES"]
+        return found
+
+    job = machine.start(
+        *(word for word in RUN if word != "--job.use_gpus"), CUDA_VISIBLE_DEVICES="0"
+    )
+    while len(masks()) < 2 and job.poll() is None:
+        time.sleep(0.1)
+    assert masks() == {"0": "", "1": ""}

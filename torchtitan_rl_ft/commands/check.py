@@ -44,6 +44,8 @@ def show_plan(
     roles = plan.plan(job, gpus, model)
     if gpus:
         title = f"the job uses {needed} of {len(gpus)} GPUs"
+    elif not job.sections.job.use_gpus:
+        title = "job.use_gpus is false, so the job runs on the CPU"
     else:
         title = f"no GPU is visible, so the job runs on the CPU; --gpus {needed} plans it for GPUs"
     if model is not None:

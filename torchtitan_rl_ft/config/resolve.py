@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading.automatic import automatic_values, splittable_groups
+from torchtitan_rl_ft.config.loading.automatic import automatic_values, on_gpus, splittable_groups
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
@@ -29,7 +29,6 @@ from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
@@ -239,7 +238,7 @@ class _Draft:
     def put_gpu_defaults(self) -> None:
         path = "activation_checkpoint.mode"
         unset = self.origins[path].startswith(f"{REGISTRY}{OWN_MODULE}:")
-        if unset and self.values["model"]["hf_assets_path"] and visible_gpus():
+        if unset and self.values["model"]["hf_assets_path"] and on_gpus(self.values):
             self.put(path, "full", f"{CHOSEN}to save GPU memory")
 
     def finish(self) -> Resolved:

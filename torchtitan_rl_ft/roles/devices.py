@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 
 from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.placement import devices_needed, engine_positions, place
@@ -13,6 +14,14 @@ from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.session_folder import SessionFolder
 
 GPUS_FILE = "gpus.json"
+
+
+def hide_unused_gpus(sections: Sections) -> str | None:
+    """Apply `job.use_gpus` to this process and its children. Returns a note if that hid GPUs."""
+    if sections.job.use_gpus or not visible_gpus():
+        return None
+    os.environ.update(only([]))
+    return "job.use_gpus is false, so the job runs on the CPU"
 
 
 def require_gpus(sections: Sections, role: str | None) -> None:

@@ -41,6 +41,7 @@ class Layout:
     def keys(self) -> dict[str, Any]:
         """The values that differ from BASE_FILE. The checks end the job long before its steps."""
         keys: dict[str, Any] = {
+            "job.use_gpus": True,
             "model.flavor": "hf",
             "training.steps": 100_000,
             "training.local_batch_size": 8,

@@ -131,7 +131,7 @@ def _too_few(sections: Sections, available: int) -> str:
     return (
         f"the job needs {devices_needed(sections)} GPUs ({', '.join(uses)}) but has {available}: "
         "lower rollout.engines, fault_tolerance.replica_groups or fault_tolerance.ranks_per_group, "
-        'set rollout.placement = "colocated", or run on the CPU with CUDA_VISIBLE_DEVICES=""'
+        'set rollout.placement = "colocated", or run on the CPU with job.use_gpus = false'
     )
 
 

@@ -25,7 +25,7 @@ def automatic_values(
             found["training.disable_cuda_graphs"] = (True, "fault_tolerance.enable")
         offloaded = values["training"]["enable_cpu_offload"]  # gradients are then on the host
         chosen = origins["fault_tolerance.process_group"] != "default"
-        if not chosen and not offloaded and visible_gpus():
+        if not chosen and not offloaded and on_gpus(values):
             found["fault_tolerance.process_group"] = ("nccl", "the visible GPUs")
     elif origins["fault_tolerance.replica_groups"] == "default":
         found["fault_tolerance.replica_groups"] = (1, "fault_tolerance.enable = false")
@@ -34,6 +34,10 @@ def automatic_values(
         engines = sum(g.get("engines", 1) for g in rollout["groups"] if g.get("role") != "frozen")
         found["rollout.engines"] = (engines, "rollout.groups, without frozen groups")
     return found | _debug_values(rollout, origins)
+
+
+def on_gpus(values: Mapping[str, Mapping[str, Any]]) -> bool:
+    return values["job"]["use_gpus"] and bool(visible_gpus())
 
 
 def splittable_groups(values: Mapping[str, Mapping[str, Any]]) -> int | None:

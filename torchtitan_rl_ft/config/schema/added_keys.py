@@ -6,6 +6,7 @@ from __future__ import annotations
 _SECTIONS = frozenset({"data", "export"})
 _KEYS = frozenset(
     {
+        "job.use_gpus",
         "model.revision",
         "recovery.below_minimum_timeout_s",
         "recovery.parked_retry_s",

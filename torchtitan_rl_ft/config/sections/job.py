@@ -20,6 +20,9 @@ class JobSection:
     dump_folder: str = "./outputs/rl_ft"
     """The run folder. It receives the run's checkpoints, journal, logs, events and exports."""
 
+    use_gpus: bool = True
+    """Use the visible GPUs, if there are any. False: run on the CPU."""
+
     description: str = ""
     """Free text, stored in config.resolved.json."""
 
