@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
@@ -11,6 +12,8 @@ import pytest
 from serving_role import FAKES, serving_role
 
 pytestmark = pytest.mark.timeout(200)
+
+LONG = {"max_new_tokens": 480, "ignore_eos": True}
 
 
 def test_the_checksums_of_a_pipeline_parallel_engine_cover_every_stage(
@@ -39,8 +42,17 @@ def test_the_checksums_of_a_pipeline_parallel_engine_cover_every_stage(
         assert "model.embed_tokens.weight" in first and "lm_head.weight" in last
         assert first != before[0] and last != before[1] and not role.events("fault")
 
+        # An update under load: no token may come from stages with different weights.
+        with ThreadPoolExecutor(4) as threads:
+            asked = [threads.submit(role.generate, f"load-{i}", sampling=LONG) for i in range(4)]
+            role.until(lambda: role.status()["drawn_tokens"] > 0, 30)
+            assert role.publish(3, scale=1.3)["installed"] == [0], role.events("fault")
+            samples = [sample for future in asked for sample in future.result()]
+        assert all(len(s["versions"]) == 480 for s in samples) and not role.events("fault")
+        assert any(s["min_version"] < s["max_version"] for s in samples)
+
         # As far as serving can tell, the last stage misses this update.
         embedding = {"model.embed_tokens.weight": np.ones((16, 64), np.float32)}
-        role.publish(3, scale=1.2, change=embedding, wait="none")
+        role.publish(4, scale=1.3, change=embedding, wait="none")
         role.until(lambda: role.events("fault"), 30)
         assert "checksums of rank 1 are those from before" in role.events("fault")[0]["cause"]

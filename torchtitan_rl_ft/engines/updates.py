@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.placement import engine_arguments, has_pipeline
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout
 from torchtitan_rl_ft.engines.drain import NotIdle, drain_and_flush
 from torchtitan_rl_ft.engines.engine import Engine
@@ -125,12 +126,11 @@ async def _install(
     before: str | None,
     shared: Shared,
 ) -> Installed:
-    if (
-        engine.group.role in ("prefill", "decode")
-        and installer.flushes
-        and not engine.client.released
-    ):
-        await _drain_transfers(engine, shared.rollout.install_timeout_s)
+    if not engine.client.released and _needs_drain(engine, installer, shared):
+        try:  # its requests continue from their tokens after the install
+            await drain_and_flush(engine, shared.rollout.install_timeout_s / 2)
+        except NotIdle as e:
+            raise InstallFailed(str(e)) from e
     try:
         return await installer.install(engine.client, release, proof, before)
     except EngineRefused:
@@ -138,13 +138,12 @@ async def _install(
         raise
 
 
-async def _drain_transfers(engine: Engine, limit_s: float) -> None:
-    """SGLang refuses to flush its cache while requests are between prefill and decode, and a pause
-    leaves them there. They continue from their tokens after the install. Raises InstallFailed."""
-    try:
-        await drain_and_flush(engine, limit_s / 2)
-    except NotIdle as e:
-        raise InstallFailed(str(e)) from e
+def _needs_drain(engine: Engine, installer: Installer, shared: Shared) -> bool:
+    """Whether a pause is not enough. SGLang's pipeline loop ignores it. It also leaves requests
+    between prefill and decode, and the cache cannot be flushed while they are there."""
+    if has_pipeline(engine_arguments(shared.rollout, engine.group)):
+        return True
+    return engine.group.role in ("prefill", "decode") and installer.flushes
 
 
 async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> None:

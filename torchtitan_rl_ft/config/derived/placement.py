@@ -28,10 +28,8 @@ D = TypeVar("D")
 BASE_GPU = ("--base-gpu-id",)
 GPU_STEP = ("--gpu-id-step",)
 
-_RANK_OPTIONS = (
-    ("--tp-size", "--tensor-parallel-size"),
-    ("--pp-size", "--pipeline-parallel-size"),
-)
+_PIPELINE = ("--pp-size", "--pipeline-parallel-size")
+_RANK_OPTIONS = (("--tp-size", "--tensor-parallel-size"), _PIPELINE)
 """SGLang's degrees that multiply to the ranks of an engine. Data parallelism with
 `--enable-dp-attention` splits the tensor-parallel ranks; without it, it multiplies them."""
 
@@ -151,6 +149,10 @@ def engine_ranks(arguments: Sequence[str]) -> int:
     if option(arguments, _DP_ATTENTION) is None:
         ranks *= int(option(arguments, _DATA_PARALLEL) or 1)
     return ranks
+
+
+def has_pipeline(arguments: Sequence[str]) -> bool:
+    return int(option(arguments, _PIPELINE) or 1) > 1
 
 
 def engine_devices(rollout: RolloutSection) -> int:
