@@ -10,7 +10,6 @@ import dataclasses
 import functools
 import json
 import logging
-import math
 import os
 import time
 from collections.abc import Generator, Iterator
@@ -30,10 +29,8 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
-from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import trim_heap
-from torchtitan_rl_ft.platform.packed_attention import row_multiple
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
@@ -45,7 +42,6 @@ from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.loop import Loop
-from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import (
@@ -53,6 +49,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
     build_reference,
     load_hf_weights,
 )
+from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
@@ -127,7 +124,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.link = GroupLink()
         self._adapter = self._build_adapter()
         self._reference = self._build_reference() if config.rl.kl_coef > 0 else None
-        self._batcher = self._build_batcher()
+        self._batcher = build_batcher(config, self.model_config, self.parallel_dims)
         self._throughput = self._build_throughput()
         self._warm_up()
 
@@ -171,28 +168,6 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         load_hf_weights([model], self._adapter, directory)
         self.turns.state.add_modules([model])
         return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
-
-    def _build_batcher(self) -> MicroBatcher:
-        config = self.config
-        if self.parallel_dims.cp_enabled:
-            raise ModelConfigError(
-                "context parallelism cannot split packed rows: set "
-                "parallelism.context_parallel_degree = 1, and use tensor parallelism instead"
-            )
-        if not config.training.disable_cuda_graphs:
-            logger.warning("CUDA graphs are not used, because the shapes of micro-batches vary")
-        model: Any = self.model_parts[0]
-        block = row_multiple(model.config.first_attention.inner_attention)
-        return MicroBatcher(
-            rows=config.training.local_batch_size,
-            seq_len=config.training.seq_len,
-            # Sequence parallelism splits a row evenly over the tensor-parallel ranks.
-            multiple=math.lcm(block, self.parallel_dims.tp),
-            # FlexAttention would be compiled once more for a single block.
-            shortest=2 * block,
-            # Asynchronous tensor parallelism keeps the one shape that it has in TorchTitan.
-            fixed=self.parallel_dims.tp_enabled and config.compile.enable_async_tensor_parallel,
-        )
 
     def _build_throughput(self) -> Throughput:
         training, processor = self.config.training, self.metrics_processor

@@ -11,6 +11,7 @@ To add a loss:
     policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
     reference.py     the frozen reference policy of the KL term
     batching.py      splits a rank's samples into micro-batches (rows.py) of one row each
+    row_shapes.py    the row lengths that attention and parallelism allow
     packing.py       packs samples into a row
     packed_loss.py   runs the model and the loss on a row
     warm_up.py       dummy rows that trigger compilation
