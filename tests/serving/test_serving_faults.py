@@ -268,7 +268,7 @@ async def test_another_jobs_engine_at_the_port_is_not_taken_for_ours(
             e["cause"] for e in pool.seen("warn", subject="engine-0")
         ]
         asked = {path for _, path in (await other.calls(0))[before:]}
-        assert asked <= {"/model_info", "/calls"}
+        assert asked <= {"/model_info", "/ready", "/calls"}  # polls, which change nothing
 
 
 async def test_an_engine_that_does_not_come_up_in_time_is_replaced(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import torch
@@ -40,10 +39,10 @@ class WeightPublisher:
     def publish(self) -> None:
         """If serving is unreachable, the task expires and the ledger offers it again."""
         version = self.ledger.state.version
-        report_progress = partial(self.ledger.phases.enter, "publish")
-        report_progress()
+        phases = self.ledger.phases
+        phases.enter("publish")
         try:
-            number = self.transport.publish(version, report_progress)
+            number = self.transport.publish(version, lambda: phases.enter("publish"))
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
             self.ledger.events.emit(Kind.FAULT, cause=cause, step=version.step, subject="serving")
