@@ -271,7 +271,8 @@ def weight_handover(r: Result) -> list[str]:
     return [
         f"""An engine loads {large["megabytes"]:.0f} MB from a file in shared memory, as jobs do, in
         {large["median_ms"]["from_file"]:.0f} ms. From another process's tensors it takes
-        {large["median_ms"]["from_tensors"]:.0f} ms."""
+        {large["median_ms"]["from_tensors"]:.0f} ms. This holds for a CPU only: on GPUs, tensors
+        would be passed as CUDA IPC handles, without a copy through host memory."""
     ]
 
 

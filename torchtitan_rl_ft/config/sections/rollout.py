@@ -145,8 +145,8 @@ class RolloutSection:
     (docs/configuration.md). Empty: one regular group of `engines` engines."""
 
     placement: Literal["separate", "colocated"] = "separate"
-    """separate: trainers and engines have their own devices. colocated: they share devices, and
-    engines free their memory while the trainer computes."""
+    """separate: trainers and engines have their own devices. colocated: they take turns on the
+    same devices, and each side frees its memory for the other (docs/colocation.md)."""
 
     router: Literal["own", "smg"] = "own"
     """What routes requests to engines. own: the built-in router. smg: the SGLang gateway, from the
