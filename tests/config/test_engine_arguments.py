@@ -134,7 +134,7 @@ READ = [
     *("--quantization", "--load-format", "--json-model-override-args", "--quantize-and-serve"),
     *("--modelopt-quant", "--modelopt-checkpoint-restore-path", "--context-length"),
     *("--speculative-algorithm", "--speculative-draft-model-path", "--api-key", "--admin-api-key"),
-    *("--tp-size", "--base-gpu-id", "--gpu-id-step", "--dtype", "--enable-dp-attention"),
+    *("--base-gpu-id", "--gpu-id-step", "--dtype", "--enable-dp-attention"),
 ]
 
 
@@ -146,3 +146,5 @@ def test_every_spelling_means_what_it_means_to_sglang():
     for word, meant in spellings.items():
         read = [name for name in READ if SGLangArguments([f"{word}=x"]).value(name) == "x"]
         assert read == ([meant] if meant in READ else []), word
+        is_degree = meant in ("--tp-size", "--pp-size", "--dp-size")
+        assert engine_ranks([f"{word}=2"]) == (2 if is_degree else 1), word

@@ -372,7 +372,7 @@ def test_a_killed_engine_is_replaced_and_loses_no_request(real_serving: ServingR
     now_first, now_second = real_serving.engines()
     assert (now_first["pid"], now_first["url"]) == (first["pid"], first["url"])
     assert now_second["pid"] != second["pid"]
-    assert now_second["restarts"] == 1
+    assert now_second["restarts"] == second["restarts"] + 1
     assert not living(victims)
     [exit_event] = exits_of(real_serving, second["pid"])
     assert exit_event["data"]["signal"] == signal.SIGKILL
