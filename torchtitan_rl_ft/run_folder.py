@@ -3,6 +3,7 @@
 Layout (`job.dump_folder` is the run folder itself):
 
     config.resolved.json   every value and where it came from
+    cluster.json           the nodes on which the roles started (config/derived/cluster_plan.py)
     exit.json              why the last job that stopped early did so (journal/exits.py)
     events.jsonl           one line per state change (see events/log.py)
     metrics.jsonl          one object per committed step
@@ -38,6 +39,7 @@ ATTEMPT_ENV = "TORCHTITAN_RL_FT_ATTEMPT"
 REPLICA_ENV = "TORCHTITAN_RL_FT_REPLICA_ID"
 STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a standby trainer
 STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # the rendezvous port of its ranks
+LIVE_ENV = "TORCHTITAN_RL_FT_LIVE_FOLDER"  # see RunFolder.live
 LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"  # torchft's own
 
 
@@ -131,6 +133,13 @@ class RunFolder:
         self.path = Path(path).resolve()
 
     @property
+    def live(self) -> Path:
+        """Holds the files that change during a step: events, phases, leases and addresses. It is
+        the run folder, except on another node than the supervisor's: there it is a private folder
+        (see supervisor/launchers/mirror.py)."""
+        return Path(os.environ.get(LIVE_ENV) or self.path)
+
+    @property
     def resolved_config(self) -> Path:
         return self.path / "config.resolved.json"
 
@@ -141,7 +150,7 @@ class RunFolder:
 
     @property
     def events(self) -> Path:
-        return self.path / "events.jsonl"
+        return self.live / "events.jsonl"
 
     @property
     def metrics(self) -> Path:
@@ -188,7 +197,7 @@ class RunFolder:
 
     @property
     def phases(self) -> Path:
-        return self.path / "phases"
+        return self.live / "phases"
 
     def log_file(self, name: str, attempt: int) -> Path:
         return self.path / "logs" / name / f"attempt_{attempt}.log"
@@ -239,12 +248,12 @@ class RunFolder:
         return address.url if address is not None else None
 
     def roles(self) -> list[RoleAddress]:
-        files = sorted((self.path / "roles").glob("*.json"))
+        files = sorted((self.live / "roles").glob("*.json"))
         found = [self.role(f.stem) for f in files]
         return [r for r in found if r is not None]
 
     def _role_file(self, name: str) -> Path:
-        return self.path / "roles" / f"{name}.json"
+        return self.live / "roles" / f"{name}.json"
 
     # Token ------------------------------------------------------------------------------
 

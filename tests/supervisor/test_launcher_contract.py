@@ -11,7 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessLauncher, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import (
+    Needs,
+    Place,
+    Process,
+    ProcessLauncher,
+    ProcessSpec,
+)
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
 LAUNCHERS: list[Callable[[], ProcessLauncher]] = [LocalLauncher]
@@ -41,7 +47,7 @@ class Bench:
 @pytest.fixture(params=LAUNCHERS)
 async def bench(request, tmp_path):
     launcher = request.param()
-    (place,) = await launcher.reserve()
+    (place,) = await launcher.reserve(Needs())
     bench = Bench(request.param, launcher, place, tmp_path)
     yield bench
     for process in bench.started:
@@ -128,7 +134,7 @@ async def test_inspect_finds_the_shared_memory_that_a_process_maps(bench):
 
 
 async def test_release_ends_the_processes_of_its_places_unless_they_outlive_their_parent(bench):
-    first, second = await bench.launcher.reserve(2)
+    first, second = await bench.launcher.reserve(Needs(nodes=2))
     bound = await bench.start("sleep", "600", place=first)
     outliving = await bench.start("sleep", "600", place=first, outlives_parent=True)
     elsewhere = await bench.start("sleep", "600", place=second)

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot
-from torchtitan_rl_ft.supervisor.launchers.base import ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.standby import Standbys
 
@@ -106,7 +106,7 @@ def test_a_standby_that_dies_before_it_comes_leaves_no_place_borrowed(
 
     async def lose_both() -> object:
         launcher = LocalLauncher()
-        (place,) = await launcher.reserve()
+        (place,) = await launcher.reserve(Needs())
         child = await launcher.start(
             place, ProcessSpec(["sleep", "60"], os.environ, tmp_path / "log")
         )

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.supervisor.launchers.base import Process
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
 
@@ -35,8 +35,10 @@ class Slot(SupervisedProcess):
     """Runs one engine after another until `close` or `leave`. The first may be an adopted one."""
 
     def __init__(self, plan: SlotPlan, shared: Shared) -> None:
+        name = f"{'engine' if plan.external_url is None else 'external'}-{plan.slot}"
+        nodes = plan.group.nodes_per_engine
         super().__init__(
-            f"{'engine' if plan.external_url is None else 'external'}-{plan.slot}",
+            name,
             shared.process_launcher,
             lambda: shared.folder,
             shared.events,
@@ -45,7 +47,7 @@ class Slot(SupervisedProcess):
                 shared.rollout.engine_restart_window_s,
                 "rollout.engine_max_restarts",
             ),
-            n_places=plan.group.nodes_per_engine,
+            Needs(name, nodes, plan.ranks // nodes),
         )
         self.plan, self.index, self.role = plan, plan.slot, plan.role
         self._shared = shared

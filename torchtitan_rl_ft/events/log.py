@@ -1,7 +1,8 @@
 """The event log: every state change of a run is one line of `events.jsonl`.
 
-Any process of the run may append. A line is a single `write` to an O_APPEND descriptor, so lines
-of different processes never interleave.
+Any process on the supervisor's host may append. A line is a single `write` to an O_APPEND
+descriptor, so lines of different processes never interleave. The supervisor appends the events of
+other nodes, on its own clocks.
 """
 
 from __future__ import annotations
@@ -85,6 +86,7 @@ class Event:
     cause: str | None = None
     step: int | None = None
     version: int | None = None
+    node: str | None = None  # where `pid` ran, if not on the supervisor's host
     data: dict[str, Any] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
@@ -163,10 +165,11 @@ class EventLog:
         )
         for listener in self._listeners:
             listener.take(event)
-        self._append(event.to_line())
+        self.append(event)
 
-    def _append(self, line: bytes) -> None:
-        """Raises an OSError that names the file."""
+    def append(self, event: Event) -> None:
+        """Write an event without telling the listeners. Raises an OSError that names the file."""
+        line = event.to_line()
         try:
             written = os.write(self._fd, line)
         except OSError as e:

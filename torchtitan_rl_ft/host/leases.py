@@ -27,7 +27,7 @@ class Leases:
     """The leases of one run. Methods that write raise OSError."""
 
     def __init__(self, run: RunFolder) -> None:
-        self._folder = run.path / "leases"
+        self._folder = run.live / "leases"
 
     def acquire(self, member: str) -> None:
         me = ProcessId.current()
@@ -43,6 +43,16 @@ class Leases:
     def release(self, member: str) -> None:
         """Empty the file, which also works on a full disk."""
         os.truncate(self._path(member), 0)
+
+    def mirror(self, member: str, *, ended: bool) -> None:
+        """Renew or end the copy of a lease that is held on another node."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        if ended:
+            self._path(member).write_bytes(b"")
+        elif self._path(member).exists():
+            self.renew(member)
+        else:
+            self.acquire(member)
 
     def remove(self, member: str) -> None:
         self._path(member).unlink(missing_ok=True)

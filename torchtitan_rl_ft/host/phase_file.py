@@ -1,6 +1,7 @@
 """Each process reports its current phase in a small file, which the hang detector reads.
 
     PHASES/<host>.<pid>     checksum, JSON, padded with blanks to RECORD_BYTES
+    PHASES/nodes/           the supervisor's copies of such files from other nodes
 
 Two counters distinguish a hung process from a waiting one. `marks` grows when the work makes
 progress. `beats` grows whenever a heartbeat thread or the event loop runs. Neither grows in a
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import socket
 import threading
 import time
@@ -243,3 +245,28 @@ def records(folder: Path) -> Iterator[PhaseRecord]:
             yield record
         else:
             path.unlink(missing_ok=True)
+
+
+def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
+    """The latest records of the living processes on other nodes."""
+    return filter(None, map(read, sorted((folder / "nodes").glob("*"))))
+
+
+def mirror(folder: Path, record: PhaseRecord) -> None:
+    """Store the record of a process on another node. Raises OSError."""
+    path = _mirrored_path(folder, record)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644), "wb", 0) as file:
+        file.write(record.encode())
+
+
+def remove_mirrored(folder: Path, record: PhaseRecord) -> None:
+    _mirrored_path(folder, record).unlink(missing_ok=True)
+
+
+def clear_mirrored(folder: Path) -> None:
+    shutil.rmtree(folder / "nodes", ignore_errors=True)
+
+
+def _mirrored_path(folder: Path, record: PhaseRecord) -> Path:
+    return folder / "nodes" / f"{record.host}.{record.pid}"

@@ -25,12 +25,12 @@ def free_port() -> int:
     return free_ports(1)[0]
 
 
-def free_ports(n: int) -> list[int]:
-    """Loopback ports that are free now and differ from one another."""
+def free_ports(n: int, host: str = HOST) -> list[int]:
+    """Ports that are free now and differ from one another. An empty `host` means all addresses."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(n)]
         for s in sockets:
-            _bind(s)
+            _bind(s, host)
         return [s.getsockname()[1] for s in sockets]
 
 
@@ -54,11 +54,11 @@ def _is_free(port: int) -> bool:
         return True
 
 
-def _bind(s: socket.socket) -> None:
+def _bind(s: socket.socket, host: str) -> None:
     lowest = int(LOCAL_PORTS.read_text().split()[0])
     if lowest - LOWEST_PORT >= PORT_TRIES:
         for _ in range(PORT_TRIES):
             with suppress(OSError):
-                s.bind((HOST, secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT))
+                s.bind((host, secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT))
                 return
-    s.bind((HOST, 0))
+    s.bind((host, 0))

@@ -1,4 +1,4 @@
-"""Wait for the first of several coroutines."""
+"""Helpers for asyncio tasks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,16 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+_background: set[asyncio.Task[Any]] = set()
+
+
+def in_background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task that nobody awaits. The event loop alone would not keep it alive."""
+    task = asyncio.create_task(work)
+    _background.add(task)
+    task.add_done_callback(_background.discard)
+    return task
 
 
 async def race(*contenders: Coroutine[Any, Any, T]) -> T:

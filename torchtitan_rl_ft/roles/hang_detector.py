@@ -8,10 +8,13 @@ would keep such a rank in the quorum, and block all other groups.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 import signal
+import socket
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +23,7 @@ import msgspec
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
+from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.phase_limits import (
     Limits,
     Observed,
@@ -30,6 +33,7 @@ from torchtitan_rl_ft.host.phase_limits import (
     parse_phase_timeouts,
 )
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
+from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL, limits_of
 
 logger = logging.getLogger(__name__)
@@ -129,7 +133,8 @@ class LearnedLimits:
 
 
 class HangDetector:
-    """Polls the phase files of a run's processes on this host."""
+    """Polls the phase files of a run's processes on this host, and their copies from other
+    nodes."""
 
     def __init__(
         self,
@@ -140,11 +145,13 @@ class HangDetector:
         learned: LearnedLimits | None = None,
         only: str | None = None,
         interval_s: float = INTERVAL_S,
+        places: Callable[[], Iterable[Place]] = tuple,
     ) -> None:
-        """`only` restricts the detector to one group."""
+        """`only` restricts the detector to one group. `places` are the job's places."""
+        self._places = places
         self._folder, self._events, self._limits = folder, events, limits
         self._learned, self._only, self._interval_s = learned, only, interval_s
-        self._seen: dict[ProcessId, Observed] = {}
+        self._seen: dict[tuple[str, ProcessId], Observed] = {}
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -164,12 +171,12 @@ class HangDetector:
         if self._seen and not self._folder.phases.is_dir():
             cause = f"{self._folder.phases} was removed: hangs go undetected until a role restarts"
             self._events.emit(Kind.WARN, cause=cause)
-        seen: dict[ProcessId, Observed] = {}
-        for record in records(self._folder.phases):
+        seen: dict[tuple[str, ProcessId], Observed] = {}
+        for record in (*records(self._folder.phases), *mirrored_records(self._folder.phases)):
             if self._only not in (None, record.name):
                 continue
-            before = self._seen.get(record.id)
-            seen[record.id] = (before or Observed(record)).seen(record, passed_s if before else 0.0)
+            before = self._seen.get(key := (record.host, record.id))
+            seen[key] = (before or Observed(record)).seen(record, passed_s if before else 0.0)
         self._seen = seen
         self._learn([o.record for o in seen.values()])
         limits = self.limits()
@@ -206,6 +213,14 @@ class HangDetector:
         if late.origin == "learned" and self._learned is not None:
             self._learned.was_too_short(late.key)
         if record.rank.isdigit():  # only ranks handle this signal
-            process.kill(record.id, STACKS_SIGNAL)
+            await self._signal(record, STACKS_SIGNAL)
             await asyncio.sleep(DUMP_S)
-        process.kill(record.id, signal.SIGKILL)
+        await self._signal(record, signal.SIGKILL)
+
+    async def _signal(self, record: PhaseRecord, signum: signal.Signals) -> None:
+        there = (p for p in self._places() if p.node == record.host and not p.lost)
+        if (place := next(there, None)) is not None:
+            with contextlib.suppress(PlaceLost):
+                await place.call(process.kill, record.id, signum)
+        elif record.host == socket.gethostname():
+            process.kill(record.id, signum)

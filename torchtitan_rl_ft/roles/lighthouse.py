@@ -1,4 +1,4 @@
-"""The lighthouse role: torchft's quorum server, on loopback, with the run's timings."""
+"""The lighthouse role: torchft's quorum server, with the run's timings."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.reports.otel import export_events
@@ -29,7 +30,6 @@ from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
-HOST = "127.0.0.1"
 _REBIND_TIMEOUT_S = 10.0
 _CONNECT_TIMEOUT = timedelta(seconds=10)
 
@@ -64,14 +64,14 @@ def start_server(section: FaultToleranceSection, port: int) -> tuple[Any, str]:
     Raises RuntimeError when the port is in use.
     """
     server = load_extension().LighthouseServer(
-        bind=f"{HOST}:{port}",
+        bind=f"{own_address()}:{port}",
         min_replicas=section.lighthouse_min_replicas or section.min_replica_size,
         join_timeout_ms=section.join_timeout_ms,
         quorum_tick_ms=section.quorum_tick_ms,
         heartbeat_timeout_ms=section.heartbeat_timeout_ms,
     )
     # The server reports the host name, which need not resolve to loopback.
-    return server, f"http://{HOST}:{urlsplit(server.address()).port}"
+    return server, f"http://{own_address()}:{urlsplit(server.address()).port}"
 
 
 def former_port(folder: RunFolder) -> int:
@@ -90,7 +90,8 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
         except RuntimeError as e:
             if time.monotonic() >= deadline:
                 raise RuntimeError(
-                    f"lighthouse: cannot bind {HOST}:{port}, where the trainers look for it: {e}"
+                    f"lighthouse: cannot bind {own_address()}:{port}, where the trainers look for "
+                    f"it: {e}"
                 ) from e
         time.sleep(0.2)
 

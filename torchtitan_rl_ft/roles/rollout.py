@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
+from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal import service as ledger_service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
@@ -150,7 +151,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             context = RolloutContext(sections, ledger, client, tokenizer, events)
             driver = _loop(resolved, context, plugged, evaluations)
         app = make_app(token, [*ledger_service.routes(ledger), *service.routes(driver)])
-        url, runner = await start(app)
+        url, runner = await start(app, own_address())
         stack.push_async_callback(runner.cleanup)
         folder.register(NAME, url)
         stack.callback(folder.unregister, NAME)

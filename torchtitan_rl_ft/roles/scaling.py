@@ -1,4 +1,5 @@
-"""The supervisor's side of `torchtitan scale`: adds and removes replica groups and engines."""
+"""The supervisor's side of `torchtitan scale`: adds and removes replica groups and engines. It
+also moves groups off nodes that are being drained."""
 
 from __future__ import annotations
 
@@ -6,6 +7,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import signal
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -23,6 +25,7 @@ from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
+from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role import Role
 from torchtitan_rl_ft.supervisor.role_spec import replica_id
 
@@ -66,6 +69,8 @@ class Scaler:
         """Serve `POST /v1/scale` on loopback, behind the run's token."""
         app = server.make_app(self._token, [web.post("/v1/scale", self._scale)])
         url, runner = await server.start(app, grace_s=0.5)
+        if self._supervisor.job.cluster is not None:
+            self._supervisor.start_task(self._leave_draining_nodes())
         try:
             write_atomic(self._job.run_folder.control, url.encode())
             yield
@@ -139,12 +144,27 @@ class Scaler:
             self._devices.add(spec.name)
             self._supervisor.add(spec).emit(Kind.SCALE, phase="added", count=count)
 
-    async def _remove(self, role: Role) -> None:
-        """Keep asking: the ledger forgets in a restart, and declines while too few other groups
+    async def _leave_draining_nodes(self) -> None:
+        """A group leaves at a step boundary and a standby at once. Both start again elsewhere."""
+        while True:
+            await asyncio.sleep(ASK_AGAIN_S)
+            for role in list(self._supervisor.job.roles.values()):
+                if role.process is None or not role.on_draining_node:
+                    continue
+                if role.kind is RoleKind.WORKER:
+                    await self._ask_to_leave(role, "its node is being drained")
+                else:
+                    role.process.signal(signal.SIGKILL)
+
+    async def _ask_to_leave(self, role: Role, reason: str) -> None:
+        """Ask repeatedly: the ledger forgets in a restart, and declines while too few other groups
         hold the newest state."""
-        body = {"replica_id": replica_id(role.name), "reason": "removed by torchtitan scale"}
+        body = {"replica_id": replica_id(role.name), "reason": reason}
+        await self._try("rollout", "/v1/ledger/leave", body)
+
+    async def _remove(self, role: Role) -> None:
         while not role.gone.is_set():
-            await self._try("rollout", "/v1/ledger/leave", body)
+            await self._ask_to_leave(role, "removed by torchtitan scale")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_AGAIN_S):
                     await role.gone.wait()

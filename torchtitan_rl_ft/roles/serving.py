@@ -30,9 +30,11 @@ from torchtitan_rl_ft.engines.records import RecordsCorrupt
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
+from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.devices import record_gpus
+from torchtitan_rl_ft.roles.launchers import serving_launcher
 from torchtitan_rl_ft.roles.session import claim_of
 from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
@@ -74,7 +76,8 @@ def main(resolved: Resolved) -> int:
     """Serve until /v1/shutdown, SIGTERM, SIGINT or the session's expiry. Returns the exit code."""
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
-    commands = SGLangCommands(sections.rollout, model_path, folder, on_cpu=not has_accelerator())
+    on_gpus = sections.job.use_gpus if sections.cluster.on_ray else has_accelerator()
+    commands = SGLangCommands(sections.rollout, model_path, folder, on_cpu=not on_gpus)
     problem = _problem(sections.rollout, commands)
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
@@ -143,6 +146,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             engines_file=session.engines,
             servers=setup,
             parking=ParkingTimes.of(sections.recovery),
+            launcher=serving_launcher(resolved, session.id),
         )
         ownership = Ownership(session, events, service.admission)
         earlier = await ownership.open(claim(resolved), _this_process(folder), by_hand=_by_hand())
@@ -185,7 +189,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         ).table()
         app = server.make_app(folder.token(), routes)
         # A long poll outlives its caller, and would otherwise delay the end of every job.
-        url, runner = await server.start(app, grace_s=GRACE_S)
+        url, runner = await server.start(app, own_address(), grace_s=GRACE_S)
         stack.push_async_callback(runner.cleanup)
         await ownership.ready(url)
         folder.register(NAME, url)

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render
-from torchtitan_rl_ft.roles import job, transport
+from torchtitan_rl_ft.roles import cluster, job, launchers, transport
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
@@ -60,6 +60,8 @@ def main(resolved: Resolved) -> int:
         with job.exclusive(folder):
             session = Session(resolved)
             job.prepare_model(resolved)
+            if resolved.sections.cluster.on_ray:
+                resolved = cluster.prepare(resolved, session)
             resolved = _with_transport(resolved, session)
             start = job.prepare(resolved, session)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
@@ -119,7 +121,8 @@ async def _supervise(
 ) -> Outcome:
     sections, folder = resolved.sections, resolved.run_folder
     recovery, ft = sections.recovery, sections.fault_tolerance
-    env = job.role_env(folder, dict(os.environ), session)
+    env = job.role_env(folder, {**os.environ, **launchers.head_env(resolved)}, session)
+    nodes = launchers.trainer_cluster(resolved, session.owner.attempt, events)
     state = Job(
         folder=folder,
         events=events,
@@ -132,7 +135,8 @@ async def _supervise(
         ),
         cleanup_timeout_s=sections.rollout.cleanup_timeout,
         standbys=Standbys(folder, events, _borrowed_slots(resolved, session, events)),
-        devices=TrainerDevices(sections, visible_gpus()),
+        devices=TrainerDevices(sections, () if nodes else visible_gpus()),
+        cluster=nodes,
         graceful=exits.graceful_exit(resolved, env[TOKEN_ENV]),
     )
     minimums = Minimums(ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s)
@@ -140,7 +144,9 @@ async def _supervise(
         state, minimums, worker_end_timeout_s=recovery.batch_wait_timeout_s, session=session
     )
     learned = LearnedLimits.of(resolved) if recovery.calc_ft_timeouts else None
-    detector = HangDetector(folder, events, job_limits(resolved), learned=learned)
+    detector = HangDetector(
+        folder, events, job_limits(resolved), learned=learned, places=state.places
+    )
     shown = asyncio.create_task(show(resolved, events))
     watching = asyncio.create_task(detector.run())
     try:

@@ -39,7 +39,7 @@ from torchtitan_rl_ft.run_folder import (
     TOKEN_ENV,
     RunFolder,
 )
-from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
@@ -250,7 +250,7 @@ class RankGroup:
         if self._graceful:
             loop.add_signal_handler(signal.SIGTERM, self._signal_ranks, signal.SIGTERM)
         async with beating(self._folder.phases, self._name, "launcher"):
-            (place,) = await self._launcher.reserve()
+            (place,) = await self._launcher.reserve(Needs(self._name))
             try:
                 for rank in range(n_ranks):
                     await self._start(place, rank, {})

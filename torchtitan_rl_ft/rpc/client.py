@@ -7,6 +7,8 @@ from typing import Any
 
 import httpx
 
+from torchtitan_rl_ft.host import epochs
+
 
 class RoleUnreachable(Exception):
     """A role did not answer within the caller's deadline."""
@@ -30,7 +32,8 @@ class RoleClient:
         self._name = name
         self._find_url = find_url
         self._retry_delay_s = retry_delay_s
-        self._http = httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False)
+        headers = {"Authorization": f"Bearer {token}", **epochs.own_headers()}
+        self._http = httpx.Client(headers=headers, trust_env=False)
 
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
         return self._request("GET", path, deadline_s, params=params).json()

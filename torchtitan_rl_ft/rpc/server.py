@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.rpc.limited_runner import LimitedRunner
 
 logger = logging.getLogger(__name__)
@@ -53,13 +54,16 @@ def error_response(status: int, message: str) -> web.Response:
 
 
 def authorised(token: str) -> Any:
-    """Middleware that answers 401 before a handler runs unless the run's token is presented."""
+    """Middleware that answers 401 before a handler runs unless the run's token is presented, and
+    403 to a process whose epoch has been revoked."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         given = request.headers.get("Authorization", "")
         if not hmac.compare_digest(given.encode(), f"Bearer {token}".encode()):
             return error_response(401, "missing or wrong token")
+        if (epoch := request.headers.get(epochs.EPOCH_HEADER)) and not epochs.is_valid(epoch):
+            return error_response(403, "the supervisor has replaced this process")
         try:
             return await handler(request)
         except RequestError as e:

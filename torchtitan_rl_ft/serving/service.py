@@ -41,6 +41,8 @@ from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.policy.weight_servers import NodeTransport, WeightServers
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
 from torchtitan_rl_ft.serving.session.admission import Admission
+from torchtitan_rl_ft.supervisor.launchers.base import ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
@@ -66,6 +68,7 @@ class ServingService:
         gateway_program: GatewayProgram = smg_program,
         randomness: random.Random | None = None,
         parking: ParkingTimes | None = None,
+        launcher: ProcessLauncher | None = None,
     ) -> None:
         """Engines are recorded in `engines_file`, by default in the run folder. Without
         weight `servers`, versions can only be published as folders."""
@@ -89,6 +92,7 @@ class ServingService:
             changes=self._changes,
             deregistration=Deregistration(events),
             parking=parking or ParkingTimes.of(),
+            process_launcher=launcher or LocalLauncher(),
         )
         self.pool = EnginePool(self._shared)
         self._colocation = Colocation(self._shared) if rollout.placement == "colocated" else None

@@ -25,17 +25,17 @@ def declare(folder: RunFolder, exit_code: int, cause: str) -> bool:
     """An earlier declaration stays. Returns False if the file cannot be written."""
     with contextlib.suppress(OSError):
         if declared(folder) is None:
-            write_atomic(folder.path / FILE, json.dumps(asdict(Fatal(exit_code, cause))).encode())
+            write_atomic(folder.live / FILE, json.dumps(asdict(Fatal(exit_code, cause))).encode())
         return True
     return False
 
 
 def declared(folder: RunFolder) -> Fatal | None:
     try:
-        return Fatal(**json.loads((folder.path / FILE).read_bytes()))
+        return Fatal(**json.loads((folder.live / FILE).read_bytes()))
     except FileNotFoundError:
         return None
 
 
 def clear(folder: RunFolder) -> None:
-    (folder.path / FILE).unlink(missing_ok=True)
+    (folder.live / FILE).unlink(missing_ok=True)

@@ -99,8 +99,7 @@ class JobSupervisor:
         """Record what the roles have started and what it holds, so that all of it is cleaned up."""
         roles = self.job.roles
         while True:
-            for running in [r.process for r in roles.values() if r.process]:
-                await running.inspect()
+            await asyncio.gather(*(r.process.inspect() for r in roles.values() if r.process))
             self._shutdown.observe()
             process.reap_adopted([r.process.id.pid for r in roles.values() if r.process])
             await asyncio.sleep(self._inspect_interval_s)
@@ -138,10 +137,14 @@ class JobSupervisor:
     async def _let_workers_save(self, outcome: Outcome) -> None:
         """Groups that have committed a step save it and exit when they see the job's failure."""
         if fatal.declare(self.job.folder, outcome.exit_code, outcome.cause):
-            ranks = [r.id for r in phase_file.records(self.job.folder.phases) if r.settled]
-            await self._shutdown.grace(
-                lambda: not any(rank.alive() for rank in ranks), self._worker_end_timeout_s
-            )
+            phases = self.job.folder.phases
+            ranks = [r.id for r in phase_file.records(phases) if r.settled]
+
+            def saved() -> bool:
+                elsewhere = (r.settled for r in phase_file.mirrored_records(phases))
+                return not any(rank.alive() for rank in ranks) and not any(elsewhere)
+
+            await self._shutdown.grace(saved, self._worker_end_timeout_s)
 
     async def _let_workers_finish(self, outcome: Outcome) -> Outcome:
         """Wait for the trainers after the driver's exit. One finished group is enough, because a

@@ -1,8 +1,8 @@
 """The one restart loop behind roles, standbys, engines, sidecars and the session's reaper.
 
-    wait_for_start -> launch -> SPAWN -> watch -> (READY) -> EXIT
-          ^                                                   |
-          +--- back_off: RESTART, or PARK if the restart <----+
+    wait_for_start -> reserve -> launch -> SPAWN -> watch -> (READY) -> EXIT
+          ^                                                              |
+          +--- back_off: RESTART, or PARK if the restart <---------------+
                budget is used up
 
 Each start creates a new incarnation of the process. A subclass says how to launch an incarnation
@@ -21,15 +21,25 @@ from typing import Any
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.base import (
+    Needs,
+    NoRoom,
+    Place,
+    Process,
+    ProcessLauncher,
+)
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, Retry
+
+ROOM_RETRY_S = 1.0
+ROOM_GRACE_S = 5.0
+"""A process is parked after this long without room. Released devices take a moment to be free."""
 
 
 class SupervisedProcess(ABC):
     """A named process that is restarted when it fails, and parked when it keeps failing.
 
     `folder` and `limits` are functions because they change when another job takes over a serving
-    session. `n_places` is the number of places that one incarnation needs.
+    session. `needs` defaults to one place without devices.
     """
 
     def __init__(
@@ -39,11 +49,11 @@ class SupervisedProcess(ABC):
         folder: Callable[[], RunFolder],
         events: EventSink,
         limits: Callable[[], RestartLimits],
-        n_places: int = 1,
+        needs: Needs | None = None,
     ) -> None:
         self.name, self.launcher = name, launcher
         self._folder, self._events, self._limits = folder, events, limits
-        self._n_places = n_places
+        self.needs = needs or Needs(name)
         self.policy = RestartPolicy(limits())
         self.places: list[Place] = []
         self.process: Process | None = None
@@ -73,6 +83,11 @@ class SupervisedProcess(ABC):
         await self.back_off(self.next_retry())
         return True
 
+    @property
+    def wanted(self) -> bool:
+        """False ends the wait for a place."""
+        return True
+
     def launch_failed(self, error: OSError) -> None:
         self.last_failure = f"cannot be started: {error}"
 
@@ -91,7 +106,8 @@ class SupervisedProcess(ABC):
 
     async def start(self) -> Process | None:
         """Start an incarnation now. Returns None if the launch fails."""
-        self.places = self.places or await self.launcher.reserve(self._n_places)
+        if not await self._reserve():
+            return None
         self.attempt = self._folder().next_attempt(self.name)
         self.log = self._folder().log_file(self.name, self.attempt)
         try:
@@ -102,6 +118,28 @@ class SupervisedProcess(ABC):
         self.attach(process)
         self.spawned()
         return process
+
+    async def _reserve(self) -> bool:
+        """Keep the last places if they are still good. Otherwise wait for new ones, parked, so that
+        a node that joins is used at once. Returns False if the process is no longer wanted."""
+        if not all(place.usable for place in self.places):
+            places, self.places = self.places, []
+            await self.launcher.release(places)
+        began_s, reported = time.monotonic(), False
+        while not self.places:
+            try:
+                self.places = await self.launcher.reserve(self.needs)
+            except NoRoom as e:
+                if not reported and time.monotonic() - began_s >= ROOM_GRACE_S:
+                    reported = True
+                    self.no_room(f"waits for a node: {e}")
+                await self.policy.pause(Retry(ROOM_RETRY_S))
+                if not self.wanted:
+                    return False
+        return True
+
+    def no_room(self, cause: str) -> None:
+        self.park(cause, ROOM_RETRY_S)
 
     def attach(self, process: Process) -> None:
         """Make `process` the current incarnation."""
@@ -127,6 +165,9 @@ class SupervisedProcess(ABC):
     def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
         """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
         assert self.process is not None
+        if phase == "fault":
+            for place in [p for p in self.places if p.lost] or self.places:
+                place.blame()
         self.emit(
             Kind.EXIT,
             phase=phase,
@@ -173,4 +214,6 @@ class SupervisedProcess(ABC):
         return "\n    ".join([f"{problem}; log: {self.log}", *last_lines(self.log, n_lines)])
 
     def emit(self, kind: Kind, **fields: Any) -> None:
+        if nodes := [place.node for place in self.places if place.node]:
+            fields["nodes"] = nodes
         self._events.emit(kind, subject=self.name, **fields)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.log_tail import last_lines
-from torchtitan_rl_ft.host.process import describe
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
@@ -18,8 +18,16 @@ from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.escalation import Rung
 from torchtitan_rl_ft.supervisor.exits import GracefulExit
-from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessLauncher, ProcessSpec
-from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, Verdict, after_exit
+from torchtitan_rl_ft.supervisor.launchers.base import (
+    Needs,
+    Place,
+    Process,
+    ProcessLauncher,
+    ProcessSpec,
+    how_it_ended,
+)
+from torchtitan_rl_ft.supervisor.launchers.spanning import SpanningProcess
+from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, Action, RoleKind, Verdict, after_exit
 from torchtitan_rl_ft.supervisor.outcome import Outcome
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 from torchtitan_rl_ft.supervisor.progress import FirstCommit
@@ -27,8 +35,21 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
 
-EXIT_PHASES = {Action.FINISHED: "finished", Action.DONE: "finished", Action.STOPPED: "stopped"}
+EXIT_PHASES = {
+    Action.FINISHED: "finished",
+    Action.DONE: "finished",
+    Action.STOPPED: "stopped",
+    Action.MOVE: "stopped",
+}
 """The `phase` of the EXIT event. It is "fault" for all other actions."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Starts replica groups and standbys on other nodes."""
+
+    launcher: ProcessLauncher
+    needs: Needs
 
 
 @dataclass(kw_only=True)
@@ -46,6 +67,8 @@ class Job:
     graceful: GracefulExit | None = None
     """Handles SIGTERM. Without it, SIGTERM ends the job at once."""
 
+    cluster: Cluster | None = None
+
     roles: dict[str, Role] = field(default_factory=dict)
     outcome: asyncio.Future[Outcome] = field(default_factory=asyncio.Future)
 
@@ -56,6 +79,9 @@ class Job:
     @property
     def ending(self) -> bool:
         return self.outcome.done() or (self.graceful is not None and self.graceful.asked)
+
+    def places(self) -> list[Place]:
+        return [place for role in self.roles.values() for place in role.places]
 
     def next_step(self, group: str = "") -> FirstCommit:
         return FirstCommit(self.folder.events, group, trainers=bool(self.workers))
@@ -76,8 +102,11 @@ class Job:
 
 class Role(SupervisedProcess):
     def __init__(self, spec: RoleSpec, job: Job) -> None:
+        launcher, needs = job.launcher, None
+        if job.cluster is not None and spec.kind in (RoleKind.WORKER, RoleKind.STANDBY):
+            launcher, needs = job.cluster.launcher, replace(job.cluster.needs, role=spec.name)
         super().__init__(
-            spec.name, job.launcher, lambda: job.folder, job.events, lambda: job.limits
+            spec.name, launcher, lambda: job.folder, job.events, lambda: job.limits, needs
         )
         self.spec, self.kind, self._job = spec, spec.kind, job
         self._verdict: Verdict | None = None  # of the last exit
@@ -97,6 +126,10 @@ class Role(SupervisedProcess):
             return not (self._job.ending or self.leaving)
         return not self._job.outcome.done()
 
+    @property
+    def on_draining_node(self) -> bool:
+        return any(place.draining.is_set() for place in self.places)
+
     def fail_job(self) -> None:
         """End the job with this role's last failure."""
         assert self.failure is not None
@@ -111,9 +144,9 @@ class Role(SupervisedProcess):
                 self.attempt = self._job.folder.next_attempt(self.name) - 1
                 self.spawned("adopted")
             return self.wanted
-        if verdict.action not in (Action.RESTART, Action.PARK):
+        if verdict.action not in (Action.RESTART, Action.MOVE, Action.PARK):
             return False
-        if verdict.action is Action.RESTART and await self._promote_standby():
+        if verdict.action is not Action.PARK and await self._promote_standby():
             return True
         delay_s = verdict.delay_s
         if verdict.action is Action.PARK and self.wanted:
@@ -125,7 +158,7 @@ class Role(SupervisedProcess):
 
     async def _promote_standby(self) -> bool:
         """Take over a standby's process and places instead of restarting a trainer group."""
-        if self.kind is not RoleKind.WORKER:
+        if self.kind is not RoleKind.WORKER or not self.wanted:
             return False
         if (promoted := await self._job.standbys.promote(self.name, self.last_failure)) is None:
             return False
@@ -141,11 +174,24 @@ class Role(SupervisedProcess):
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
         env[ATTEMPT_ENV] = str(self.attempt)
         spec = ProcessSpec(self.spec.argv, env, log, self.spec.outlives_parent)
-        return await self.launcher.start(self.places[0], spec)
+        return await SpanningProcess.start(self.launcher, self.places, spec, COMPLETE)
+
+    def no_room(self, cause: str) -> None:
+        self.failure = time.monotonic(), Outcome(ExitCode.FAILED, f"{self.name} {cause}")
+        super().no_room(cause)
 
     def launch_failed(self, error: OSError) -> None:
-        """The supervisor itself is in trouble (a full disk, no free pids), so the job ends."""
-        raise error
+        """On this host it means that the supervisor itself is in trouble (a full disk, no free
+        pids), so the job ends. Another node is just one more that fails."""
+        if not self.places[0].node:
+            raise error
+        super().launch_failed(error)
+        for place in self.places:
+            place.blame()
+        self._verdict = after_exit(
+            self.kind, None, self.policy, ending=not self.wanted, now_s=time.monotonic()
+        )
+        self.failure = time.monotonic(), Outcome(ExitCode.FAILED, f"{self.name}: {error}")
 
     async def watch(self, process: Process) -> str:
         return await self._handle_exit(process, await self._wait_for_exit(process))
@@ -167,11 +213,12 @@ class Role(SupervisedProcess):
     async def _handle_exit(self, process: Process, returncode: int | None) -> str:
         self._job.end_if_fatal()
         verdict = self._verdict = self._judge(process, returncode)
-        phase, how = EXIT_PHASES.get(verdict.action, "fault"), describe(returncode)
+        phase, how = EXIT_PHASES.get(verdict.action, "fault"), how_it_ended(process)
+        reason = how if process.lost and verdict.action is Action.RESTART else verdict.reason
         if phase == "finished":
             self.finished_s = time.monotonic()
         elif phase == "fault":
-            cause = f"{self.name}: {how} ({verdict.reason}); log: {process.log}"
+            cause = f"{self.name}: {how} ({reason}); log: {process.log}"
             outcome = Outcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
         self.exited(phase, how, returncode, attempt=self.attempt)
@@ -181,10 +228,13 @@ class Role(SupervisedProcess):
             self._job.end(Outcome(verdict.exit_code, verdict.reason))
         elif verdict.action is Action.FAIL:
             self.fail_job()
-        return verdict.reason
+        return reason
 
     def _judge(self, process: Process, returncode: int | None) -> Verdict:
         job, ending = self._job, not self.wanted
+        asked_to = returncode == ExitCode.REQUEUE or self.kind is RoleKind.STANDBY
+        if not ending and self.on_draining_node and asked_to:
+            return Verdict(Action.MOVE, "its node is being drained")
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
             return Verdict(Action.RESTART, "it died in a reward or filter call")

@@ -75,6 +75,10 @@ class Shutdown:
 
         async def kill_the_rest(limit_s: float) -> None:
             deadline = time.monotonic() + 0.95 * limit_s
+            elsewhere = (c.end(0.95 * limit_s) for c in children if c.place.node)
+            await asyncio.gather(kill_here(deadline), *elsewhere)
+
+        async def kill_here(deadline: float) -> None:
             known = everything
             # This process adopts orphans, so no descendant escapes.
             while left := self._to_kill({*known, *process.descendants()}, kept):

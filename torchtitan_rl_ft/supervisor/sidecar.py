@@ -8,10 +8,9 @@ from typing import Any
 
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.process import describe
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessLauncher, how_it_ended
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
@@ -43,9 +42,15 @@ class Sidecar(SupervisedProcess):
         folder: Callable[[], RunFolder],
         events: EventSink,
         parking: Callable[[], ParkingTimes],
+        needs: Needs | None = None,
     ) -> None:
         super().__init__(
-            name, launcher, folder, events, lambda: parking().limits(MAX_STARTS, STARTS_WINDOW_S)
+            name,
+            launcher,
+            folder,
+            events,
+            lambda: parking().limits(MAX_STARTS, STARTS_WINDOW_S),
+            needs,
         )
         self._title = title
         self.parked_reason = ""
@@ -62,7 +67,8 @@ class Sidecar(SupervisedProcess):
 
     async def watch(self, process: Process) -> str:
         async def exit_reason() -> str:
-            return describe(await process.wait())
+            await process.wait()
+            return how_it_ended(process)
 
         failure = None
         try:

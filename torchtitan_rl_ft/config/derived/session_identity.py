@@ -84,6 +84,7 @@ MUTABLE_KEYS = frozenset(
         "fault_tolerance.connect_timeout_s",
         "fault_tolerance.manager_timeout_s",
         "fault_tolerance.max_commit_retries",
+        "cluster.nodes_per_group",
         "rl.eval_interval",
         "rl.isolate_rewards",
         "rl.max_reward_failures",

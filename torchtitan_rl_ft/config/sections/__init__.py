@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.config.sections.chaos import ChaosSection
+from torchtitan_rl_ft.config.sections.cluster import ClusterSection
 from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.job import ExportSection, JobSection, ModelSection
@@ -33,6 +34,7 @@ class Sections:
     rollout: RolloutSection = field(default_factory=RolloutSection)
     weights: WeightsSection = field(default_factory=WeightsSection)
     recovery: RecoverySection = field(default_factory=RecoverySection)
+    cluster: ClusterSection = field(default_factory=ClusterSection)
     observability: ObservabilitySection = field(default_factory=ObservabilitySection)
     otel: OtelSection = field(default_factory=OtelSection)
     chaos: ChaosSection = field(default_factory=ChaosSection)

@@ -1,5 +1,15 @@
 """Process launchers, which decide where and how supervised processes run.
 
-To add one, implement the protocols in `base.py` and list it in
-tests/supervisor/test_launcher_contract.py.
+    base.py           the interface
+    local.py          children of this process
+    ray_launcher.py   chooses nodes, and creates one Ray actor for each place
+    place_actor.py    that actor: a local launcher on its node
+    remote.py         its counterpart on the head, which detects the loss of a place
+    ray_cluster.py    the calls into Ray
+    node_health.py    which nodes to avoid
+    spanning.py       one role on several nodes
+    mirror.py         what a trainer's place and the run folder tell each other
+
+To add a launcher, implement the protocols in `base.py` and run
+tests/supervisor/test_launcher_contract.py against it.
 """

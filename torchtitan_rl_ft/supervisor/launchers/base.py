@@ -6,13 +6,36 @@ Methods that need an answer from another host are coroutines.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from signal import Signals
-from typing import Protocol
+from typing import Any, Protocol
 
+from torchtitan_rl_ft.host.process import describe
 from torchtitan_rl_ft.run_folder import ProcessId
+
+
+class NoRoom(Exception):
+    """No node can take the role at the moment."""
+
+
+class PlaceLost(OSError):
+    """The place's node has died or does not answer."""
+
+
+@dataclass(frozen=True)
+class Needs:
+    """What one incarnation of a role needs: a place on each of `nodes` different nodes."""
+
+    role: str = ""
+    nodes: int = 1
+    devices: int = 0
+    """On each node. The local launcher leaves the choice of devices to its caller."""
+
+    on: str | None = None
+    """The name of the only node that will do."""
 
 
 @dataclass(frozen=True)
@@ -25,10 +48,14 @@ class ProcessSpec:
     """Receives stdout and stderr, in append mode."""
 
     outlives_parent: bool = False
-    """Keep the process running when its starter dies or its place is released."""
+    """Keep a local process running when its starter dies or its place is released. A process on
+    another node always lasts as long as its place."""
 
     held: bool = False
     """Run the program only after `Process.resume`, so that the starter can record it first."""
+
+    leaves: Sequence[Path] = ()
+    """Files and folders that a place on another node removes when it ends."""
 
 
 @dataclass(frozen=True)
@@ -45,8 +72,36 @@ class Inspection:
 class Place(Protocol):
     """A reservation on one host, in which processes can be started."""
 
+    id: str
+    """Tells the places of `ProcessLauncher.kept` apart. Empty for a local place."""
+
+    role: str
+    node: str
+    """The host name of its node. Empty for a local place."""
+
     address: str
     """The IP address on which servers in this place listen."""
+
+    lost: str | None
+    """Why the place is gone for good, or None."""
+
+    draining: asyncio.Event
+    """Set when the cluster wants the node back."""
+
+    @property
+    def usable(self) -> bool:
+        """False if the next incarnation should look for another place."""
+        ...
+
+    def blame(self) -> None:
+        """Report that a process has failed here. A node that keeps failing is avoided."""
+        ...
+
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Run a module-level function or coroutine function on the place's host, which is where its
+        pids, ports and shared memory mean something. Arguments and result must be picklable, and a
+        second run must be harmless. Raises PlaceLost, and what `function` raises."""
+        ...
 
     async def free_ports(self, count: int) -> list[int]:
         """Return distinct ports that are free on the host at this moment."""
@@ -57,10 +112,15 @@ class Process(Protocol):
     """One operating-system process, together with the processes that it starts."""
 
     id: ProcessId
+    """Valid on the host of `place` only."""
+
     log: Path
     started_mono_s: float
     adopted: bool
     """Whether it came from `ProcessLauncher.find`. Its return code is then unknown."""
+
+    @property
+    def place(self) -> Place: ...
 
     @property
     def ended(self) -> bool: ...
@@ -68,6 +128,11 @@ class Process(Protocol):
     @property
     def returncode(self) -> int | None:
         """Negative for a signal. None while the process runs, or if the code is unknown."""
+        ...
+
+    @property
+    def lost(self) -> str | None:
+        """Set if it counts as ended only because its place was lost."""
         ...
 
     async def wait(self) -> int | None:
@@ -96,8 +161,13 @@ class Process(Protocol):
 class ProcessLauncher(Protocol):
     """Reserves places and starts processes in them."""
 
-    async def reserve(self, count: int = 1) -> list[Place]:
-        """Reserve `count` places, all or none."""
+    async def reserve(self, needs: Needs) -> list[Place]:
+        """Reserve all places or none. Raises NoRoom."""
+        ...
+
+    async def kept(self) -> list[Place]:
+        """The places on other nodes that an earlier launcher of the same owner has left, and this
+        one's own. The caller uses or releases each."""
         ...
 
     async def release(self, places: Iterable[Place]) -> None:
@@ -109,7 +179,16 @@ class ProcessLauncher(Protocol):
         ...
 
     async def find(
-        self, target: ProcessId, log: Path, members: Iterable[ProcessId] = ()
+        self,
+        target: ProcessId,
+        log: Path,
+        members: Iterable[ProcessId] = (),
+        place: Place | None = None,
     ) -> Process:
-        """Adopt a process from what its starter recorded. It may have exited since."""
+        """Adopt a process from what its starter recorded. It may have exited since. A process on
+        another node needs its `place`, from `kept`."""
         ...
+
+
+def how_it_ended(process: Process) -> str:
+    return process.lost or describe(process.returncode)

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from signal import Signals
+from typing import Any
 
 from torchtitan_rl_ft.host import ports, process
 from torchtitan_rl_ft.host.footprint import mapped_shared_memory
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import boot_s
-from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Place, Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import (
+    Inspection,
+    Needs,
+    Place,
+    Process,
+    ProcessSpec,
+)
 
 RELEASE_TIMEOUT_S = 5.0
 
@@ -20,14 +28,17 @@ RELEASE_TIMEOUT_S = 5.0
 class LocalProcess:
     """`child` is None for an adopted process."""
 
+    lost: str | None = None
+
     def __init__(
         self,
+        place: Place,
         target: ProcessId,
         log: Path,
         child: process.Child | None = None,
         members: Iterable[ProcessId] = (),
     ) -> None:
-        self.id, self.log, self._child = target, log, child
+        self.place, self.id, self.log, self._child = place, target, log, child
         self.adopted = child is None
         age_s = boot_s() - target.start_time
         self.started_mono_s = child.started_mono_s if child else time.monotonic() - age_s
@@ -77,11 +88,27 @@ def _inspect(root: ProcessId, known: frozenset[ProcessId]) -> Inspection:
     return Inspection(members, frozenset(m for p in members for m in mapped_shared_memory(p.pid)))
 
 
+async def call_here(function: Callable[..., Any], *args: Any) -> Any:
+    if inspect.iscoroutinefunction(function):
+        return await function(*args)
+    return await asyncio.to_thread(function, *args)
+
+
 class LocalPlace:
-    def __init__(self) -> None:
-        self.address = ports.HOST
+    usable = True
+
+    def __init__(self, role: str = "") -> None:
+        self.id, self.role, self.node, self.address = "", role, "", ports.HOST
+        self.lost: str | None = None
+        self.draining = asyncio.Event()
         self.processes: list[LocalProcess] = []
         """The processes that end with this place."""
+
+    def blame(self) -> None:
+        """There is no other host to move to."""
+
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        return await call_here(function, *args)
 
     async def free_ports(self, count: int) -> list[int]:
         return ports.free_ports(count)
@@ -90,8 +117,11 @@ class LocalPlace:
 class LocalLauncher:
     """Use it from the main thread: the kernel ties a child to the thread that started it."""
 
-    async def reserve(self, count: int = 1) -> list[Place]:
-        return [LocalPlace() for _ in range(count)]
+    async def reserve(self, needs: Needs) -> list[Place]:
+        return [LocalPlace(needs.role) for _ in range(needs.nodes)]
+
+    async def kept(self) -> list[Place]:
+        return []
 
     async def release(self, places: Iterable[Place]) -> None:
         left = [p for place in places for p in _local(place).processes if not p.cleaned_up]
@@ -106,15 +136,19 @@ class LocalLauncher:
             outlives_parent=spec.outlives_parent,
             held=spec.held,
         )
-        started = LocalProcess(child.id, spec.log, child)
+        started = LocalProcess(place, child.id, spec.log, child)
         if not spec.outlives_parent:
             own.processes = [*(p for p in own.processes if not p.cleaned_up), started]
         return started
 
     async def find(
-        self, target: ProcessId, log: Path, members: Iterable[ProcessId] = ()
+        self,
+        target: ProcessId,
+        log: Path,
+        members: Iterable[ProcessId] = (),
+        place: Place | None = None,
     ) -> Process:
-        return LocalProcess(target, log, members=members)
+        return LocalProcess(place or LocalPlace(), target, log, members=members)
 
 
 def _local(place: Place) -> LocalPlace:

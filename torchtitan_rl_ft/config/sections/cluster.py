@@ -1,0 +1,28 @@
+"""`[cluster]`: the hosts on which trainers and engines run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat
+
+
+@dataclass(kw_only=True, slots=True)
+class ClusterSection:
+    launcher: Literal["local", "ray"] = "local"
+    """With "local", every process runs on this host. With "ray", trainers and engines run on the
+    nodes of a Ray cluster (docs/cluster.md)."""
+
+    address: str = "auto"
+    """The Ray cluster, as HOST:PORT of its head. "auto" finds the one that runs on this host."""
+
+    node_timeout_s: PositiveFloat = 10.0
+    """A node that does not answer for this long is lost, and its roles start elsewhere."""
+
+    nodes_per_group: NonNegativeInt = 0
+    """The number of nodes that one replica group spans. 0: as few as can hold it."""
+
+    @property
+    def on_ray(self) -> bool:
+        return self.launcher == "ray"

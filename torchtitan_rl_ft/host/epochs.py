@@ -1,0 +1,51 @@
+"""Epochs fence the trainers that the supervisor has given up on.
+
+Each start of a trainer on another node gets a new epoch, and sends it with every request. The
+supervisor revokes the epoch before it starts a replacement. A process that returns after a freeze
+or a partition is then refused, however long it was away.
+
+A valid epoch is a file on the supervisor's host that names the supervisor, so all epochs of a job
+end with it.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+
+from torchtitan_rl_ft.run_folder import ProcessId, state_home
+
+EPOCH_ENV = "TORCHTITAN_RL_FT_EPOCH"
+EPOCH_HEADER = "X-Torchtitan-Epoch"
+
+
+def grant() -> str:
+    """Create an epoch that lasts until `revoke` or the exit of this process. Raises OSError."""
+    _folder().mkdir(parents=True, exist_ok=True, mode=0o700)
+    epoch, me = secrets.token_hex(8), ProcessId.current()
+    (_folder() / epoch).write_text(f"{me.pid} {me.start_time}")
+    return epoch
+
+
+def revoke(epoch: str) -> None:
+    (_folder() / epoch).unlink(missing_ok=True)
+
+
+def is_valid(epoch: str) -> bool:
+    if not epoch.isalnum():  # it comes from a request, and becomes a file name
+        return False
+    try:
+        pid, start_time = (_folder() / epoch).read_text().split()
+        return ProcessId(int(pid), float(start_time)).alive()
+    except (OSError, ValueError):
+        return False
+
+
+def own_headers() -> dict[str, str]:
+    """The headers with which this process presents its epoch, if it has one."""
+    return {EPOCH_HEADER: epoch} if (epoch := os.environ.get(EPOCH_ENV)) else {}
+
+
+def _folder() -> Path:
+    return state_home() / "epochs"

@@ -1,0 +1,23 @@
+"""The address at which other hosts reach this process."""
+
+from __future__ import annotations
+
+import os
+
+from torchtitan_rl_ft.host.ports import HOST
+
+ADDRESS_ENV = "TORCHTITAN_RL_FT_NODE_ADDRESS"
+"""Set in every process of a job that runs on a cluster."""
+
+
+def own_address() -> str:
+    """The address of this node in the cluster, or loopback if the job runs on one host."""
+    return os.environ.get(ADDRESS_ENV, HOST)
+
+
+def interface_of(address: str) -> str | None:
+    """The name of the network interface that has `address`."""
+    import psutil
+
+    interfaces = psutil.net_if_addrs().items()
+    return next((name for name, own in interfaces if any(a.address == address for a in own)), None)

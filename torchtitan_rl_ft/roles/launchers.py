@@ -1,0 +1,47 @@
+"""The launchers that `cluster.launcher` selects. Ray is imported only for a job that uses it."""
+
+from __future__ import annotations
+
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.log import EventLog
+from torchtitan_rl_ft.host.network import ADDRESS_ENV
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
+from torchtitan_rl_ft.supervisor.role import Cluster
+
+SERVING_RESTART_S = 60.0
+"""The least time for which engines on other nodes wait for a new serving role."""
+
+
+def head_env(resolved: Resolved) -> dict[str, str]:
+    """Makes the roles on this host listen where the other nodes reach them."""
+    if not resolved.sections.cluster.on_ray:
+        return {}
+    return {ADDRESS_ENV: ClusterPlan.read(resolved.run_folder).head_address}
+
+
+def trainer_cluster(resolved: Resolved, job_id: str, events: EventLog) -> Cluster | None:
+    """None if the trainers run on this host."""
+    sections, folder = resolved.sections, resolved.run_folder
+    if not sections.cluster.on_ray:
+        return None
+    from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
+
+    plan = ClusterPlan.read(folder)
+    nodes, ranks = plan.nodes_per_group, sections.fault_tolerance.ranks_per_group
+    launcher = RayLauncher(sections.cluster, plan, job_id, mirror=RunMirror(folder, events))
+    return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes))
+
+
+def serving_launcher(resolved: Resolved, session_id: str) -> ProcessLauncher:
+    """For engines and weight servers. Their places outlive the serving role."""
+    sections = resolved.sections
+    if not sections.cluster.on_ray:
+        return LocalLauncher()
+    from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
+
+    keep_s = max(SERVING_RESTART_S, sections.rollout.retain_ttl)
+    plan = ClusterPlan.read(resolved.run_folder)
+    return RayLauncher(sections.cluster, plan, session_id, keep_s=keep_s)

@@ -1,0 +1,144 @@
+"""Carries the files that change during a step between the run folder and a trainer's node.
+
+Network file systems cache directory listings and lose concurrent appends. So a trainer on another
+node keeps these files in a private folder (`RunFolder.live`), and each poll of its place exchanges
+them:
+
+    notice, to the node     addresses of the head's roles, ended leases, the job's fatal error
+    report, to the head     events, phases, leases, the address of a standby
+
+Both carry the whole state, so a lost message needs no repair.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+from torchtitan_rl_ft.events.jsonl import whole_lines
+from torchtitan_rl_ft.events.log import EventLog, parse_event
+from torchtitan_rl_ft.host import phase_file
+from torchtitan_rl_ft.host.leases import Lease, Leases
+from torchtitan_rl_ft.host.phase_file import PhaseRecord
+from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
+from torchtitan_rl_ft.supervisor import fatal
+
+HEAD_ROLES = ("lighthouse", "serving", "rollout")
+
+NOTICE_AGE_S = 0.1
+"""All places get the same notice for this long, so that its cost does not grow with them."""
+
+
+@dataclass(frozen=True)
+class Notice:
+    roles: dict[str, RoleAddress | None]
+    """None for a role that is down."""
+
+    ended_leases: list[str]
+    fatal: fatal.Fatal | None
+    events_offset: int = 0
+    """The bytes of the node's event log that the head already has."""
+
+
+@dataclass(frozen=True)
+class Report:
+    events: bytes
+    roles: list[RoleAddress]
+    phases: list[PhaseRecord]
+    leases: dict[str, Lease]
+
+
+# On the node --------------------------------------------------------------------------------
+
+
+def receive_notice(live: RunFolder, notice: Notice) -> None:
+    for name, address in notice.roles.items():
+        if address is None:
+            live.unregister(name)
+        elif live.role(name) != address:
+            live.announce(address)
+    leases = Leases(live)
+    for member in set(notice.ended_leases) - set(leases.members()):
+        leases.mirror(member, ended=True)
+    if notice.fatal is not None:
+        fatal.declare(live, notice.fatal.exit_code, notice.fatal.cause)
+
+
+def report(live: RunFolder, events_offset: int) -> Report:
+    leases = Leases(live)
+    return Report(
+        b"".join(whole_lines(live.events, events_offset)),
+        [r for r in live.roles() if r.name not in HEAD_ROLES and r.alive()],
+        list(phase_file.records(live.phases)),
+        {m: lease for m in leases.members() if (lease := leases.read(m)) and not lease.ended},
+    )
+
+
+# On the head --------------------------------------------------------------------------------
+
+
+class RunMirror:
+    """The run folder, as all places of one job see it."""
+
+    def __init__(self, folder: RunFolder, events: EventLog) -> None:
+        self.folder, self.events, self.leases = folder, events, Leases(folder)
+        self._notice, self._read_s = Notice({}, [], None), float("-inf")
+        phase_file.clear_mirrored(folder.phases)
+
+    def notice(self) -> Notice:
+        if time.monotonic() - self._read_s >= NOTICE_AGE_S:
+            self._read_s = time.monotonic()
+            roles = {name: self.folder.role(name) for name in HEAD_ROLES}
+            self._notice = Notice(
+                {name: role if role and role.alive() else None for name, role in roles.items()},
+                [member for member in self.leases.members() if self.leases.has_ended(member)],
+                fatal.declared(self.folder),
+            )
+        return self._notice
+
+
+class PlaceMirror:
+    """Writes the reports of one place into the run folder. Methods raise OSError."""
+
+    def __init__(self, run: RunMirror, node: str) -> None:
+        self._run, self._node = run, node
+        self._events_offset = 0
+        self._last = Report(b"", [], [], {})
+
+    def notice(self) -> Notice:
+        return replace(self._run.notice(), events_offset=self._events_offset)
+
+    def receive(self, report: Report, clock_offset_s: float) -> None:
+        """`clock_offset_s` is the node's monotonic clock minus this host's."""
+        run, last, self._last = self._run, self._last, report
+        self._events_offset += len(report.events)
+        for member in last.leases.keys() - report.leases.keys():
+            run.leases.mirror(member, ended=True)
+        for member, lease in report.leases.items():
+            if lease != last.leases.get(member):
+                run.leases.mirror(member, ended=False)
+        self._append(report.events.splitlines(), clock_offset_s)
+        for address in report.roles:
+            if address not in last.roles:
+                run.folder.announce(address)
+        living = {record.id for record in report.phases}
+        for record in last.phases:
+            if record.id not in living:
+                phase_file.remove_mirrored(run.folder.phases, record)
+        for record in report.phases:
+            if record not in last.phases:
+                since_s = record.since_mono_s - clock_offset_s
+                phase_file.mirror(run.folder.phases, replace(record, since_mono_s=since_s))
+
+    def close(self) -> None:
+        """The place is gone, and so are its processes."""
+        self.receive(Report(b"", [], [], {}), 0.0)
+
+    def _append(self, lines: Collection[bytes], clock_offset_s: float) -> None:
+        """Neither clock of the node is trusted: both times become this host's."""
+        now_s, wall_s = time.monotonic(), time.time()
+        for event in filter(None, map(parse_event, lines)):
+            mono_s = min(event.mono_s - clock_offset_s, now_s)
+            moved = replace(event, mono_s=mono_s, wall_s=wall_s + mono_s - now_s, node=self._node)
+            self._run.events.append(moved)

@@ -1,0 +1,186 @@
+"""The part of a place that runs on its node: it starts the place's processes and reports on them.
+
+The caller repeats a request whose answer was lost, so every method is idempotent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from signal import Signals
+from typing import Any
+
+from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
+from torchtitan_rl_ft.host.tasks import in_background
+from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.supervisor.launchers import mirror
+from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
+
+FORWARDED = (
+    "TORCHTITAN_",
+    "TORCH_",
+    "TORCHFT_",
+    "PYTORCH_",
+    "NCCL_",
+    "GLOO_",
+    "SGLANG_",
+    "HF_",
+    "OMP_",
+    "OTEL_",
+    "WANDB_",
+    "PYTHONUNBUFFERED",
+    "PYTHONFAULTHANDLER",
+)
+"""Prefixes of the variables that processes on other nodes inherit from the job. All others come
+from the node."""
+
+
+@dataclass(frozen=True)
+class Start:
+    """A `ProcessSpec` without what belongs to the caller's host."""
+
+    key: str
+    spec: ProcessSpec
+    unset: frozenset[str]
+    python: str
+
+    @classmethod
+    def of(cls, key: str, spec: ProcessSpec) -> Start:
+        env = {k: v for k, v in spec.env.items() if k.startswith(FORWARDED) or os.getenv(k) != v}
+        unset = frozenset(os.environ.keys() - spec.env.keys())
+        return cls(key, replace(spec, env=env), unset, sys.executable)
+
+
+@dataclass(frozen=True)
+class Identity:
+    role: str
+    node: str
+    node_id: str
+    address: str
+
+
+@dataclass(frozen=True)
+class Status:
+    """The answer to `PlaceActor.poll`."""
+
+    mono_s: float
+    held_s: float
+    """How long the answer was held back."""
+
+    exited: dict[ProcessId, int | None]
+    report: mirror.Report | None
+
+
+class PlaceActor:
+    def __init__(self, identity: Identity, keep_s: float | None, env: Mapping[str, str]) -> None:
+        """The place ends after `keep_s` without a poll. `env` applies to all of its processes."""
+        self._identity, self._keep_s, self._env = identity, keep_s, env
+        self._launcher, self._place = LocalLauncher(), LocalPlace()
+        self._live = RunFolder(tempfile.mkdtemp(prefix="rl_ft-place-"))
+        self._leaves = {self._live.path}
+        self._started: dict[str, Process] = {}
+        self._processes: dict[ProcessId, Process] = {}
+        self._changes = Changes()
+        self._expiry: asyncio.TimerHandle | None = None
+
+    async def identify(self) -> Identity:
+        self._renew()
+        return self._identity
+
+    async def poll(
+        self, running: list[ProcessId], wait_s: float, notice: mirror.Notice | None
+    ) -> Status:
+        """Renew the place. Answers after `wait_s`, or as soon as one of `running` has exited."""
+        began_s = time.monotonic()
+        self._renew()
+        if notice is not None:
+            mirror.receive_notice(self._live, notice)
+        await self._changes.wait_until(lambda: bool(self._exited(running)), wait_s)
+        exited = self._exited(running)  # before the report, which so has their last events
+        report = None if notice is None else mirror.report(self._live, notice.events_offset)
+        now_s = time.monotonic()
+        return Status(now_s, now_s - began_s, exited, report)
+
+    async def start(self, start: Start, notice: mirror.Notice | None) -> ProcessId:
+        """Raises OSError."""
+        if start.key not in self._started:
+            if notice is not None:
+                mirror.receive_notice(self._live, notice)
+            self._leaves.update(start.spec.leaves)
+            process = await self._launcher.start(self._place, self._localize(start))
+            self._started[start.key] = self._processes[process.id] = process
+            in_background(process.wait()).add_done_callback(lambda _: self._changes.notify())
+        return self._started[start.key].id
+
+    async def age_s(self, target: ProcessId) -> float | None:
+        """How long a process has been running. None if it is not."""
+        process = self._processes.get(target)
+        if process is None or process.ended:
+            return None
+        return time.monotonic() - process.started_mono_s
+
+    async def resume(self, target: ProcessId) -> None:
+        if process := self._processes.get(target):
+            process.resume()
+
+    async def signal(self, target: ProcessId, signum: Signals) -> None:
+        if process := self._processes.get(target):
+            process.signal(signum)
+
+    async def inspect(self, target: ProcessId) -> Inspection:
+        process = self._processes.get(target)
+        return await process.inspect() if process else Inspection(frozenset(), frozenset())
+
+    async def end(self, target: ProcessId, timeout_s: float) -> list[ProcessId]:
+        process = self._processes.get(target)
+        return await process.end(timeout_s) if process else []
+
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        return await self._place.call(function, *args)
+
+    async def close(self) -> None:
+        """End all processes and remove their files."""
+        processes = self._processes.values()
+        for found in await asyncio.gather(*(p.inspect() for p in processes)):
+            self._leaves |= found.shared_memory
+        await self._launcher.release([self._place])
+        for path in self._leaves:
+            shutil.rmtree(path, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    def _exited(self, running: list[ProcessId]) -> dict[ProcessId, int | None]:
+        return {p: self._processes[p].returncode for p in running if self._processes[p].ended}
+
+    def _localize(self, start: Start) -> ProcessSpec:
+        """The process is bound to this actor, which is what may outlive the caller."""
+        address, spec = self._identity.address, start.spec
+        interface = interface_of(address) or "lo"
+        env = {"GLOO_SOCKET_IFNAME": interface}
+        env |= {k: v for k, v in os.environ.items() if k not in start.unset}
+        env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
+        argv = [sys.executable if a == start.python else a for a in spec.argv[:1]]
+        with spec.log.open("a") as log:
+            print(f"torchtitan: running on node {socket.gethostname()} ({address})", file=log)
+        return replace(spec, argv=[*argv, *spec.argv[1:]], env=env, outlives_parent=False)
+
+    def _renew(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        if self._keep_s is not None:
+            loop = asyncio.get_running_loop()
+            self._expiry = loop.call_later(self._keep_s, lambda: in_background(self._expire()))
+
+    async def _expire(self) -> None:
+        await self.close()
+        os._exit(0)  # Ray frees the devices of an actor that has exited

@@ -1,0 +1,137 @@
+"""This process's connection to a Ray cluster. The only module that imports Ray."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import logging
+import os
+import signal
+from collections.abc import Callable
+from typing import Any
+
+# Ray's own handler would print a crash report for SIGTERM. It reads this when it is imported.
+os.environ.setdefault("RAY_DISABLE_FAILURE_SIGNAL_HANDLER", "1")
+
+import ray  # noqa: E402
+from ray._private.state import state  # noqa: E402
+from ray.exceptions import RayError, RayTaskError  # noqa: E402
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: E402
+
+from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost  # noqa: E402
+from torchtitan_rl_ft.supervisor.launchers.local import call_here  # noqa: E402
+from torchtitan_rl_ft.supervisor.launchers.node_health import Node  # noqa: E402
+from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceActor  # noqa: E402
+
+NAMESPACE = "torchtitan_rl_ft"
+
+
+def connect(address: str) -> None:
+    """Join a running cluster; this never starts one. Call it from the main thread. Does nothing
+    the second time. Raises ConnectionError."""
+    if ray.is_initialized():
+        return
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        ray.init(address, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+
+
+def nodes() -> list[Node]:
+    """The living nodes. Blocks for a round trip to the head."""
+    free, draining = state.available_resources_per_node(), state.get_draining_nodes()
+    return [
+        Node(
+            id=(id := node["NodeID"]),
+            name=node["NodeManagerHostname"],
+            address=node["NodeManagerAddress"],
+            total=node["Resources"],
+            free=free.get(id, {}),
+            draining=id in draining,
+        )
+        for node in ray.nodes()
+        if node["Alive"]
+    ]
+
+
+def own_node_id() -> str:
+    return ray.get_runtime_context().get_node_id()
+
+
+async def run_on(node: Node, function: Callable[..., Any], *args: Any) -> Any:
+    """Like `Place.call`, for a node on which the caller has no place. The caller bounds the wait.
+    Raises PlaceLost, and what `function` raises."""
+    task: Any = ray.remote(_run)
+    task = task.options(num_cpus=0, max_retries=0, scheduling_strategy=_on(node))
+    return await _result(task.remote(function, *args))
+
+
+def _run(function: Callable[..., Any], *args: Any) -> Any:
+    return asyncio.run(call_here(function, *args))
+
+
+class _PlaceActor(PlaceActor):
+    def __init__(self, *args: Any) -> None:
+        # Ray's subreaper mode ignores SIGCHLD, which turns every exit code into 0. This may not be
+        # the main thread, so Python's signal module cannot undo that.
+        ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_DFL))
+        super().__init__(*args)
+
+
+class RayActor:
+    """A `PlaceActor` in a Ray actor. Ray never restarts it."""
+
+    def __init__(self, id: str, handle: Any) -> None:
+        self.id, self._handle = id, handle
+
+    @classmethod
+    def create(
+        cls, id: str, node: Node, resource: str, amount: int, *args: Any, detached: bool
+    ) -> RayActor:
+        """The first call fails if the node lacks the resources. An actor that is not `detached`
+        ends with this process. `args` go to `PlaceActor`."""
+        options: dict[str, Any] = {"num_cpus": 0, f"num_{resource.lower()}s": amount}
+        actor: Any = ray.remote(_PlaceActor)
+        actor = actor.options(
+            name=id,
+            lifetime="detached" if detached else None,
+            max_restarts=0,
+            max_task_retries=-1,  # while the actor is unreachable
+            scheduling_strategy=_on(node),
+            **options,
+        )
+        return cls(id, actor.remote(*args))
+
+    @classmethod
+    def all(cls, prefix: str) -> list[RayActor]:
+        """The living actors whose id starts with `prefix`."""
+        found = []
+        for id in ray.util.list_named_actors():
+            if id.startswith(prefix):
+                with contextlib.suppress(ValueError):  # it has just died
+                    found.append(cls(id, ray.get_actor(id)))
+        return found
+
+    async def call(self, method: str, *args: Any) -> Any:
+        return await _result(getattr(self._handle, method).remote(*args))
+
+    def kill(self) -> None:
+        ray.kill(self._handle)
+
+
+def _on(node: Node) -> NodeAffinitySchedulingStrategy:
+    return NodeAffinitySchedulingStrategy(node.id, soft=False, _fail_on_unavailable=True)
+
+
+async def _result(reference: Any) -> Any:
+    try:
+        return await reference
+    except asyncio.CancelledError:
+        ray.cancel(reference)
+        raise
+    except RayError as e:
+        if isinstance(e, RayTaskError) and not isinstance(e.cause, RayError):
+            raise e.cause from None
+        raise PlaceLost(" ".join(str(e).split())[-300:]) from None

@@ -1,0 +1,162 @@
+"""The launcher that runs processes on the nodes of a Ray cluster.
+
+Each place is one Ray actor, which holds the place's devices. This launcher only chooses the node,
+so that roles of one kind spread and avoid nodes that are silent, draining or failing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.sections.cluster import ClusterSection
+from torchtitan_rl_ft.host.tasks import in_background
+from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.supervisor.launchers import ray_cluster
+from torchtitan_rl_ft.supervisor.launchers.base import (
+    Needs,
+    NoRoom,
+    Place,
+    PlaceLost,
+    Process,
+    ProcessSpec,
+)
+from torchtitan_rl_ft.supervisor.launchers.mirror import PlaceMirror, RunMirror
+from torchtitan_rl_ft.supervisor.launchers.node_health import Node, NodeHealth
+from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity
+from torchtitan_rl_ft.supervisor.launchers.ray_cluster import RayActor
+from torchtitan_rl_ft.supervisor.launchers.remote import RemotePlace, discard
+
+ACTOR_START_S = 30.0
+"""How long Ray may take to start an actor, on top of `cluster.node_timeout_s`."""
+
+NODES_INTERVAL_S = 1.0
+
+
+class RayLauncher:
+    """Create it in the event loop of the main thread."""
+
+    def __init__(
+        self,
+        cluster: ClusterSection,
+        plan: ClusterPlan,
+        owner: str,
+        *,
+        keep_s: float | None = None,
+        mirror: RunMirror | None = None,
+    ) -> None:
+        """Places end with this process, unless `keep_s` is set: they then wait that long for
+        another launcher of the same `owner`. `mirror` is for trainers. Raises ConnectionError."""
+        ray_cluster.connect(cluster.address)
+        self._timeout_s, self._plan, self._prefix = cluster.node_timeout_s, plan, f"{owner}/"
+        self._keep_s, self._mirror = keep_s, mirror
+        self._health = NodeHealth()
+        self._places: dict[str, RemotePlace] = {}
+        self._holding: dict[str, str] = {}  # the node id of each actor that holds devices
+        self._nodes = ray_cluster.nodes()
+        in_background(self._watch_nodes())
+
+    async def reserve(self, needs: Needs) -> list[Place]:
+        resource, places = self._plan.resource, []
+        nodes = [n for n in self._nodes if needs.on in (None, n.name)]
+        nodes = [n for n in nodes if n.free.get(resource, 0) >= needs.devices]
+        planned = self._plan.nodes.get(needs.role, [])
+        try:
+            while len(places) < needs.nodes:
+                ranked = self._health.ranked(nodes, planned, Counter(self._holding.values()))
+                if len(places) + len(ranked) < needs.nodes:
+                    raise NoRoom(_wanted(needs, resource))
+                nodes.remove(ranked[0])
+                with contextlib.suppress(PlaceLost):  # somebody else was faster, or it is gone
+                    places.append(await self._create(ranked[0], needs))
+        except BaseException:
+            await self.release(places)
+            raise
+        return places
+
+    async def kept(self) -> list[Place]:
+        actors = await asyncio.to_thread(RayActor.all, self._prefix)
+
+        async def adopt(actor: RayActor) -> None:
+            with contextlib.suppress(PlaceLost):
+                self._holding[actor.id] = (await self._open(actor, "", self._timeout_s)).node_id
+
+        await asyncio.gather(*(adopt(a) for a in actors if a.id not in self._places))
+        return list(self._places.values())
+
+    async def release(self, places: Iterable[Place]) -> None:
+        released = [_remote(place) for place in places]
+        for place in released:
+            self._places.pop(place.id, None)
+            self._holding.pop(place.id, None)
+        await asyncio.gather(*(place.close() for place in released))
+
+    async def start(self, place: Place, spec: ProcessSpec) -> Process:
+        return await _remote(place).start(spec)
+
+    async def find(
+        self,
+        target: ProcessId,
+        log: Path,
+        members: Iterable[ProcessId] = (),
+        place: Place | None = None,
+    ) -> Process:
+        return await _remote(place).find(target, log)
+
+    async def _create(self, node: Node, needs: Needs) -> RemotePlace:
+        id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._plan.resource
+        env = {} if resource == "GPU" and needs.devices else {"CUDA_VISIBLE_DEVICES": ""}
+        identity = Identity(needs.role, node.name, node.id, node.address)
+        actor = RayActor.create(
+            *(id, node, resource, needs.devices, identity, self._keep_s, env),
+            detached=self._keep_s is not None,
+        )
+        if needs.devices:
+            self._holding[id] = node.id
+        try:
+            return await self._open(actor, node.id, ACTOR_START_S + self._timeout_s)
+        except BaseException:
+            self._holding.pop(id, None)
+            raise
+
+    async def _open(self, actor: RayActor, node_id: str, limit_s: float) -> RemotePlace:
+        """Raises PlaceLost."""
+        try:
+            identity: Identity = await asyncio.wait_for(actor.call("identify"), limit_s)
+        except TimeoutError:
+            in_background(discard(actor, node_id, self._health))
+            raise PlaceLost(f"no answer within {limit_s:g} s") from None
+        except BaseException:
+            if node_id:  # a new actor; a kept one stays for the next launcher
+                actor.kill()
+            raise
+        mirror = PlaceMirror(self._mirror, identity.node) if self._mirror else None
+        place = RemotePlace(actor, identity, self._timeout_s, self._health, mirror)
+        self._places[place.id] = place
+        return place
+
+    async def _watch_nodes(self) -> None:
+        while True:
+            await asyncio.sleep(NODES_INTERVAL_S)
+            self._nodes = await asyncio.to_thread(ray_cluster.nodes)
+            draining = {node.id for node in self._nodes if node.draining}
+            for place in self._places.values():
+                if place.node_id in draining:
+                    place.draining.set()
+
+
+def _wanted(needs: Needs, resource: str) -> str:
+    if needs.on is not None:
+        return f"node {needs.on} is not available"
+    nodes = "no node has" if needs.nodes == 1 else f"fewer than {needs.nodes} nodes have"
+    return f"{nodes} {needs.devices} free {resource}{'s' * (needs.devices != 1)}"
+
+
+def _remote(place: Place | None) -> RemotePlace:
+    assert isinstance(place, RemotePlace), "the place belongs to another launcher"
+    return place
