@@ -1,4 +1,4 @@
-"""What every ProcessLauncher must do. Add a new launcher to LAUNCHERS to hold it to this."""
+"""What every ProcessLauncher must do. tests/cluster runs these tests on real Ray too."""
 
 import asyncio
 import os
@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+from inprocess_places import PretendRay
 
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
 )
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
-LAUNCHERS: list[Callable[[], ProcessLauncher]] = [LocalLauncher]
 TIMEOUT_S = 10.0
 
 
@@ -44,20 +44,37 @@ class Bench:
         return await self.start("/bin/sh", "-c", script, **options)
 
 
-@pytest.fixture(params=LAUNCHERS)
-async def bench(request, tmp_path):
-    launcher = request.param()
+@pytest.fixture(params=["local", "remote"])
+async def make_launcher(request):
+    if request.param == "local":
+        yield LocalLauncher
+        return
+    async with PretendRay({"a": 1, "b": 1}) as ray:
+        yield lambda: ray.launcher(timeout_s=1.0, keep_s=60.0)
+
+
+@pytest.fixture
+async def bench(make_launcher, tmp_path):
+    launcher = make_launcher()
     (place,) = await launcher.reserve(Needs())
-    bench = Bench(request.param, launcher, place, tmp_path)
+    bench = Bench(make_launcher, launcher, place, tmp_path)
     yield bench
     for process in bench.started:
         assert await process.end(TIMEOUT_S) == []
     await launcher.release([place])
 
 
+def output(process: Process) -> str:
+    """The log without the line that names the node."""
+    text, node = process.log.read_text(), process.place.node
+    header = f"torchtitan: running on node {node} ({process.place.address})\n" if node else ""
+    assert text.startswith(header)
+    return text.removeprefix(header)
+
+
 async def logged(process: Process, text: str) -> None:
     async with asyncio.timeout(TIMEOUT_S):
-        while text not in process.log.read_text():
+        while text not in output(process):
             await asyncio.sleep(0.01)
 
 
@@ -65,13 +82,13 @@ async def test_a_process_gets_its_environment_and_log_and_reports_its_exit_code(
     process = await bench.sh("echo $GREETING $HOME; echo error >&2; exit 7")
     assert await asyncio.gather(process.wait(), process.wait()) == [7, 7]
     assert (process.ended, process.returncode, process.adopted) == (True, 7, False)
-    assert process.log.read_text() == "hello\nerror\n"
+    assert output(process) == "hello\nerror\n"
 
 
 async def test_a_missing_program_exits_and_says_why(bench):
     process = await bench.start("/no/such/program")
     assert await process.wait() == 1
-    assert "cannot run /no/such/program" in process.log.read_text()
+    assert "cannot run /no/such/program" in output(process)
 
 
 async def test_a_signal_reaches_the_process_alone_and_is_harmless_after_its_exit(bench):
@@ -88,11 +105,11 @@ async def test_a_signal_reaches_the_process_alone_and_is_harmless_after_its_exit
 async def test_a_held_process_runs_only_after_resume(bench):
     resumed, ended = [await bench.sh("echo ran", held=True) for _ in range(2)]
     await asyncio.sleep(0.3)
-    assert not resumed.ended and resumed.log.read_text() == ""
+    assert not resumed.ended and output(resumed) == ""
     resumed.resume()
     await ended.end(TIMEOUT_S)
     assert await resumed.wait() == 0
-    assert (resumed.log.read_text(), ended.log.read_text()) == ("ran\n", "")
+    assert (output(resumed), output(ended)) == ("ran\n", "")
 
 
 async def test_end_kills_the_orphans_of_a_dead_process_and_no_other_process(bench):
@@ -111,9 +128,9 @@ async def test_end_kills_the_orphans_of_a_dead_process_and_no_other_process(benc
     assert (await process.inspect()).members
     assert await process.end(TIMEOUT_S) == []
     assert not (await process.inspect()).members
-    log = process.log.read_text()
+    log = output(process)
     await asyncio.sleep(0.2)
-    assert process.log.read_text() == log and not bystander.ended
+    assert output(process) == log and not bystander.ended
 
 
 async def test_inspect_finds_the_shared_memory_that_a_process_maps(bench):
@@ -126,7 +143,7 @@ async def test_inspect_finds_the_shared_memory_that_a_process_maps(bench):
         "finally: segment.unlink()",
     )
     await logged(process, "\n")
-    name = process.log.read_text().strip()
+    name = output(process).strip()
     found = await process.inspect()
     process.signal(signal.SIGINT)
     await process.wait()
@@ -139,7 +156,8 @@ async def test_release_ends_the_processes_of_its_places_unless_they_outlive_thei
     outliving = await bench.start("sleep", "600", place=first, outlives_parent=True)
     elsewhere = await bench.start("sleep", "600", place=second)
     await bench.launcher.release([first])
-    assert (bound.ended, outliving.ended, elsewhere.ended) == (True, False, False)
+    assert (bound.ended, elsewhere.ended) == (True, False)
+    assert outliving.ended == bool(first.node)  # on another node, only its place can outlive
     await bench.launcher.release([second])
     assert elsewhere.ended
 
@@ -147,15 +165,17 @@ async def test_release_ends_the_processes_of_its_places_unless_they_outlive_thei
 async def test_another_launcher_adopts_a_process_but_not_one_with_a_reused_pid(bench):
     original = await bench.start("sleep", "600", outlives_parent=True)
     other = bench.make()
+    place = next((p for p in await other.kept() if p.id == bench.place.id), None)
     earlier = type(original.id)(original.id.pid, original.id.start_time - 1.0)
-    stale = await other.find(earlier, original.log)
+    stale = await other.find(earlier, original.log, place=place)
     assert stale.ended and await stale.end(TIMEOUT_S) == [] and not original.ended
 
-    adopted = await other.find(original.id, original.log)
+    adopted = await other.find(original.id, original.log, place=place)
     assert adopted.adopted and not adopted.ended
     assert adopted.started_mono_s == pytest.approx(original.started_mono_s, abs=1.0)
     assert await adopted.end(TIMEOUT_S) == []
-    assert await adopted.wait() is None and await original.wait() == -signal.SIGKILL
+    assert await adopted.wait() == (-signal.SIGKILL if place else None)
+    assert await original.wait() == -signal.SIGKILL
 
 
 async def test_a_server_can_listen_on_a_free_port_of_its_place(bench):

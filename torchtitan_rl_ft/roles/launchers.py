@@ -9,6 +9,7 @@ from torchtitan_rl_ft.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessLauncher
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
+from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 from torchtitan_rl_ft.supervisor.role import Cluster
 
 SERVING_RESTART_S = 60.0
@@ -27,11 +28,9 @@ def trainer_cluster(resolved: Resolved, job_id: str, events: EventLog) -> Cluste
     sections, folder = resolved.sections, resolved.run_folder
     if not sections.cluster.on_ray:
         return None
-    from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
-
-    plan = ClusterPlan.read(folder)
-    nodes, ranks = plan.nodes_per_group, sections.fault_tolerance.ranks_per_group
-    launcher = RayLauncher(sections.cluster, plan, job_id, mirror=RunMirror(folder, events))
+    nodes = ClusterPlan.read(folder).nodes_per_group
+    ranks = sections.fault_tolerance.ranks_per_group
+    launcher = _ray_launcher(resolved, job_id, mirror=RunMirror(folder, events))
     return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes))
 
 
@@ -40,8 +39,16 @@ def serving_launcher(resolved: Resolved, session_id: str) -> ProcessLauncher:
     sections = resolved.sections
     if not sections.cluster.on_ray:
         return LocalLauncher()
-    from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
-
     keep_s = max(SERVING_RESTART_S, sections.rollout.retain_ttl)
-    plan = ClusterPlan.read(resolved.run_folder)
-    return RayLauncher(sections.cluster, plan, session_id, keep_s=keep_s)
+    return _ray_launcher(resolved, session_id, keep_s=keep_s)
+
+
+def _ray_launcher(
+    resolved: Resolved, owner: str, keep_s: float | None = None, mirror: RunMirror | None = None
+) -> RayLauncher:
+    from torchtitan_rl_ft.supervisor.launchers import ray_cluster
+
+    cluster, plan = resolved.sections.cluster, ClusterPlan.read(resolved.run_folder)
+    ray_cluster.connect(cluster.address)
+    timeout_s = cluster.node_timeout_s
+    return RayLauncher(ray_cluster, plan, owner, timeout_s, keep_s=keep_s, mirror=mirror)

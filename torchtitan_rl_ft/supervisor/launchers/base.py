@@ -117,7 +117,7 @@ class Process(Protocol):
     log: Path
     started_mono_s: float
     adopted: bool
-    """Whether it came from `ProcessLauncher.find`. Its return code is then unknown."""
+    """Whether it came from `ProcessLauncher.find`. A local one's return code is then unknown."""
 
     @property
     def place(self) -> Place: ...

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import shutil
-import socket
 import sys
 import tempfile
 import time
@@ -70,6 +69,16 @@ class Identity:
 
 
 @dataclass(frozen=True)
+class PlaceSetup:
+    identity: Identity
+    keep_s: float | None
+    """The place ends after this long without a poll. None: it ends with its creator."""
+
+    env: Mapping[str, str]
+    """Applies to all of its processes."""
+
+
+@dataclass(frozen=True)
 class Status:
     """The answer to `PlaceActor.poll`."""
 
@@ -82,9 +91,10 @@ class Status:
 
 
 class PlaceActor:
-    def __init__(self, identity: Identity, keep_s: float | None, env: Mapping[str, str]) -> None:
-        """The place ends after `keep_s` without a poll. `env` applies to all of its processes."""
-        self._identity, self._keep_s, self._env = identity, keep_s, env
+    def __init__(self, setup: PlaceSetup, exit: Callable[[], object]) -> None:
+        """`exit` ends the actor."""
+        self._identity, self._keep_s, self._env = setup.identity, setup.keep_s, setup.env
+        self._exit = exit
         self._launcher, self._place = LocalLauncher(), LocalPlace()
         self._live = RunFolder(tempfile.mkdtemp(prefix="rl_ft-place-"))
         self._leaves = {self._live.path}
@@ -171,7 +181,7 @@ class PlaceActor:
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
         argv = [sys.executable if a == start.python else a for a in spec.argv[:1]]
         with spec.log.open("a") as log:
-            print(f"torchtitan: running on node {socket.gethostname()} ({address})", file=log)
+            print(f"torchtitan: running on node {self._identity.node} ({address})", file=log)
         return replace(spec, argv=[*argv, *spec.argv[1:]], env=env, outlives_parent=False)
 
     def _renew(self) -> None:
@@ -183,4 +193,4 @@ class PlaceActor:
 
     async def _expire(self) -> None:
         await self.close()
-        os._exit(0)  # Ray frees the devices of an actor that has exited
+        self._exit()

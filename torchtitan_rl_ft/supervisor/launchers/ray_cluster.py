@@ -22,7 +22,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noq
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.local import call_here  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node  # noqa: E402
-from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceActor  # noqa: E402
+from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceActor, PlaceSetup  # noqa: E402
+from torchtitan_rl_ft.supervisor.launchers.remote import Actor  # noqa: E402
 
 NAMESPACE = "torchtitan_rl_ft"
 
@@ -64,7 +65,7 @@ async def run_on(node: Node, function: Callable[..., Any], *args: Any) -> Any:
     """Like `Place.call`, for a node on which the caller has no place. The caller bounds the wait.
     Raises PlaceLost, and what `function` raises."""
     task: Any = ray.remote(_run)
-    task = task.options(num_cpus=0, max_retries=0, scheduling_strategy=_on(node))
+    task = task.options(num_cpus=0, max_retries=0, scheduling_strategy=_on(node.id))
     return await _result(task.remote(function, *args))
 
 
@@ -73,46 +74,16 @@ def _run(function: Callable[..., Any], *args: Any) -> Any:
 
 
 class _PlaceActor(PlaceActor):
-    def __init__(self, *args: Any) -> None:
+    def __init__(self, setup: PlaceSetup) -> None:
         # Ray's subreaper mode ignores SIGCHLD, which turns every exit code into 0. This may not be
         # the main thread, so Python's signal module cannot undo that.
         ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_DFL))
-        super().__init__(*args)
+        super().__init__(setup, lambda: os._exit(0))
 
 
 class RayActor:
-    """A `PlaceActor` in a Ray actor. Ray never restarts it."""
-
     def __init__(self, id: str, handle: Any) -> None:
         self.id, self._handle = id, handle
-
-    @classmethod
-    def create(
-        cls, id: str, node: Node, resource: str, amount: int, *args: Any, detached: bool
-    ) -> RayActor:
-        """The first call fails if the node lacks the resources. An actor that is not `detached`
-        ends with this process. `args` go to `PlaceActor`."""
-        options: dict[str, Any] = {"num_cpus": 0, f"num_{resource.lower()}s": amount}
-        actor: Any = ray.remote(_PlaceActor)
-        actor = actor.options(
-            name=id,
-            lifetime="detached" if detached else None,
-            max_restarts=0,
-            max_task_retries=-1,  # while the actor is unreachable
-            scheduling_strategy=_on(node),
-            **options,
-        )
-        return cls(id, actor.remote(*args))
-
-    @classmethod
-    def all(cls, prefix: str) -> list[RayActor]:
-        """The living actors whose id starts with `prefix`."""
-        found = []
-        for id in ray.util.list_named_actors():
-            if id.startswith(prefix):
-                with contextlib.suppress(ValueError):  # it has just died
-                    found.append(cls(id, ray.get_actor(id)))
-        return found
 
     async def call(self, method: str, *args: Any) -> Any:
         return await _result(getattr(self._handle, method).remote(*args))
@@ -121,8 +92,33 @@ class RayActor:
         ray.kill(self._handle)
 
 
-def _on(node: Node) -> NodeAffinitySchedulingStrategy:
-    return NodeAffinitySchedulingStrategy(node.id, soft=False, _fail_on_unavailable=True)
+def create_actor(id: str, resource: str, amount: int, setup: PlaceSetup) -> Actor:
+    """Ray never restarts the actor. Its first call fails if the node lacks the resources."""
+    options: dict[str, Any] = {"num_cpus": 0, f"num_{resource.lower()}s": amount}
+    actor: Any = ray.remote(_PlaceActor)
+    actor = actor.options(
+        name=id,
+        lifetime=None if setup.keep_s is None else "detached",
+        max_restarts=0,
+        max_task_retries=-1,  # while the actor is unreachable
+        scheduling_strategy=_on(setup.identity.node_id),
+        **options,
+    )
+    return RayActor(id, actor.remote(setup))
+
+
+def actors(prefix: str) -> list[Actor]:
+    """The living actors whose id starts with `prefix`."""
+    found: list[Actor] = []
+    for id in ray.util.list_named_actors():
+        if id.startswith(prefix):
+            with contextlib.suppress(ValueError):  # it has just died
+                found.append(RayActor(id, ray.get_actor(id)))
+    return found
+
+
+def _on(node_id: str) -> NodeAffinitySchedulingStrategy:
+    return NodeAffinitySchedulingStrategy(node_id, soft=False, _fail_on_unavailable=True)
 
 
 async def _result(reference: Any) -> Any:

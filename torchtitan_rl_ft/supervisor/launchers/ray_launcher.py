@@ -12,12 +12,11 @@ import secrets
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Protocol
 
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.config.sections.cluster import ClusterSection
 from torchtitan_rl_ft.host.tasks import in_background
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,
     NoRoom,
@@ -28,9 +27,8 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
 )
 from torchtitan_rl_ft.supervisor.launchers.mirror import PlaceMirror, RunMirror
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node, NodeHealth
-from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity
-from torchtitan_rl_ft.supervisor.launchers.ray_cluster import RayActor
-from torchtitan_rl_ft.supervisor.launchers.remote import RemotePlace, discard
+from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity, PlaceSetup
+from torchtitan_rl_ft.supervisor.launchers.remote import Actor, RemotePlace, discard
 
 ACTOR_START_S = 30.0
 """How long Ray may take to start an actor, on top of `cluster.node_timeout_s`."""
@@ -38,27 +36,37 @@ ACTOR_START_S = 30.0
 NODES_INTERVAL_S = 1.0
 
 
+class Ray(Protocol):
+    """What the launcher needs from `ray_cluster`."""
+
+    def nodes(self) -> list[Node]: ...
+
+    def create_actor(self, id: str, resource: str, amount: int, setup: PlaceSetup) -> Actor: ...
+
+    def actors(self, prefix: str) -> list[Actor]: ...
+
+
 class RayLauncher:
-    """Create it in the event loop of the main thread."""
+    """Create it in the event loop."""
 
     def __init__(
         self,
-        cluster: ClusterSection,
+        ray: Ray,
         plan: ClusterPlan,
         owner: str,
+        node_timeout_s: float,
         *,
         keep_s: float | None = None,
         mirror: RunMirror | None = None,
     ) -> None:
         """Places end with this process, unless `keep_s` is set: they then wait that long for
-        another launcher of the same `owner`. `mirror` is for trainers. Raises ConnectionError."""
-        ray_cluster.connect(cluster.address)
-        self._timeout_s, self._plan, self._prefix = cluster.node_timeout_s, plan, f"{owner}/"
-        self._keep_s, self._mirror = keep_s, mirror
+        another launcher of the same `owner`. `mirror` is for trainers."""
+        self._ray, self._plan, self._prefix = ray, plan, f"{owner}/"
+        self._timeout_s, self._keep_s, self._mirror = node_timeout_s, keep_s, mirror
         self._health = NodeHealth()
         self._places: dict[str, RemotePlace] = {}
         self._holding: dict[str, str] = {}  # the node id of each actor that holds devices
-        self._nodes = ray_cluster.nodes()
+        self._nodes = ray.nodes()
         in_background(self._watch_nodes())
 
     async def reserve(self, needs: Needs) -> list[Place]:
@@ -80,9 +88,9 @@ class RayLauncher:
         return places
 
     async def kept(self) -> list[Place]:
-        actors = await asyncio.to_thread(RayActor.all, self._prefix)
+        actors = await asyncio.to_thread(self._ray.actors, self._prefix)
 
-        async def adopt(actor: RayActor) -> None:
+        async def adopt(actor: Actor) -> None:
             with contextlib.suppress(PlaceLost):
                 self._holding[actor.id] = (await self._open(actor, "", self._timeout_s)).node_id
 
@@ -112,10 +120,8 @@ class RayLauncher:
         id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._plan.resource
         env = {} if resource == "GPU" and needs.devices else {"CUDA_VISIBLE_DEVICES": ""}
         identity = Identity(needs.role, node.name, node.id, node.address)
-        actor = RayActor.create(
-            *(id, node, resource, needs.devices, identity, self._keep_s, env),
-            detached=self._keep_s is not None,
-        )
+        setup = PlaceSetup(identity, self._keep_s, env)
+        actor = self._ray.create_actor(id, resource, needs.devices, setup)
         if needs.devices:
             self._holding[id] = node.id
         try:
@@ -124,7 +130,7 @@ class RayLauncher:
             self._holding.pop(id, None)
             raise
 
-    async def _open(self, actor: RayActor, node_id: str, limit_s: float) -> RemotePlace:
+    async def _open(self, actor: Actor, node_id: str, limit_s: float) -> RemotePlace:
         """Raises PlaceLost."""
         try:
             identity: Identity = await asyncio.wait_for(actor.call("identify"), limit_s)
@@ -143,7 +149,7 @@ class RayLauncher:
     async def _watch_nodes(self) -> None:
         while True:
             await asyncio.sleep(NODES_INTERVAL_S)
-            self._nodes = await asyncio.to_thread(ray_cluster.nodes)
+            self._nodes = await asyncio.to_thread(self._ray.nodes)
             draining = {node.id for node in self._nodes if node.draining}
             for place in self._places.values():
                 if place.node_id in draining:
