@@ -4,8 +4,8 @@ Each start of a trainer on another node gets a new epoch, and sends it with ever
 supervisor revokes the epoch before it starts a replacement. A process that returns after a freeze
 or a partition is then refused, however long it was away.
 
-A valid epoch is a file on the supervisor's host that names the supervisor, so all epochs of a job
-end with it.
+A valid epoch is a symbolic link on the supervisor's host that names the supervisor, so all epochs
+of a job end with it. Unlike a file, a link appears together with its content.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ EPOCH_HEADER = "X-Torchtitan-Epoch"
 def grant() -> str:
     """Create an epoch that lasts until `revoke` or the exit of this process. Raises OSError."""
     _folder().mkdir(parents=True, exist_ok=True, mode=0o700)
+    for link in _folder().iterdir():
+        if not is_valid(link.name):  # its supervisor was killed
+            revoke(link.name)
     epoch, me = secrets.token_hex(8), ProcessId.current()
-    (_folder() / epoch).write_text(f"{me.pid} {me.start_time}")
+    (_folder() / epoch).symlink_to(f"{me.pid} {me.start_time}")
     return epoch
 
 
@@ -36,7 +39,7 @@ def is_valid(epoch: str) -> bool:
     if not epoch.isalnum():  # it comes from a request, and becomes a file name
         return False
     try:
-        pid, start_time = (_folder() / epoch).read_text().split()
+        pid, start_time = os.readlink(_folder() / epoch).split()
         return ProcessId(int(pid), float(start_time)).alive()
     except (OSError, ValueError):
         return False

@@ -61,7 +61,8 @@ class RayLauncher:
     ) -> None:
         """Places end with this process, unless `keep_s` is set: they then wait that long for
         another launcher of the same `owner`. `mirror` is for trainers."""
-        self._ray, self._plan, self._prefix = ray, plan, f"{owner}/"
+        self._ray, self._resource, self._prefix = ray, plan.resource, f"{owner}/"
+        self._planned = dict(plan.nodes)  # for first starts; later ones spread by what runs
         self._timeout_s, self._keep_s, self._mirror = node_timeout_s, keep_s, mirror
         self._health = NodeHealth()
         self._places: dict[str, RemotePlace] = {}
@@ -70,10 +71,10 @@ class RayLauncher:
         in_background(self._watch_nodes())
 
     async def reserve(self, needs: Needs) -> list[Place]:
-        resource, places = self._plan.resource, []
+        resource, places = self._resource, []
         nodes = [n for n in self._nodes if needs.on in (None, n.name)]
         nodes = [n for n in nodes if n.free.get(resource, 0) >= needs.devices]
-        planned = self._plan.nodes.get(needs.role, [])
+        planned = self._planned.get(needs.role, [])
         try:
             while len(places) < needs.nodes:
                 ranked = self._health.ranked(nodes, planned, Counter(self._holding.values()))
@@ -85,6 +86,7 @@ class RayLauncher:
         except BaseException:
             await self.release(places)
             raise
+        self._planned.pop(needs.role, None)
         return places
 
     async def kept(self) -> list[Place]:
@@ -117,7 +119,7 @@ class RayLauncher:
         return await _remote(place).find(target, log)
 
     async def _create(self, node: Node, needs: Needs) -> RemotePlace:
-        id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._plan.resource
+        id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._resource
         env = {} if resource == "GPU" and needs.devices else {"CUDA_VISIBLE_DEVICES": ""}
         identity = Identity(needs.role, node.name, node.id, node.address)
         setup = PlaceSetup(identity, self._keep_s, env)
