@@ -45,6 +45,8 @@ class EnginePool:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self.slots = [_slot(plan, shared) for plan in shared.plans]
+        self._membership = shared.changes.scope()
+        """For waiters that scan all slots. Installs and requests do not wake them."""
         self._assigning: asyncio.Task[None] | None = None
         self._removals: dict[Slot, asyncio.Task[None]] = {}
         self._minimum = Minimum(lambda left: self._shortage(left) is None, math.inf)
@@ -118,7 +120,7 @@ class EnginePool:
     async def _assign_roles(self) -> None:
         """Promote a standby as soon as an active engine is lost."""
         while True:
-            await self._shared.changes.wait_until(lambda: bool(self._promotions()), math.inf)
+            await self._membership.wait_until(lambda: bool(self._promotions()), math.inf)
             while found := self._promotions():
                 slots = {s.index: s for s in self.slots}
                 old, new = slots[found[0].replaced], slots[found[0].promoted]
@@ -266,7 +268,7 @@ class EnginePool:
         while True:
             for failure in self._failures():
                 raise failure
-            await self._shared.changes.next(self._check_floor())
+            await self._membership.next(self._check_floor())
 
     def _failures(self) -> Iterator[BaseException]:
         """Unexpected exceptions of the pool's tasks."""

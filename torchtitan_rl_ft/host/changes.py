@@ -8,17 +8,32 @@ from collections.abc import Callable
 
 
 class Changes:
-    """Wakes all waiters on every change. Each waiter checks its own condition."""
+    """Wakes waiters on every change. Each waiter checks its own condition.
 
-    def __init__(self) -> None:
+    State with many parts gives each part a `scope`. Otherwise N parts that change and wait would
+    cause N * N wake-ups.
+    """
+
+    def __init__(self, outer: tuple[Changes, ...] = ()) -> None:
         self._event = asyncio.Event()
+        self._outer = outer
+        self._awaited_inner: set[Changes] = set()
+
+    def scope(self) -> Changes:
+        """A scope inside this one. A change wakes the waiters of its own scope and of the scopes
+        inside and around it, but not those of its siblings."""
+        return Changes((*self._outer, self))
 
     def notify(self) -> None:
-        self._event.set()
-        self._event = asyncio.Event()
+        for changes in (*self._outer, self, *self._awaited_inner):
+            changes._event.set()
+            changes._event = asyncio.Event()
+        self._awaited_inner.clear()
 
     async def next(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the next change."""
+        for outer in self._outer:
+            outer._awaited_inner.add(self)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._event.wait()
@@ -28,12 +43,7 @@ class Changes:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         while not predicate():
-            left = end - loop.time()
-            if left <= 0:
+            if (left := end - loop.time()) <= 0:
                 return False
-            try:
-                async with asyncio.timeout(left):
-                    await self._event.wait()
-            except TimeoutError:
-                return predicate()
+            await self.next(left)
         return True
