@@ -44,7 +44,7 @@ demo: environment
 # Silence a warning about a library's SWIG types, which would follow pytest's last line.
 QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
-REGULAR := not soak and not slurm
+REGULAR := not soak and not slurm and not cluster
 # Written by .ci/run.
 LEFT_OUT := outputs/ci-left-out.txt
 
