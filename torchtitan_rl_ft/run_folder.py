@@ -18,6 +18,7 @@ Layout (`job.dump_folder` is the run folder itself):
     roles/<name>.json      address, pid and start time of each role that is up
     chaos.json             faults that were injected on purpose (chaos-command-*: by the command)
     chaos/                 working files of the fault injector
+    working_dir/           a copy of the working directory of `ray job submit`
     logs/<name>/attempt_<n>.log
 """
 

@@ -22,6 +22,7 @@ def main(argv: list[str]) -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:  # it died before the line above
         os._exit(128 + signal.SIGKILL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray's processes block SIGINT
     try:
         os.execvp(command[0], command)
     except OSError as e:

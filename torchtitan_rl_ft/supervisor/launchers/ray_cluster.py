@@ -16,14 +16,17 @@ os.environ.setdefault("RAY_DISABLE_FAILURE_SIGNAL_HANDLER", "1")
 
 import ray  # noqa: E402
 from ray._private.state import state  # noqa: E402
-from ray.exceptions import RayError, RayTaskError  # noqa: E402
+from ray.exceptions import RayActorError, RayError, RayTaskError  # noqa: E402
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: E402
 
+from torchtitan_rl_ft.events.log import first_line  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.local import call_here  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceActor, PlaceSetup  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.remote import Actor  # noqa: E402
+
+logger = logging.getLogger(__name__)
 
 NAMESPACE = "torchtitan_rl_ft"
 
@@ -55,6 +58,11 @@ def nodes() -> list[Node]:
         for node in ray.nodes()
         if node["Alive"]
     ]
+
+
+def address() -> str:
+    """HOST:PORT of the cluster that this process has joined."""
+    return ray.get_runtime_context().gcs_address
 
 
 def own_node_id() -> str:
@@ -130,4 +138,6 @@ async def _result(reference: Any) -> Any:
     except RayError as e:
         if isinstance(e, RayTaskError) and not isinstance(e.cause, RayError):
             raise e.cause from None
-        raise PlaceLost(" ".join(str(e).split())[-300:]) from None
+        logger.warning("%s", e)
+        why = "its actor has died" if isinstance(e, RayActorError) else first_line(e)
+        raise PlaceLost(why) from None
