@@ -1,13 +1,15 @@
 """The session folder, through which the next job finds the engines of an earlier one.
 
 A serving session is a serving role with its engines. One job owns it at a time, and it may be kept
-for the next job. It belongs to one host, so its folder is outside the run folder:
+for the next job. It belongs to the host of its serving role, so its folder is outside the run
+folder:
 
     $XDG_STATE_HOME/torchtitan_rl_ft/sessions/<id>/
         session.json    serving process, owner and frozen configuration (written by serving)
         engines.json    processes and files of the engines (engines/records.py)
         loans.json      slots that are lent to trainers (engines/lent_slots.py)
         scale.json      the slots of a scaled pool (engines/scaling.py)
+        cluster         the address of the engines' Ray cluster, and the session's name there
         token           the secret of the HTTP routes, mode 0600
         serving.lock    held by the serving process
         warden.lock     held by the reaper (serving/session/reaper.py)
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import hashlib
 import json
 import os
 import shutil
@@ -226,7 +229,10 @@ class SessionFolder:
     # Engines ----------------------------------------------------------------------------
 
     def engine_processes(self) -> set[ProcessId]:
-        """The living processes of the recorded engines. Raises SessionUnreadable."""
+        """The living processes of the recorded engines. Engines on a cluster have none on this
+        host. Raises SessionUnreadable."""
+        if self.cluster() is not None:
+            return set()
         found = set()
         try:
             for engine in json.loads(self.engines.read_bytes()).values():
@@ -248,7 +254,33 @@ class SessionFolder:
         known = [] if record is None else [record.serving, record.owner]
         if any(p is not None and p.alive() is not False for p in known):
             return True
-        return bool(self.engine_processes())
+        return bool(self.engine_processes()) or (record is not None and self.cluster() is not None)
+
+    # Cluster ----------------------------------------------------------------------------
+
+    def hold_cluster(self, address: str) -> None:
+        """Record that the session has places on this Ray cluster. Call it before the first one is
+        reserved."""
+        self._make()
+        write_atomic(self.path / "cluster", f"{address}\n{self.places_owner}".encode())
+
+    def cluster(self) -> str | None:
+        """The address of the cluster, or None if the engines run on this host."""
+        return self._on_cluster()[0] or None
+
+    @property
+    def places_owner(self) -> str:
+        """The name under which the cluster knows the session. Other users of the cluster may have
+        chosen the same id."""
+        where = os.fsencode(f"{socket.gethostname()}:{self.path}")
+        return self._on_cluster()[1] or f"{self.id}@{hashlib.sha256(where).hexdigest()[:8]}"
+
+    def _on_cluster(self) -> tuple[str, str]:
+        try:
+            address, _, owner = (self.path / "cluster").read_text().partition("\n")
+        except (FileNotFoundError, NotADirectoryError):
+            return "", ""
+        return address, owner
 
     # Secret and locks -------------------------------------------------------------------
 
@@ -283,17 +315,24 @@ class SessionFolder:
     def _lock_file(self) -> Path:
         return self.path / "serving.lock"
 
-    @contextlib.contextmanager
-    def serving_lock(self) -> Generator[None]:
+    def serving_lock(self) -> contextlib.AbstractContextManager[None]:
         """Lock the session for one serving process until it exits. Raises SessionBusy."""
         self._make()
-        fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        return self._lock(self._lock_file)
+
+    def reaper_lock(self) -> contextlib.AbstractContextManager[None]:
+        """Raises SessionBusy while a reaper runs, and FileNotFoundError without a session."""
+        return self._lock(self.path / "warden.lock")
+
+    @contextlib.contextmanager
+    def _lock(self, file: Path) -> Generator[None]:
+        fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise SessionBusy(f"session {self.id} is served by another process") from None
-            if not _is_at(fd, self._lock_file):
+            if not _is_at(fd, file):
                 raise SessionBusy(f"session {self.id} is being removed")
             yield
         finally:

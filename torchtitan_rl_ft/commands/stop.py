@@ -31,6 +31,8 @@ def main_stop(target: Target) -> int:
     if ended.serving or ended.engines:
         serving = "its serving role and " if ended.serving else ""
         done.append(f"session {target.session.id}: ended {serving}{ended.engines} engines")
+    if ended.problem is not None:
+        done.append(ended.problem)
     left += ended.left
     if not done and not left:
         done.append(f"session {target.session.id}: nothing is running")

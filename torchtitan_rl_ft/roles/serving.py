@@ -17,7 +17,7 @@ import aiohttp
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,
     check_model_folder,
@@ -35,7 +35,7 @@ from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.devices import record_gpus
 from torchtitan_rl_ft.roles.launchers import serving_launcher
-from torchtitan_rl_ft.roles.session import claim_of
+from torchtitan_rl_ft.roles.session import claim_of, kept_after
 from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
@@ -78,7 +78,7 @@ def main(resolved: Resolved) -> int:
     model_path = model_folder(resolved)
     on_gpus = sections.job.use_gpus if sections.cluster.on_ray else has_accelerator()
     commands = SGLangCommands(sections.rollout, model_path, folder, on_cpu=not on_gpus)
-    problem = _problem(sections.rollout, commands)
+    problem = _problem(sections, commands)
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
         return ExitCode.CONFIG
@@ -108,12 +108,14 @@ def main(resolved: Resolved) -> int:
         events.close()
 
 
-def _problem(rollout: RolloutSection, commands: SGLangCommands) -> str | None:
-    """Why serving cannot start with this configuration, or None."""
+def _problem(sections: Sections, commands: SGLangCommands) -> str | None:
+    """Why serving cannot start with this configuration, or None. A node of a cluster checks its own
+    interpreter."""
+    rollout = sections.rollout
     for group in engine_groups(rollout):
         if (problem := check_model_folder(commands.model_path(group))) is not None:
             return f"group {group.name}: {problem}" if rollout.groups else problem
-    return interpreter_problem(rollout, os.environ)
+    return None if sections.cluster.on_ray else interpreter_problem(rollout, os.environ)
 
 
 async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog) -> int:
@@ -121,7 +123,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
     SessionBusy, SessionUnreadable, OSError."""
     sections, folder = resolved.sections, resolved.run_folder
     stop = asyncio.Event()
-    for signum in (signal.SIGTERM, signal.SIGINT):
+    for signum in _stop_signals(resolved):
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
     session = SessionFolder(identify(resolved).id)
     async with contextlib.AsyncExitStack() as stack:
@@ -137,6 +139,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
         scaled = with_scaled_limits(resolved)
         setup = server_setup(scaled, session)
+        launcher = serving_launcher(resolved, session.places_owner)
         service = ServingService(
             scaled.sections.rollout,
             folder,
@@ -146,16 +149,21 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             engines_file=session.engines,
             servers=setup,
             parking=ParkingTimes.of(sections.recovery),
-            launcher=serving_launcher(resolved, session.id),
+            launcher=launcher,
         )
         ownership = Ownership(session, events, service.admission)
         earlier = await ownership.open(claim(resolved), _this_process(folder), by_hand=_by_hand())
-        # After a failure, the supervisor restarts this role, which finds the session again. After a
-        # stop, or without a supervisor, the session ends.
-        stack.callback(lambda: ownership.dispose() if stop.is_set() or _by_hand() else None)
+
+        @stack.push_async_callback
+        async def end_session_if_stopped() -> None:
+            """After a failure, the supervisor restarts this role, which finds the session again."""
+            if stop.is_set() or _by_hand():
+                await launcher.release(await launcher.kept())
+                ownership.dispose()
+
         service.releases.continue_above(RunFolder(earlier))
         session.write_token(folder.token())
-        record_gpus(session)
+        _record_devices(resolved, session)
         hold_memory(setup, session)
         reaper = ReaperProcess(ownership, events)
         await reaper.open()
@@ -199,6 +207,26 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             events.emit(Kind.SESSION, phase="expire", cause=reason, session=session.id)
             stop.set()
     return ExitCode.DONE
+
+
+def _stop_signals(resolved: Resolved) -> tuple[signal.Signals, ...]:
+    """The signals that end the session. `ray job stop` sends SIGTERM to every process of a job. If
+    the session is to be kept, that must end only this process; the supervisor ends the rest if it
+    wants to."""
+    on_ray = resolved.sections.cluster.on_ray
+    if on_ray and kept_after(ExitCode.INTERRUPTED, resolved) and not _by_hand():
+        return (signal.SIGINT,)
+    return signal.SIGTERM, signal.SIGINT
+
+
+def _record_devices(resolved: Resolved, session: SessionFolder) -> None:
+    """Store where the engines run, for the next job and for whoever ends the session."""
+    if resolved.sections.cluster.on_ray:
+        from torchtitan_rl_ft.supervisor.launchers import ray_cluster
+
+        session.hold_cluster(ray_cluster.address())
+    else:
+        record_gpus(session)
 
 
 async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> None:

@@ -4,34 +4,41 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import secrets
 import signal
 import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Protocol
+from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.session_identity import frozen, identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.health_times import HealthTimes
-from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt, end_recorded
+from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.roles.devices import require_same_gpus
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.serving.session.ending import end_engines, is_listening, remove
 from torchtitan_rl_ft.serving.session.ownership import Claim, why_not_attached
 from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
+    SessionBusy,
     SessionFolder,
     SessionRecord,
     SessionUnreadable,
 )
+from torchtitan_rl_ft.supervisor.launchers.remote import Actor
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers
+
+logger = logging.getLogger(__name__)
 
 SERVING = "serving"
 
@@ -75,6 +82,14 @@ def kept_after(exit_code: int, resolved: Resolved) -> bool:
     return exit_code not in _NEVER_KEPT
 
 
+class Cluster(Protocol):
+    """What a session needs from `ray_cluster`."""
+
+    def address(self) -> str: ...
+
+    def actors(self, prefix: str) -> list[Actor]: ...
+
+
 class Session:
     """The session of one job. `serving` is set if an earlier job's role was taken over."""
 
@@ -87,6 +102,31 @@ class Session:
     @property
     def outlives_job(self) -> bool:
         return retain_ttl_s(self._resolved) > 0
+
+    def meet_cluster(self, cluster: Cluster) -> None:
+        """Forget an earlier job's session if it was lost with its head or its cluster. Raises
+        ConfigError if it runs on another cluster than this job's."""
+        folder = self.folder
+        try:
+            record, address = folder.read(), folder.cluster()
+        except SessionUnreadable as e:
+            raise ConfigError(str(e)) from None
+        if record is None or address is None:
+            return
+        if record.owner is not None and record.owner.alive():
+            return  # `take_over` refuses it
+        here, moved = record.serving.alive() is not None, address != cluster.address()
+        if here and moved and asyncio.run(is_listening(address)):
+            raise ConfigError(
+                f"session {folder.id} runs on the Ray cluster at {address}, but this job on the "
+                f"one at {cluster.address()}: change cluster.address, or end the session with "
+                f"`torchtitan stop {folder.id}`"
+            )
+        if moved or not here or not (record.serving.alive() or self.kept_places(cluster)):
+            self.forget_dead()  # which leaves the session of a living head alone
+
+    def kept_places(self, cluster: Cluster) -> list[Actor]:
+        return cluster.actors(f"{self.folder.places_owner}/")
 
     def take_over(self) -> None:
         """Attach to an earlier job's session. If its serving role is dead or silent, a new role
@@ -135,7 +175,7 @@ class Session:
             client.close()
 
     def forget_dead(self) -> None:
-        """Remove the shared memory and files that a dead session left on this host."""
+        """Remove the places, shared memory and files that a dead session has left."""
         with contextlib.suppress(SessionUnreadable):
             asyncio.run(end_session(self.folder, self._resolved.sections.rollout.cleanup_timeout))
 
@@ -177,14 +217,14 @@ class Session:
             return set()
 
     def may_be_kept(self, exit_code: int) -> bool:
-        """Whether the session stays after this exit code, and has a living serving role."""
+        """Whether the session stays after this exit code. On one host, that takes a living serving
+        role."""
         if not kept_after(exit_code, self._resolved):
             return False
         with contextlib.suppress(SessionUnreadable):
             record = self.folder.read()
-            return (
-                record is not None and record.owner == self.owner and bool(record.serving.alive())
-            )
+            if record is not None and record.owner == self.owner:
+                return bool(record.serving.alive()) or self.folder.cluster() is not None
         return False
 
     async def detach(self, limit_s: float) -> None:
@@ -193,7 +233,7 @@ class Session:
         Raises RoleRefused, RoleUnreachable.
         """
         record = self.folder.read()
-        if record is None:
+        if record is None or not record.serving.alive():
             return
         client = client_of(self.folder, record.serving)
         body = {"attempt": self.owner.attempt, "outcome": "retain"}
@@ -209,8 +249,10 @@ class Session:
     async def dispose(self, limit_s: float) -> None:
         """End the session, unless another job has taken it. Raises SessionUnreadable."""
         record = self.folder.read()
-        if record is None or record.last_attempt == self.owner.attempt:
-            await end_session(self.folder, limit_s)
+        if record is not None and record.last_attempt != self.owner.attempt:
+            return
+        if problem := (await end_session(self.folder, 0.9 * limit_s)).problem:
+            logger.warning("%s", problem)
 
     def farewell(self) -> list[str]:
         """Messages that tell the user about a kept session."""
@@ -228,6 +270,19 @@ class Session:
             f"reuse it, or `torchtitan stop {self.folder.id}` to end it",
             *([] if journaling(self._resolved.sections.rollout) else [unreplayed]),
         ]
+
+
+async def _end_if_abandoned(folder: SessionFolder, deadline_mono_s: float) -> None:
+    """End the session of another head if that head is dead: neither serving nor the reaper holds
+    its lock, and serving's port is closed. Locks alone would not do, because some network file
+    systems keep them per host."""
+    record = folder.read()
+    if record is None or record.serving.alive() is not None or folder.cluster() is None:
+        return
+    with contextlib.suppress(SessionBusy), folder.serving_lock(), folder.reaper_lock():
+        if not await is_listening(urlsplit(record.serving.url).netloc):
+            await end_engines(folder, deadline_mono_s)
+            folder.remove()
 
 
 def living_processes(folder: SessionFolder) -> set[ProcessId]:
@@ -263,38 +318,37 @@ class Ended:
     serving: bool
     engines: int
     left: tuple[ProcessId, ...]
+    problem: str | None = None
+    """Why places on the cluster may be left."""
 
 
 async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
     """Stop serving, the engines and the reaper, and remove their files and the session.
 
     Idempotent. Signals only processes whose pid *and* start time match the records. Raises
-    SessionUnreadable, also for a session on another host.
+    SessionUnreadable, also for a session on another host that may be alive.
     """
     end = time.monotonic() + limit_s
-    record = _of_this_host(folder)
-    records = EngineRecords(folder.engines)
+    await _end_if_abandoned(folder, end)
+    record, on_cluster = _of_this_host(folder), folder.cluster() is not None
     serving = record is not None and bool(record.serving.alive())
     engines = 0
     try:
-        engines = sum(r.alive for r in records.read())
+        engines = sum(on_cluster or r.alive for r in EngineRecords(folder.engines).read())
     except RecordsCorrupt:
-        if not serving:  # a living role stops its engines and removes the file itself
+        if not (
+            serving or on_cluster
+        ):  # a living role stops its engines and removes the file itself
             raise
     if serving:
         assert record is not None
         await process.stop_alone(record.serving.id, STOP_SHARE * limit_s, signal.SIGTERM)
     roots = _own_roots(record) if record is not None else set()
     left = await process.kill_until_gone(roots, end)
-    for engine in records.read():
-        await end_recorded(engine, end)
-        left += [m for m in engine.members if m.alive()]
-    if not left:
-        memory = folder.memory()
-        folder.remove()
-        if memory is not None:
-            remove_leftovers(memory.parent)
-    return Ended(serving, engines, tuple(left))
+    ended = await end_engines(folder, end)
+    if not (left := [*left, *ended.left]):
+        remove(folder)
+    return Ended(serving, 0 if ended.problem else engines, tuple(left), ended.problem)
 
 
 def client_of(folder: SessionFolder, serving: ServingAt) -> RoleClient:

@@ -85,6 +85,7 @@ MUTABLE_KEYS = frozenset(
         "fault_tolerance.manager_timeout_s",
         "fault_tolerance.max_commit_retries",
         "cluster.nodes_per_group",
+        "cluster.address",  # one cluster has several spellings, so roles/session.py compares it
         "rl.eval_interval",
         "rl.isolate_rewards",
         "rl.max_reward_failures",

@@ -14,8 +14,7 @@ independent of changes to the Python environment.
 from __future__ import annotations
 
 import asyncio
-import fcntl
-import os
+import contextlib
 import sys
 import time
 from pathlib import Path
@@ -23,8 +22,8 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-from torchtitan_rl_ft.engines.records import EngineRecords, end_recorded  # noqa: E402
 from torchtitan_rl_ft.host import process  # noqa: E402
+from torchtitan_rl_ft.serving.session.ending import end_engines, remove  # noqa: E402
 from torchtitan_rl_ft.session_folder import (  # noqa: E402
     HostProcess,
     SessionBusy,
@@ -33,12 +32,12 @@ from torchtitan_rl_ft.session_folder import (  # noqa: E402
     SessionUnreadable,
     boot_s,
 )
-from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers  # noqa: E402
 
 POLL_S = 1.0
 HANGING_S = 30.0
 """The extra time that a living serving role gets to end its own session."""
 KILL_TIMEOUT_S = 10.0
+END_TIMEOUT_S = 60.0
 
 
 def due_in_s(
@@ -105,24 +104,18 @@ def end(folder: SessionFolder, record: SessionRecord) -> bool:
     with folder.serving_lock():
         if folder.read() != record:
             return False
-        for engine in EngineRecords(folder.engines).read():
-            asyncio.run(end_recorded(engine, time.monotonic() + KILL_TIMEOUT_S))
-        memory = folder.memory()
-        folder.remove()
-        if memory is not None:
-            remove_leftovers(memory.parent)
+        ended = asyncio.run(end_engines(folder, time.monotonic() + END_TIMEOUT_S))
+        if ended.problem is not None:
+            print(ended.problem, flush=True)
+        remove(folder)
         print(f"session {folder.id}: ended after its retention", flush=True)
         return True
 
 
 def main(argv: list[str]) -> None:
     folder = SessionFolder.at(Path(argv[0]))
-    fd = os.open(folder.path / "warden.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return  # another reaper is running
-    watch(folder)
+    with contextlib.suppress(SessionBusy), folder.reaper_lock():  # else another reaper is running
+        watch(folder)
 
 
 if __name__ == "__main__":
