@@ -191,7 +191,7 @@ async def test_a_group_that_leaves_a_draining_node_starts_elsewhere_without_a_fa
 async def test_a_group_that_spans_nodes_is_replaced_whole(tmp_path):
     async with groups(tmp_path, {"a": 2, "b": 2, "c": 2}, 1, nodes=2) as (ray, role):
         assert await started(role) == ["a", "b"]
-        other_log, survivor = role.log.with_name("attempt_1-node-1.log"), role.process.id
+        other_log, survivor = tmp_path / "logs/trainer-0.node-1/attempt_1.log", role.process.id
         await until(lambda: "up\n" in other_log.read_text())
         first, second = (json.loads(said(log, "span")) for log in (role.log, other_log))
         assert first["address"] == role.places[0].address

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render
-from torchtitan_rl_ft.roles import cluster, job, launchers, transport
+from torchtitan_rl_ft.roles import cluster, job, launchers, ray_job, transport
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
@@ -58,6 +58,7 @@ def main(resolved: Resolved) -> int:
     folder = resolved.run_folder
     try:
         with job.exclusive(folder):
+            resolved = ray_job.settle(resolved)
             session = Session(resolved)
             job.prepare_model(resolved)
             if resolved.sections.cluster.on_ray:

@@ -65,6 +65,7 @@ class SupervisedProcess(ABC):
         self.starts = 0
         """The number of incarnations that this object has supervised."""
         self.was_ready = False
+        self.waits_for_node = False
         self.last_failure = ""
 
     @abstractmethod
@@ -122,16 +123,18 @@ class SupervisedProcess(ABC):
     async def _reserve(self) -> bool:
         """Keep the last places if they are still good. Otherwise wait for new ones, parked, so that
         a node that joins is used at once. Returns False if the process is no longer wanted."""
-        if not all(place.usable for place in self.places):
+        pinned = self.needs.on is not None  # there is no other node to go to
+        if any(place.lost if pinned else not place.usable for place in self.places):
             places, self.places = self.places, []
             await self.launcher.release(places)
-        began_s, reported = time.monotonic(), False
+        began_s = time.monotonic()
         while not self.places:
             try:
                 self.places = await self.launcher.reserve(self.needs)
+                self.waits_for_node = False
             except NoRoom as e:
-                if not reported and time.monotonic() - began_s >= ROOM_GRACE_S:
-                    reported = True
+                if not self.waits_for_node and time.monotonic() - began_s >= ROOM_GRACE_S:
+                    self.waits_for_node = True
                     self.no_room(f"waits for a node: {e}")
                 await self.policy.pause(Retry(ROOM_RETRY_S))
                 if not self.wanted:
@@ -165,9 +168,19 @@ class SupervisedProcess(ABC):
     def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
         """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
         assert self.process is not None
+        lost = [place for place in self.places if place.lost]
         if phase == "fault":
-            for place in [p for p in self.places if p.lost] or self.places:
+            for place in lost or self.places:
                 place.blame()
+            if lost:
+                silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
+                fields |= {
+                    "lost_node": lost[0].node,
+                    "lost_why": lost[0].lost,
+                    "silent_s": silent_s,
+                }
+        elif draining := [place.node for place in self.places if place.draining.is_set()]:
+            fields["drained_node"] = draining[0]
         self.emit(
             Kind.EXIT,
             phase=phase,
@@ -176,7 +189,7 @@ class SupervisedProcess(ABC):
             returncode=returncode,
             signal=-returncode if returncode is not None and returncode < 0 else None,
             uptime_s=round(time.monotonic() - self.process.started_mono_s, 3),
-            log=str(self.log),
+            log=str(self.process.log),
             last_lines=last_lines(self.process.log) if phase == "fault" else [],
             **fields,
         )
@@ -201,7 +214,8 @@ class SupervisedProcess(ABC):
 
     def park(self, cause: str, delay_s: float | None) -> None:
         self.policy.parked = True
-        self.emit(Kind.PARK, phase="parked", cause=cause, delay_s=delay_s)
+        waits = {"waits_for_node": True} if self.waits_for_node else {}
+        self.emit(Kind.PARK, phase="parked", cause=cause, delay_s=delay_s, **waits)
 
     def unpark(self, phase: str = "recovered") -> None:
         if self.policy.recovered():

@@ -85,6 +85,9 @@ class Place(Protocol):
     lost: str | None
     """Why the place is gone for good, or None."""
 
+    heard_mono_s: float
+    """When its node last answered."""
+
     draining: asyncio.Event
     """Set when the cluster wants the node back."""
 

@@ -96,6 +96,7 @@ async def call_here(function: Callable[..., Any], *args: Any) -> Any:
 
 class LocalPlace:
     usable = True
+    heard_mono_s = 0.0
 
     def __init__(self, role: str = "") -> None:
         self.id, self.role, self.node, self.address = "", role, "", ports.HOST

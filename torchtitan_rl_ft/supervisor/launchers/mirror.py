@@ -103,7 +103,7 @@ class PlaceMirror:
 
     def __init__(self, run: RunMirror, node: str) -> None:
         self._run, self._node = run, node
-        self._events_offset = 0
+        self._events_offset, self._last_event_s = 0, float("-inf")
         self._last = Report(b"", [], [], {})
 
     def notice(self) -> Notice:
@@ -139,6 +139,8 @@ class PlaceMirror:
         """Neither clock of the node is trusted: both times become this host's."""
         now_s, wall_s = time.monotonic(), time.time()
         for event in filter(None, map(parse_event, lines)):
-            mono_s = min(event.mono_s - clock_offset_s, now_s)
+            # A new estimate of the offset must not reorder events.
+            mono_s = max(self._last_event_s, min(event.mono_s - clock_offset_s, now_s))
+            self._last_event_s = mono_s
             moved = replace(event, mono_s=mono_s, wall_s=wall_s + mono_s - now_s, node=self._node)
             self._run.events.append(moved)

@@ -79,7 +79,7 @@ class RemotePlace:
         self._actor, self._timeout_s, self._health, self._mirror = actor, timeout_s, health, mirror
         self._running: dict[ProcessId, RemoteProcess] = {}
         self._gone = asyncio.Event()
-        self._silent_s = 0.0
+        self.heard_mono_s, self._silent_s = time.monotonic(), 0.0
         in_background(self._watch())
 
     @property
@@ -169,7 +169,8 @@ class RemotePlace:
         while True:
             sent_s, notice = time.monotonic(), mirror.notice() if mirror else None
             status: Status = await self.request("poll", list(self._running), wait_s, notice)
-            offset_s, self._silent_s = clock.update(sent_s, time.monotonic(), status), 0.0
+            self.heard_mono_s, self._silent_s = time.monotonic(), 0.0
+            offset_s = clock.update(sent_s, self.heard_mono_s, status)
             if mirror and status.report:
                 with _disk_errors_logged():
                     mirror.receive(status.report, offset_s)

@@ -7,6 +7,7 @@ import json
 import os
 from collections.abc import Container, Sequence
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from signal import Signals
 
 from torchtitan_rl_ft.host.tasks import race
@@ -65,7 +66,7 @@ class SpanningProcess:
         try:
             for n, place in enumerate(places):
                 env = {**spec.env, SPAN_ENV: json.dumps(asdict(replace(span, node_rank=n)))}
-                log = spec.log.with_stem(f"{spec.log.stem}-node-{n}") if n else spec.log
+                log = Path(f"{spec.log.parent}.node-{n}", spec.log.name) if n else spec.log
                 parts.append(await launcher.start(place, replace(spec, env=env, log=log)))
         except OSError:
             await asyncio.gather(*(part.end(END_TIMEOUT_S) for part in parts))
