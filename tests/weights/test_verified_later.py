@@ -92,7 +92,7 @@ async def test_damage_that_is_found_later_reaches_no_engine(tmp_path, transport,
     async with trainer_of(tmp_path, transport, monkeypatch) as trainer:
         pool, releases = trainer.pool, trainer.pool.service.releases
         assert await trainer.publish(1) == 2
-        with open(releases.folder_of(version(1)) / WEIGHTS_FILE, "r+b") as file:
+        with open(Path(releases.locate(version(1)).path) / WEIGHTS_FILE, "r+b") as file:
             file.seek(-4, 2)
             file.write(b"\x01\x02\x03\x04")
         trainer.proofs.set()

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
@@ -256,6 +257,7 @@ def server_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | No
         token,
         model_folder(resolved),
         lambda: _guardian(session),
+        ClusterPlan.read(resolved.run_folder) if resolved.sections.cluster.on_ray else None,
     )
 
 

@@ -14,12 +14,13 @@ KEY = "rollout.weight_transport"
 def decide(resolved: Resolved, session: Session) -> tuple[Resolved, Choice]:
     """The job with "auto" replaced by a transport, and the reason for it. Raises ConfigError if
     "nixl" is configured and cannot be used."""
-    wanted = resolved.sections.rollout.weight_transport
+    wanted, on_ray = resolved.sections.rollout.weight_transport, resolved.sections.cluster.on_ray
     in_use = session.transport_in_use() if wanted != "disk" else None
     if in_use == "disk":
         reason = f"the kept session {session.folder.id} has no weight servers"
-        if wanted == "nixl":
-            raise ConfigError(f"{resolved.where(KEY)}: {reason}: stop it first, or use auto")
+        if wanted == "nixl" or on_ray:
+            remedy = f"stop it first, or use {'disk' if on_ray else 'auto'}"
+            raise ConfigError(f"{resolved.where(KEY)}: {reason}: {remedy}")
         choice = Choice("disk", reason)
     elif in_use == "nixl":  # no checks: its servers already occupy the memory and the ports
         choice = Choice("nixl", f"the kept session {session.folder.id} has weight servers")

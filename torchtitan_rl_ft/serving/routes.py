@@ -129,15 +129,15 @@ class Routes:
         return web.json_response(await service.wait_version(query.after, timeout_s))
 
     async def weights(self, request: web.Request) -> web.Response:
-        """The folder of version (`step`, `token`). 410 if it is gone, 503 if it may come back."""
+        """The `Location` of version (`step`, `token`). 410 if it is gone, 503 if it may return."""
         version = _read_query(request, Version)
         try:
-            path = self._service.releases.folder_of(version)
+            location = self._service.releases.locate(version)
         except WeightsLost as e:
             raise RequestError(410, str(e)) from e
-        if path is None:
+        if location is None:
             raise RequestError(503, f"no weight server holds step {version.step} at the moment")
-        return web.json_response({"path": str(path)})
+        return web.json_response(msgspec.to_builtins(location))
 
     async def holders(self, request: web.Request) -> web.Response:
         """The wanted versions, and what each weight server holds and sends."""

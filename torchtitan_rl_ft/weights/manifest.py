@@ -180,11 +180,17 @@ def read_manifest(directory: Path) -> Manifest:
     """Raises WeightsInvalid, also if the folder is incomplete."""
     path = directory / MANIFEST_FILE
     try:
-        stored = msgspec.json.decode(path.read_bytes(), type=_StoredManifest)
+        return decode_manifest(path.read_bytes(), path)
     except FileNotFoundError:
         raise WeightsInvalid(
             f"{directory} has no {MANIFEST_FILE}: it was never completed, or was removed"
         ) from None
+
+
+def decode_manifest(data: bytes, path: Path | str) -> Manifest:
+    """`path` is where `data` came from. Raises WeightsInvalid."""
+    try:
+        stored = msgspec.json.decode(data, type=_StoredManifest)
     except msgspec.DecodeError as e:
         raise WeightsInvalid(f"{path} is not a manifest: {e}") from None
     if stored.format != MANIFEST_FORMAT:

@@ -15,8 +15,9 @@ Seconds = Annotated[float, msgspec.Meta(gt=0)]
 class ReserveRequest(msgspec.Struct):
     """`POST /v1/reserve`: memory for one image of `nbytes`. The answer has one `Upload` per rank.
 
-    `nodes` has each rank's node: an index into the weight servers, modulo their number. 503 means
-    that no server has memory for it now.
+    On a cluster, `hosts` has the host name of each rank's node; without it, the ranks are on
+    serving's host. On one host, `nodes` has each rank's index into the weight servers, modulo their
+    number. 503 means that no server has memory for it now.
     """
 
     step: int
@@ -24,6 +25,11 @@ class ReserveRequest(msgspec.Struct):
     nodes: list[int]
     deadline_s: Seconds
     attempt: str | None = None
+    hosts: list[str] = []
+
+    def __post_init__(self) -> None:
+        if self.hosts and (len(self.hosts) != len(self.nodes) or not all(self.hosts)):
+            raise ValueError("`hosts` needs one host name for each entry of `nodes`")
 
 
 class Upload(msgspec.Struct, frozen=True):
@@ -81,3 +87,12 @@ class Published(msgspec.Struct, omit_defaults=True):
     version: int
     installed: list[int]
     relays: list[str] | None = None
+
+
+class Location(msgspec.Struct, omit_defaults=True):
+    """The answer of `GET /v1/weights`: the folder of a version. If that is in the memory of a
+    cluster's `node`, other hosts read it from the weight server at `url`."""
+
+    path: str
+    node: str = ""
+    url: str = ""

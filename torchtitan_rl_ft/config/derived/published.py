@@ -46,9 +46,13 @@ def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
 
 
 def shared_memory_bytes(resolved: Resolved, parameters: int, on_cpu: bool) -> int:
-    """What all weight servers need for a model with so many parameters."""
-    copies = VERSIONS_HELD * resolved.sections.weights.holders
-    return copies * parameters * ITEM_BYTES[published_dtype(resolved, on_cpu)]
+    """What the weight servers of one host need for a model with so many parameters."""
+    precision, dtype = Precision.of(resolved), published_dtype(resolved, on_cpu)
+    dtypes = [dtype] * VERSIONS_HELD
+    if resolved.sections.cluster.on_ray and precision.loses(dtype):  # no detour over the disk
+        exact = VERSIONS_HELD if precision.interval else int(precision.last_step is not None)
+        dtypes[:exact] = [precision.trained] * exact
+    return resolved.sections.weights.holders * parameters * sum(ITEM_BYTES[d] for d in dtypes)
 
 
 @dataclass(frozen=True)

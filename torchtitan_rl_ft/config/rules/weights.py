@@ -1,5 +1,5 @@
 """Checks `rollout.weight_transport` and `[weights]`. Whether NIXL works on this machine is tested
-when a job starts (weights/transports/choice.py) and by `torchtitan doctor`."""
+when a job starts (weights/transports/) and by `torchtitan doctor`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import LAST_PORT
 
 NIXL_MODULES = ("nixl_cu13", "nixl_cu12")
@@ -18,6 +19,9 @@ _NAMES = re.compile(r"[A-Za-z0-9_.:@-]+(,[A-Za-z0-9_.:@-]+)*")
 
 def transport(job: Job) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
+    if job.resolved.sections.cluster.on_ray:
+        yield from _on_cluster(job)
+        return
     if rollout.weight_transport != "nixl":
         return
     several = job.resolved.sections.weights.holders > 1
@@ -34,6 +38,26 @@ def transport(job: Job) -> Iterator[str]:
             TRANSPORT,
             "rollout.external_urls",
         )
+
+
+def _on_cluster(job: Job) -> Iterator[str]:
+    rollout, weights = job.resolved.sections.rollout, job.resolved.sections.weights
+    if rollout.weight_transport == "disk":
+        return
+    if rollout.external_urls:
+        yield job.broken(
+            "external engines can only load from a shared file system, which a cluster does not "
+            "fall back to: use disk",
+            TRANSPORT,
+            "rollout.external_urls",
+        )
+    for key in ("holders", "host"):
+        if getattr(weights, key) != getattr(WeightsSection(), key):
+            yield job.broken(
+                f"on a cluster each node has one weight server, at its own address: remove {key}",
+                f"weights.{key}",
+                "cluster.launcher",
+            )
 
 
 def holders(job: Job) -> Iterator[str]:

@@ -8,16 +8,18 @@ from dataclasses import dataclass
 @dataclass(kw_only=True, slots=True)
 class WeightsSection:
     holders: int = 1
-    """Number of weight servers, which keep policy versions in shared memory. A node needs one;
-    more on one host are for tests and benchmarks, and need NIXL. Engine n loads from server n mod
-    holders."""
+    """Number of weight servers on one host, which keep policy versions in shared memory. More than
+    one are for tests and benchmarks, and need NIXL. Engine n loads from server n mod holders. On a
+    cluster each node has one."""
 
     host: str = "127.0.0.1"
-    """Address on which the weight servers listen for HTTP requests."""
+    """Address on which the weight servers of one host listen for HTTP requests. On a cluster each
+    uses its node's address."""
 
     ucx_devices: str = "lo"
     """Network devices that UCX may use between weight servers (UCX_NET_DEVICES), such as "eth0" or
-    "mlx5_0:1", or "all". UCX has no authentication, so name only private networks."""
+    "mlx5_0:1", or "all". On a cluster, "lo" stands for the interface that has the node's address.
+    UCX has no authentication, so name only private networks."""
 
     ucx_tls: str = ""
     """Transports that UCX may use (UCX_TLS), such as "tcp". If empty UCX chooses, and on one host

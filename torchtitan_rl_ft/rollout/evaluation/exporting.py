@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
@@ -16,7 +18,9 @@ from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, open_tensors, read_manifest
+from torchtitan_rl_ft.weights.manifest import WeightsInvalid
+from torchtitan_rl_ft.weights.messages import Location
+from torchtitan_rl_ft.weights.version_reader import open_version
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -66,21 +70,10 @@ class PolicyExporter:
             answer = serving.get(
                 "/v1/weights", deadline_s=REQUEST_TIMEOUT_S, **policy.state.to_json()
             )
-        source = Path(answer["path"])
-        manifest = read_manifest(source)
-        if manifest.version != policy.state:
-            raise WeightsInvalid(f"{source} holds another policy")
-        specs = {name: (t.dtype, t.shape) for name, t in manifest.tensors.items()}
-        weights = Weights(specs, _verified_tensors(source, manifest))
-        record = {**record, "published_dtype": weights.dtype}
-        write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
+        with open_version(msgspec.convert(answer, Location), self.run.token()) as (manifest, data):
+            if manifest.version != policy.state:
+                raise WeightsInvalid(f"{answer['path']} holds another policy")
+            weights = Weights({n: (t.dtype, t.shape) for n, t in manifest.tensors.items()}, data)
+            record = {**record, "published_dtype": weights.dtype}
+            write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
         return weights.dtype
-
-
-def _verified_tensors(source: Path, manifest: Manifest) -> Iterator[bytes]:
-    with open_tensors(source, manifest) as tensors:
-        for name, entry in sorted(manifest.tensors.items()):
-            raw = bytes(tensors.raw(name))  # check a copy: the weight server may reuse its memory
-            if not entry.matches(raw):
-                raise WeightsInvalid(f"{source}: tensor {name} differs from its checksum")
-            yield raw

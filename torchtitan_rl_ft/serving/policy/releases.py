@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+import msgspec
+
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.published import common_dtype
 from torchtitan_rl_ft.engines.pool import EnginePool
@@ -27,7 +29,7 @@ from torchtitan_rl_ft.serving.policy.versions import VersionStore
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid
-from torchtitan_rl_ft.weights.messages import Published, PublishRequest
+from torchtitan_rl_ft.weights.messages import Location, Published, PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import Release, WeightsLost
@@ -74,16 +76,16 @@ class Releases:
         external = bool(self._shared.rollout.external_urls)
         return common_dtype((layout.dtype for layout in self._layouts()), external=external)
 
-    def folder_of(self, weights: Version) -> Path | None:
+    def locate(self, weights: Version) -> Location | None:
         """Where these weights are. None while no weight server holds the newest ones; raises
         WeightsLost for older ones that are gone."""
         release = self._store.find(weights)
         if release is not None and release.path:
-            return Path(release.path)
-        folder = self._servers.folder_of(weights) if self._servers is not None else None
-        if folder is None and (release is None or release != self._store.newest):
+            return Location(release.path)
+        found = self._servers.locate(weights) if self._servers is not None else None
+        if found is None and (release is None or release != self._store.newest):
             raise WeightsLost(f"serving no longer has the weights of step {weights.step}")
-        return folder
+        return found
 
     def _in_use(self) -> list[str]:
         releases = [self.current, *(self._store.of(e.loading) for e in self._pool.engines)]
@@ -245,7 +247,7 @@ class Releases:
                     Kind.PUBLISH,
                     step=step,
                     version=release.version,
-                    path=str(incoming.folder),
+                    **msgspec.to_builtins(incoming.location or Location("")),
                     proof=proofs[0].kind,
                     transport=release.transport,
                 )

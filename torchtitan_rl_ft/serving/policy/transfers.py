@@ -3,6 +3,9 @@
 A server sends to one receiver at a time, and every receiver becomes a sender, so N servers have a
 version after about log2(N) transfer times. A version whose shards were written on several nodes is
 assembled the same way: a receiver asks one server after the other for the chunks that it lacks.
+
+Only nodes with engines receive, unless one of them cannot reach those that hold the version. All
+servers then do, and so offer it a detour.
 """
 
 from __future__ import annotations
@@ -10,13 +13,14 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -40,25 +44,34 @@ class Transfer:
     chunks: set[int]
 
 
+@dataclass(frozen=True)
+class Failure:
+    """The last transfer between two servers failed `at_s`. They pause for `pause_s`."""
+
+    at_s: float = 0.0
+    pause_s: float = 0.0
+
+
 class Transfers:
-    """`wanted` returns what all servers should hold, most urgent first. `needed` returns the
-    digests that must stay in memory."""
+    """`servers` may change. `wanted` returns what the engines' servers should hold, most urgent
+    first. `needed` returns the digests that must stay in memory."""
 
     def __init__(
         self,
         servers: Sequence[WeightServer],
         weights: WeightsSection,
         shared: Shared,
+        changes: Changes,
         wanted: Callable[[], Sequence[Manifest]],
         needed: Callable[[], set[str]],
     ) -> None:
         self._servers, self._weights, self._shared = servers, weights, shared
-        self._wanted, self._needed = wanted, needed
+        self._changes, self._wanted, self._needed = changes, wanted, needed
         self.running: dict[WeightServer, Transfer] = {}
         """By receiver."""
 
-        self._backoff: dict[tuple[WeightServer, WeightServer], tuple[float, float]] = {}
-        """(sender, receiver) -> length and end of the pause after their last failure."""
+        self._failures: dict[tuple[WeightServer, WeightServer], Failure] = {}
+        """By sender and receiver."""
 
         self._sent = Counter[WeightServer]()
 
@@ -72,7 +85,44 @@ class Transfers:
         }
 
     def _backing_off(self, sender: WeightServer, receiver: WeightServer) -> bool:
-        return self._backoff.get((sender, receiver), (0.0, 0.0))[1] > time.monotonic()
+        failure = self._failures.get((sender, receiver))
+        return failure is not None and time.monotonic() < failure.at_s + failure.pause_s
+
+    def forget(self, server: WeightServer) -> None:
+        """Call this when a server has been removed."""
+        self._failures = {pair: f for pair, f in self._failures.items() if server not in pair}
+        del self._sent[server]
+
+    def relies_on(self, server: WeightServer) -> bool:
+        """Whether it is sending, or has chunks of a wanted version that no other one holds."""
+        others = [s for s in self._servers if s is not server and s.responsive]
+        return any(transfer.sender is server for transfer in self.running.values()) or any(
+            server.copy_of(m.digest) and not any(s.holds(m.digest) for s in others)
+            for m in self._wanted()
+        )
+
+    def needs_detour(self) -> bool:
+        return any(map(self._is_cut_off, self._wanted()))
+
+    def _is_cut_off(self, manifest: Manifest) -> bool:
+        """Whether engines lack chunks that only servers hold which have failed to send to their
+        node, although both sides have answered serving since."""
+        blocked: dict[WeightServer, set[WeightServer]] = {}
+        for (sender, receiver), failure in self._failures.items():
+            if receiver.has_engines and min(sender.answered_s, receiver.answered_s) > failure.at_s:
+                blocked.setdefault(receiver, set()).add(sender)
+        return any(
+            chunks_on(senders, manifest) - chunks_on(set(self._servers) - senders, manifest)
+            for senders in blocked.values()
+        )
+
+    def _should_hold(self, server: WeightServer, manifest: Manifest) -> bool:
+        if server.has_engines or self._is_cut_off(manifest):
+            return True
+        # A version is verified on a complete copy, so one is assembled even without engines.
+        working = [s for s in self._servers if s.responsive]
+        writers = (s for s in working if s.copy_of(manifest.digest))
+        return not any(s.has_engines for s in working) and next(writers, None) is server
 
     async def follow(self, receiver: WeightServer) -> None:
         """Keep one server up to date until cancelled. A transfer that has begun is finished even
@@ -80,7 +130,7 @@ class Transfers:
         digest, seconds, bytes_from = "", 0.0, Counter[str]()
         while True:
             if (transfer := self._next(receiver)) is None:
-                await self._shared.changes.next(RECHECK_S)
+                await self._changes.next(RECHECK_S)
                 continue
             manifest, began_s = transfer.manifest, time.monotonic()
             if digest != manifest.digest:
@@ -99,12 +149,14 @@ class Transfers:
                 await self._finish(receiver, transfer, str(e))
             finally:
                 del self.running[receiver]
-                self._shared.changes.notify()
+                receiver.changes.notify()
 
     def _next(self, receiver: WeightServer) -> Transfer | None:
         """The free sender with the most chunks that `receiver` lacks. A frozen receiver does not
         keep its sender busy."""
-        if receiver.client is None:
+        lacking = (m for m in self._wanted() if not receiver.holds(m.digest))
+        wanted = [m for m in lacking if self._should_hold(receiver, m)]
+        if receiver.client is None or not wanted:
             return None
         busy = {t.sender for r, t in self.running.items() if r.responsive}
         free = [
@@ -115,7 +167,7 @@ class Transfers:
             and s not in busy
             and not self._backing_off(s, receiver)
         ]
-        for manifest in self._wanted():
+        for manifest in wanted:
             held = own.chunks if (own := receiver.copy_of(manifest.digest)) else set()
             offers = [
                 Transfer(manifest, sender, source.id, source.chunks - held)
@@ -144,12 +196,13 @@ class Transfers:
 
     async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
         sender, version = transfer.sender, transfer.manifest.version
-        pause_s, _ = self._backoff.pop((sender, receiver), (0.0, 0.0))
+        pause_s = self._failures.pop((sender, receiver), Failure()).pause_s
         receiver.problem = problem and f"{version} from {sender.name}: {problem}"
         if not problem:
             return
         pause_s = min(MAX_BACKOFF_S, 2 * pause_s or FIRST_BACKOFF_S)
-        self._backoff[sender, receiver] = pause_s, time.monotonic() + pause_s
+        if sender in self._servers:
+            self._failures[sender, receiver] = Failure(time.monotonic(), pause_s)
         self._shared.events.emit(
             Kind.WARN,
             cause=f"{sender.name} failed to send {version} to {receiver.name}: {problem}",
@@ -161,3 +214,7 @@ class Transfers:
             limit_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
             with contextlib.suppress(ServerError):  # the sender's own copy may be the damaged one
                 sender.record(await sender.call(Verify(transfer.source_id), Copy, limit_s))
+
+
+def chunks_on(servers: Iterable[WeightServer], manifest: Manifest) -> set[int]:
+    return {i for s in servers for copy in s.copies_of(manifest.digest) for i in copy.chunks}

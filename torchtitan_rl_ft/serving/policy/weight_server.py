@@ -10,21 +10,26 @@ import time
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.sidecar import Sidecar
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import launch
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
-from torchtitan_rl_ft.weights.server.leftovers import user_memory
-from torchtitan_rl_ft.weights.server.memory import stored_bytes
+from torchtitan_rl_ft.weights.server.leftovers import LINKS, user_memory
 from torchtitan_rl_ft.weights.server.messages import Copy, Describe, Description, Ping, Request
+
+NAME_PREFIX = "relay-"
+"""The released name, in events, logs and fault plans."""
 
 START_LIMIT_S = 120.0
 """A new process first hashes the copies that it takes over, so this is scaled by their size."""
@@ -38,17 +43,20 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class ServerSetup:
-    """What all weight servers of a session share. Their memory survives a restart of serving for
-    as long as the process that `owner` returns is alive."""
+    """What all weight servers of a session share. On one host, their memory survives a restart of
+    serving for as long as the process that `owner` returns is alive. On a cluster, which has a
+    `plan`, it lasts as long as each server's place."""
 
     weights: WeightsSection
     session_id: str
     secret: str
     model: Path
     owner: Callable[[], ProcessId]
+    plan: ClusterPlan | None = None
 
     @property
     def memory(self) -> Path:
+        """The same path on every node."""
         return user_memory(self.weights.memory_folder) / self.session_id
 
 
@@ -56,17 +64,32 @@ class WeightServer(Sidecar):
     """`copies` mirrors the process exactly: it is read when a process starts and updated from each
     answer, and a process that fails to answer is replaced."""
 
-    def __init__(self, index: int, setup: ServerSetup, shared: Shared) -> None:
-        name = f"relay-{index}"  # the released name, in events, logs and fault plans
-        self._setup, self._shared = setup, shared
+    def __init__(
+        self, index: int, setup: ServerSetup, shared: Shared, changes: Changes, node: str = ""
+    ) -> None:
+        """`changes` is the scope of all servers. One on a cluster's `node` ends with its place."""
+        name = f"{NAME_PREFIX}{index}"
+        self._setup, self._shared, self.node = setup, shared, node
+        self.changes = changes.scope()
         super().__init__(
             name,
-            f"{name} (weights.holders)",
+            f"{name} on node {node}" if node else f"{name} (weights.holders)",
             shared.process_launcher,
             lambda: shared.folder,
             shared.events,
             lambda: shared.parking,
+            Needs(name, on=node or None),
         )
+        self.was_ready = bool(node)  # one bad node must not end serving: its server is parked
+        self.has_engines = not node
+        """Whether it has to receive every version."""
+
+        self.upload_until_s = 0.0
+        """A trainer may be writing into its memory until then."""
+
+        self.stop_cause = ""
+        """Why it is stopped, unless that is the end of serving."""
+
         self.client: ServerClient | None = None
         """None while the server is down."""
 
@@ -79,35 +102,61 @@ class WeightServer(Sidecar):
         self.problem = ""
         """Why the last transfer to this server failed, until one succeeds."""
 
-        self._starting_url = self._failure = ""
-        self._answered_s = time.monotonic()
+        self.answered_s = time.monotonic()
+        self._starting_url = self._failure = self._gone = ""
+        self._stored_bytes = 0
+        self._down = asyncio.Event()  # replaced for each process
 
     # The process ----------------------------------------------------------------------------
 
+    async def run(self) -> None:
+        try:
+            await super().run()
+        finally:
+            self._gone = self._gone or self.stop_cause or self.last_failure or "it was stopped"
+            self._shared.changes.notify()
+
+    async def wait_for_start(self) -> bool:
+        lost = any(place.lost for place in self.places)
+        return self.wanted and not lost and await super().wait_for_start()
+
+    @property
+    def wanted(self) -> bool:
+        return not self._gone
+
+    def no_room(self, cause: str) -> None:
+        self._gone = f"node {self.node} is not available"
+        self._shared.changes.notify()
+
     async def launch(self, log: Path) -> Process:
-        (place,) = self.places
+        (place,), setup = self.places, self._setup
+        folder = setup.memory / self.name
+        self._stored_bytes = await place.call(launch.take_over, folder)
+        weights, owner = setup.weights, setup.owner()
+        if self.node:
+            weights = await place.call(launch.for_node, weights, place.address)
+            owner = await place.call(launch.this_process)
         (port,) = await place.free_ports(1)
-        setup = self._setup
-        folder = str(setup.memory / self.name)
         settings = launch.ServerSettings(
-            self.name, port, folder, str(setup.model), setup.owner(), setup.weights
+            self.name, port, str(folder), str(setup.model), owner, weights, bool(self.node)
         )
         self._starting_url = settings.url
-        spec = ProcessSpec(settings.command, launch.environment(setup.secret), log)
+        env, leaves = launch.environment(setup.secret), [folder, setup.memory / LINKS]
+        spec = ProcessSpec(settings.command, env, log, leaves=leaves)
         return await self.launcher.start(place, spec)
 
     async def monitor(self, process: Process) -> str:
         """Wait for the process to come up, then ping it. Returns why it has to be replaced."""
         client = ServerClient(self._shared.http, self._starting_url, self._setup.secret)
-        limit_s = scaled_s(START_LIMIT_S, stored_bytes(self._setup.memory / self.name))
+        limit_s = scaled_s(START_LIMIT_S, self._stored_bytes)
         if (found := await self._describe(client, limit_s)) is None:
             return f"no answer within {limit_s:g} s of its start"
         self.copies = {copy.id: copy for copy, _ in found.copies}
         self.inherited = {copy.digest: manifest for copy, manifest in found.copies}
-        self.client, self._answered_s = client, time.monotonic()
+        self.client, self.answered_s, self._down = client, time.monotonic(), asyncio.Event()
         self.ready(client.url)
         self._shared.changes.notify()
-        while not await self._shared.changes.wait_until(lambda: self.client is None, PING_S):
+        while not await self.changes.wait_until(lambda: self.client is None, PING_S):
             with contextlib.suppress(ServerError):
                 await self.call(Ping(), dict, SILENT_LIMIT_S)
         await asyncio.sleep(EXIT_GRACE_S)  # if it has died, its exit is the better reason
@@ -123,41 +172,55 @@ class WeightServer(Sidecar):
 
     def on_down(self) -> None:
         self.client, self.copies = None, {}
+        self._down.set()
         self._shared.changes.notify()
+
+    def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
+        super().exited(phase, self.stop_cause or cause, returncode, **fields)
+
+    @property
+    def unavailable(self) -> str:
+        """Why it is no use to wait for the server, or ""."""
+        return self._gone or ("it is parked" if self.policy.parked else "")
+
+    @property
+    def restarting(self) -> bool:
+        """Whether it is down, and may come back with the copies in its memory."""
+        has_memory = not self.node or any(not place.lost for place in self.places)
+        return self.client is None and has_memory and not self.unavailable
 
     @property
     def responsive(self) -> bool:
         """False as soon as a ping is overdue, long before a frozen process is replaced."""
-        return self.client is not None and time.monotonic() - self._answered_s < 2 * PING_S
+        return self.client is not None and time.monotonic() - self.answered_s < 2 * PING_S
 
     # Requests -------------------------------------------------------------------------------
 
     async def call(self, request: Request, answer: type[T], timeout_s: float) -> T:
         """No answer or an internal error has the process replaced. Raises ServerError."""
         if (client := self.client) is None:
-            raise ServerError(f"{self.name} is down")
+            raise ServerError(f"{self.name} is down{self._gone and f': {self._gone}'}")
         try:
-            result = await client.call(request, answer, timeout_s)
+            result = await race(client.call(request, answer, timeout_s), _fail_at(self._down))
         except ServerError as e:
             if e.status in (0, 500) and self.client is client:
                 self._failure = str(e)
                 self.on_down()
             raise ServerError(f"{self.name}: {e}", e.status) from e
-        self._answered_s = time.monotonic()
+        self.answered_s = time.monotonic()
         return result
 
     async def call_across_restarts(
         self, make_request: Callable[[], Request], answer: type[T], timeout_s: float
     ) -> T:
         """Like `call`, but wait for the server to be up, and repeat the request with each new
-        process until the server is parked. The caller bounds the wait."""
+        process until the server is unavailable. The caller bounds the wait."""
         while True:
-            changes = self._shared.changes
-            await changes.wait_until(lambda: bool(self.client) or self.policy.parked, math.inf)
+            await self.changes.wait_until(lambda: bool(self.client or self.unavailable), math.inf)
             try:
                 return await self.call(make_request(), answer, timeout_s)
             except ServerError as e:
-                if e.status or self.policy.parked:
+                if e.status or self.unavailable:
                     raise
 
     # Copies ---------------------------------------------------------------------------------
@@ -180,15 +243,14 @@ class WeightServer(Sidecar):
         """Note a copy from an answer. `bytes_from` counts its bytes by origin."""
         known, self.copies[copy.id] = self.copies.get(copy.id), copy
         if copy.complete and bytes_from and not (known and known.complete):
-            self._shared.events.emit(
+            self.emit(
                 Kind.FETCH,
                 step=copy.version.step,
-                subject=self.name,
                 seconds=seconds,
                 nbytes=sum(bytes_from.values()),
                 bytes_from=dict(bytes_from),
             )
-        self._shared.changes.notify()
+        self.changes.notify()
 
     def drop_except(self, needed: Container[str]) -> list[str]:
         """Forget the copies whose digest is not needed. Their ids go into the next request.
@@ -202,6 +264,7 @@ class WeightServer(Sidecar):
     def to_json(self) -> dict[str, Any]:
         return {
             "name": self.name,
+            "node": self.node,
             "url": self.client.url if self.client is not None else None,
             **self.status(),
             "holds": sorted({c.version.step for c in self.copies.values() if c.complete}),
@@ -220,6 +283,12 @@ class WeightServer(Sidecar):
             }
             for copy in self.copies.values()
         ]
-        silent_s = round(time.monotonic() - self._answered_s, 3)
-        where = {"kind": "relay", "host": socket.gethostname()}
+        silent_s = round(time.monotonic() - self.answered_s, 3)
+        where = {"kind": "relay", "host": self.node or socket.gethostname()}
         return {**self.to_json(), **where, "silent_s": silent_s, "held": held}
+
+
+async def _fail_at(down: asyncio.Event) -> NoReturn:
+    """A lost node does not close its connections, so its requests would run into their limits."""
+    await down.wait()
+    raise ServerError("it went down before it answered")

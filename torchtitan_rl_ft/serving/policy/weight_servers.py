@@ -12,17 +12,21 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers
+from torchtitan_rl_ft.serving.policy.server_sets import (
+    HostServers,
+    NodeServers,
+    WeightServersFailed,
+)
+from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers, chunks_on
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup, WeightServer
-from torchtitan_rl_ft.supervisor.restarts import Minimum
-from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
+from torchtitan_rl_ft.supervisor.launchers.base import Place
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
-from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Upload
+from torchtitan_rl_ft.weights.messages import Location, PublishRequest, ReserveRequest, Upload
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, plain_layouts, proofs_of
 from torchtitan_rl_ft.weights.server.client import ServerError
-from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers
+from torchtitan_rl_ft.weights.server.leftovers import LINKS, link, remove_leftovers
 from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Reserve, Verify
 from torchtitan_rl_ft.weights.transports.base import (
     Release,
@@ -32,13 +36,11 @@ from torchtitan_rl_ft.weights.transports.base import (
 )
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
+__all__ = ["WORK_LIMIT_S", "NodeTransport", "WeightServers", "WeightServersFailed"]
+
 WORK_LIMIT_S = 600.0
 """For a request that reads a whole version, before it is scaled by the version's size. Pings detect
 a frozen server much earlier."""
-
-
-class WeightServersFailed(SidecarFailed):
-    """All weight servers have been parked for `recovery.below_minimum_timeout_s`."""
 
 
 class WeightServers:
@@ -46,8 +48,10 @@ class WeightServers:
     that publish different bytes as the same version are never mixed."""
 
     def __init__(self, setup: ServerSetup, shared: Shared) -> None:
-        self.setup, self._shared = setup, shared
-        self.all = [WeightServer(i, setup, shared) for i in range(setup.weights.holders)]
+        self.setup, self._changes = setup, shared.changes.scope()
+        kind = HostServers if setup.plan is None else NodeServers
+        self._set = kind(setup, shared, self._changes)
+        self.all = self._set.all
         self.current: Manifest | None = None
         """The version that engines must serve, unless that is on disk."""
 
@@ -57,51 +61,30 @@ class WeightServers:
         self._publishing: list[Manifest] = []
         self._uncommitted: list[Manifest] = []
         self._verifying: set[str] = set()
-        self._transfers = Transfers(self.all, setup.weights, shared, self._wanted, self._needed)
+        self._transfers = Transfers(
+            self.all, setup.weights, shared, self._changes, self._wanted, self._needed
+        )
 
     # Processes ------------------------------------------------------------------------------
 
+    def adopt(self, kept: Iterable[Place]) -> list[Place]:
+        """Before `run`: take over the places of an earlier serving role's servers, and with them
+        their memory. Returns the other places."""
+        return self._set.adopt(kept)
+
     async def run(self) -> None:
         """Keep the servers running and up to date until cancelled. Raises SidecarFailed."""
-        work = [self._require_one(), *(server.run() for server in self.all)]
-        if len(self.all) > 1:
-            work += [self._transfers.follow(server) for server in self.all]
-        tasks = [asyncio.create_task(w) for w in work]
-        try:
-            await next(asyncio.as_completed(tasks))
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        await self._set.run(self._transfers)
 
-    async def _require_one(self) -> None:
-        changes, policies = self._shared.changes, [server.policy for server in self.all]
-        while True:
-            await changes.wait_until(lambda: not self._working, math.inf)
-            minimum = Minimum(1, self._shared.parking.below_minimum_timeout_s)
-            while not self._working:
-                if minimum.expired(policies, time.monotonic()):
-                    raise WeightServersFailed(
-                        f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), no "
-                        f"weight server is left: {self.all[0].parked_reason}"
-                    )
-                await changes.next(RECHECK_S)
-
-    @property
-    def _working(self) -> list[WeightServer]:
-        return [server for server in self.all if not server.policy.parked]
-
-    def of_node(self, node: int) -> WeightServer:
-        """The server of a node, or another one while that is parked."""
-        own, working = self.all[node % len(self.all)], self._working
-        return working[node % len(working)] if own.policy.parked and working else own
+    def of_engine(self, slot: int) -> list[WeightServer]:
+        return self._set.of_engine(slot)
 
     def retry_parked(self) -> None:
         for server in self.all:
             server.policy.retry_now()
 
     def remove_memory(self) -> None:
-        """Call this after `run` has ended for good."""
+        """Call this after `run` has ended for good. Another node's memory goes with its place."""
         shutil.rmtree(self.setup.memory, ignore_errors=True)
         remove_leftovers(self.setup.memory.parent)
 
@@ -125,7 +108,7 @@ class WeightServers:
         finally:
             self._publishing.remove(manifest)
             self._verifying.discard(manifest.digest)
-            self._shared.changes.notify()
+            self._changes.notify()
 
     def hold_back_uploads(self, manifest: Manifest) -> None:
         """Have `reserve` wait until `publishing` ends. The current version is needed until then, so
@@ -136,6 +119,7 @@ class WeightServers:
         """Open one upload on each rank's node. The caller bounds the wait. Raises ServerError."""
 
         async def reserve_on(server: WeightServer) -> Upload:
+            server.upload_until_s = time.monotonic() + request.deadline_s
             id, file = await server.call_across_restarts(
                 lambda: Reserve(request.step, request.nbytes, server.drop_except(self._needed())),
                 tuple[str, str],
@@ -143,8 +127,8 @@ class WeightServers:
             )
             return Upload(server.name, id, file)
 
-        await self._shared.changes.wait_until(lambda: not self._verifying, math.inf)
-        servers = [self.of_node(node) for node in request.nodes]
+        await self._changes.wait_until(lambda: not self._verifying, math.inf)
+        servers = self._set.of_ranks(request)
         distinct = list(set(servers))
         uploads = await asyncio.gather(*map(reserve_on, distinct))
         return [uploads[distinct.index(server)] for server in servers]
@@ -164,6 +148,7 @@ class WeightServers:
                 if (server := servers.get(upload.server)) is None:
                     raise ServerError(f"there is no weight server {upload.server}")
                 answer = await self._commit(server, Commit(upload.id, manifest, chunks), at_once)
+                server.upload_until_s = 0.0
                 server.record(answer.copy, bytes_from={request.writer: manifest.bytes_in(chunks)})
                 if answer.copy.complete and at_once == layouts:
                     return _proofs(manifest, layouts, answer)
@@ -175,15 +160,20 @@ class WeightServers:
         """Derive the proofs on the first server with a complete copy, which verifies it again. The
         caller bounds the wait. Raises ServerError, WeightsLost."""
         while True:
-            for server in self.all:
+            for server in list(self.all):
                 if server.responsive and (copy := server.holds(manifest.digest)):
-                    answer = await self._commit(server, Commit(copy.id, manifest, []), layouts)
+                    try:
+                        answer = await self._commit(server, Commit(copy.id, manifest, []), layouts)
+                    except ServerError:
+                        if server.unavailable:  # another one may have received the version
+                            continue
+                        raise
                     server.record(answer.copy)
                     if answer.copy.complete:
                         return _proofs(manifest, layouts, answer)
                     self.check_not_lost(manifest, answer.copy.problem)
             self.check_not_lost(manifest)
-            await self._shared.changes.next(RECHECK_S)
+            await self._changes.next(RECHECK_S)
 
     @staticmethod
     async def _commit(
@@ -201,22 +191,18 @@ class WeightServers:
         def find() -> Manifest | None:
             return next((s.inherited[digest] for s in self.all if digest in s.inherited), None)
 
-        await self._shared.changes.wait_until(lambda: bool(find()) or self._all_up, math.inf)
+        await self._changes.wait_until(lambda: bool(find()) or self._set.settled, math.inf)
         if (manifest := find()) is None:
             raise WeightsLost(f"no weight server has {release.weights}")
         return manifest
 
     # Who holds what -------------------------------------------------------------------------
 
-    @property
-    def _all_up(self) -> bool:
-        """False while a server that is restarting may still bring copies back."""
-        return bool(self._working) and all(server.client for server in self._working)
-
     def check_not_lost(self, manifest: Manifest, why: str = "") -> None:
         """Raises WeightsLost if some chunk is on no server."""
-        held = {i for s in self.all for copy in s.copies_of(manifest.digest) for i in copy.chunks}
-        if self._all_up and len(held) < len(manifest.chunks):
+        if any(server.holds(manifest.digest) for server in self.all) or not self._set.settled:
+            return
+        if len(chunks_on(self.all, manifest)) < len(manifest.chunks):
             raise WeightsLost(why or f"no weight server has {manifest.version}")
 
     def is_coming(self, digest: str, server: WeightServer) -> bool:
@@ -228,21 +214,26 @@ class WeightServers:
     def holders(self, digest: str) -> list[str]:
         return [server.name for server in self.all if server.holds(digest)]
 
-    def folder_of(self, version: Version) -> Path | None:
-        copies = (c for s in self.all for c in reversed(s.copies.values()) if c.complete)
-        return next((Path(copy.path) for copy in copies if copy.version == version), None)
+    def locate(self, version: Version) -> Location | None:
+        """A complete copy, if possible on a server that answers."""
+        for server in sorted(self.all, key=lambda server: not server.responsive):
+            for copy in reversed(server.copies.values()):
+                if copy.complete and copy.version == version and server.client is not None:
+                    url = server.client.url if server.node else ""
+                    return Location(copy.path, server.node, url)
+        return None
 
     async def wait_for_all(self, digest: str, deadline_s: float) -> None:
-        """Until every server holds a version, except those that are down or failing to get it."""
+        """Until the engines' servers hold a version, except those that are down or failing."""
 
         def done(server: WeightServer) -> bool:
             failing = server.problem and server not in self._transfers.running
             stuck = failing or not server.responsive or not self.is_coming(digest, server)
-            return bool(stuck or server.holds(digest))
+            return bool(stuck or not server.has_engines or server.holds(digest))
 
         end_s = time.monotonic() + deadline_s
         while not all(map(done, self.all)) and time.monotonic() < end_s:
-            await self._shared.changes.next(RECHECK_S)
+            await self._changes.next(RECHECK_S)
 
     def directory(self) -> dict[str, Any]:
         """The answer of `GET /v1/holders`."""
@@ -266,45 +257,60 @@ def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committ
 
 
 class NodeTransport:
-    """The `WeightTransport` of one node's engines. Releases on disk are loaded from there."""
+    """The `WeightTransport` of the engine in a slot. Releases on disk are loaded from there."""
 
-    def __init__(self, servers: WeightServers, node: int, shared: Shared) -> None:
-        self._servers, self._node, self._changes = servers, node, shared.changes
+    def __init__(self, servers: WeightServers, slot: int, shared: Shared | None = None) -> None:
+        self._servers, self._slot = servers, slot
 
     async def fetch(self, release: Release, deadline_s: float) -> Path:
+        """An engine takes one path for all of its nodes, so on several it gets a link."""
         if release.path:
             return await DiskTransport().fetch(release, deadline_s)
-        return Path((await self._wait_for_copy(release, deadline_s))[1].path)
+        copies = await self._wait_for_copies(release, deadline_s)
+        if len(copies) == 1:
+            return Path(copies[0][1].path)
+        path = self._servers.setup.memory / LINKS / f"engine-{self._slot}"
+        try:
+            await asyncio.gather(*(p.call(link, path, c.path) for s, c in copies for p in s.places))
+        except OSError as e:
+            raise TransportFailed(f"cannot create {path}: {e}") from e
+        return path
 
     async def verify(self, release: Release, deadline_s: float) -> None:
         """Damaged chunks are fetched again from another server, if there is one."""
         if release.path:
             return await DiskTransport().verify(release, deadline_s)
-        server, copy = await self._wait_for_copy(release, deadline_s)
-        limit_s = scaled_s(WORK_LIMIT_S, copy.nbytes)
-        try:
-            server.record(copy := await server.call(Verify(copy.id), Copy, limit_s))
-        except ServerError as e:
-            raise TransportFailed(str(e)) from e
-        if not copy.complete:
-            self._check_not_lost(release, copy.problem)
-            raise TransportFailed(copy.problem)
+        for server, copy in await self._wait_for_copies(release, deadline_s):
+            limit_s = scaled_s(WORK_LIMIT_S, copy.nbytes)
+            try:
+                server.record(copy := await server.call(Verify(copy.id), Copy, limit_s))
+            except ServerError as e:
+                raise TransportFailed(str(e)) from e
+            if not copy.complete:
+                self._check_not_lost(release, copy.problem)
+                raise TransportFailed(copy.problem)
 
-    async def _wait_for_copy(self, release: Release, limit_s: float) -> tuple[WeightServer, Copy]:
+    async def _wait_for_copies(
+        self, release: Release, limit_s: float
+    ) -> list[tuple[WeightServer, Copy]]:
         digest, end_s = release.manifest_digest, time.monotonic() + limit_s
         while True:
-            server = self._servers.of_node(self._node)
-            if copy := server.holds(digest):
-                return server, copy
+            if not (servers := self._servers.of_engine(self._slot)):
+                raise TransportFailed("the engine's node was lost")
+            copies = {s: copy for s in servers if (copy := s.holds(digest))}
+            if (server := next((s for s in servers if s not in copies), None)) is None:
+                return list(copies.items())
             if not self._servers.is_coming(digest, server):
                 raise ReleaseSuperseded(f"{release.weights} is superseded")
             self._check_not_lost(release)
+            if server.node and server.policy.parked:  # no other server can stand in
+                raise TransportFailed(server.parked_reason)
             if time.monotonic() >= end_s:
                 why = server.problem or ("it is still arriving" if server.client else "it is down")
                 raise TransportFailed(
                     f"{server.name} did not get {release.weights} within {limit_s:.3g} s: {why}"
                 )
-            await self._changes.next(RECHECK_S)
+            await server.changes.next(RECHECK_S)
 
     def _check_not_lost(self, release: Release, why: str = "") -> None:
         current = self._servers.current

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -37,10 +37,14 @@ class Announcer:
         status = self._ask(lambda: self._serving.get("/v1/status", deadline_s=deadline_s), True)
         return (status or {}).get("dtype")
 
-    def reserve(self, step: int, nbytes: int, nodes: list[int]) -> list[Upload] | None:
-        """None if serving does not have the route: it is a kept session of an earlier release."""
+    def reserve(
+        self, step: int, nbytes: int, ranks: Sequence[tuple[int, str]]
+    ) -> list[Upload] | None:
+        """`ranks` has each rank's entries of `ReserveRequest.nodes` and `hosts`. None if serving
+        does not have the route: it is a kept session of an earlier release."""
+        nodes, hosts = map(list, zip(*ranks, strict=True))
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
-        request = ReserveRequest(step, nbytes, nodes, deadline_s, self._attempt)
+        request = ReserveRequest(step, nbytes, nodes, deadline_s, self._attempt, hosts)
         return msgspec.convert(self._post("/v1/reserve", request, True), list[Upload] | None)
 
     def announce(self, version: Version, nbytes: int, **weights: Any) -> int:

@@ -7,6 +7,7 @@ ledger gives the duty to another group, which writes the version again.
 from __future__ import annotations
 
 import functools
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,7 +44,7 @@ class LiveWeights:
 class PublishSettings:
     """An unresolved `transport` of "auto" means "disk". With `sync` the next batch must come from
     the new version, so a publish waits for all weight servers. Without `precision`, the weights
-    keep their dtype."""
+    keep their dtype. `on_cluster`: versions that exports need unrounded go through memory too."""
 
     transport: Literal["auto", "disk", "nixl"]
     assets: Path
@@ -51,6 +52,7 @@ class PublishSettings:
     replica_id: int
     sync: bool
     precision: Precision | None = None
+    on_cluster: bool = False
 
 
 class PolicyPublisher:
@@ -67,7 +69,7 @@ class PolicyPublisher:
         self._settings, self._weights, self._link, self._run = settings, weights, link, run
         self._announcer = Announcer(serving, link)
         self._uploader = Uploader(link, settings.buffer_bytes)
-        self._nodes: list[int] = []
+        self._ranks: list[tuple[int, str]] = []
         self._engine_dtype = functools.cache(self._announcer.engine_dtype)
         self._unannounced: dict[Version, dict[str, Any]] = {}
 
@@ -92,7 +94,8 @@ class PolicyPublisher:
         if (precision := self._settings.precision) is not None:
             name = narrowed(precision.trained, self._engine_dtype())
             if precision.loses(name) and precision.may_export(version.step):
-                in_memory = False  # the weight servers have room for the engines' dtype only
+                # One host's weight servers have room for the engines' dtype only.
+                in_memory = in_memory and self._settings.on_cluster
             elif name != precision.trained:
                 dtype = getattr(torch, name)
         tensors = self._weights.tensors()
@@ -102,11 +105,12 @@ class PolicyPublisher:
     def _upload(
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None
     ) -> dict[str, Any] | None:
-        """On one host, rank r of group g counts as being on node g + r."""
+        """On one host, rank r of group g uses weight server g + r."""
         settings = self._settings
-        self._nodes = self._nodes or self._link.gather(settings.replica_id + self._link.rank)
+        own = settings.replica_id + self._link.rank, socket.gethostname()
+        self._ranks = self._ranks or self._link.gather(own)
         nbytes = self._uploader.plan(tensors, dtype).image.nbytes
-        if not (uploads := self._announcer.reserve(version.step, nbytes, self._nodes)):
+        if not (uploads := self._announcer.reserve(version.step, nbytes, self._ranks)):
             return None
         manifest, written = self._uploader.write(tensors, version, uploads, dtype)
         return {

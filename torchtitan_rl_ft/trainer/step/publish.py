@@ -65,13 +65,15 @@ def build_transport(
     sync: bool,
 ) -> PolicyPublisher:
     """`sync`: whether the next batch needs the new policy."""
+    resolved = Resolved.read(run.path)
     settings = PublishSettings(
         transport=rollout.weight_transport,
         assets=assets,
         buffer_bytes=rollout.publish_buffer_mb * 2**20,
         replica_id=replica_id,
         sync=sync,
-        precision=Precision.of(Resolved.read(run.path)),
+        precision=Precision.of(resolved),
+        on_cluster=resolved.sections.cluster.on_ray,
     )
     serving = role_client(run, "serving", fail_with_job=True)
     return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run)

@@ -86,7 +86,7 @@ def _distribution() -> tuple[str, str]:
         with contextlib.suppress(metadata.PackageNotFoundError):
             return name, metadata.version(name)
     raise NixlUnavailable(
-        "several weight servers (weights.holders) need NIXL, which is not installed: "
+        "several weight servers (weights.holders, or a cluster) need NIXL, which is not installed: "
         "pip install 'torchtitan_rl_ft[ucx]', "
         'or set rollout.weight_transport = "disk"'
     )

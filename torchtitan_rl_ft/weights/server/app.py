@@ -16,6 +16,7 @@ from aiohttp import web
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, merge
+from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE
 from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
 from torchtitan_rl_ft.weights.server import agent
 from torchtitan_rl_ft.weights.server import messages as m
@@ -39,7 +40,7 @@ class WeightServerApp:
             m.Commit: functools.partial(asyncio.to_thread, self.commit),
             m.Verify: self.verify,
         }
-        if weights.holders > 1:
+        if settings.has_peers:
             nixl = agent.load(weights, self._store.folder)
             make_agent = functools.partial(agent.make, nixl, settings.name, weights)
             self._nixl = agent.nixl_version()
@@ -48,7 +49,17 @@ class WeightServerApp:
             self._handlers |= {m.Receive: self.receive, m.Send: self.send}
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(k.route, functools.partial(self._handle, k)) for k in self._handlers]
+        posts = [web.post(k.route, functools.partial(self._handle, k)) for k in self._handlers]
+        return [*posts, web.get(m.FILE_ROUTE, self.read_file)]
+
+    async def read_file(self, request: web.Request) -> web.FileResponse:
+        try:
+            buffer, name = self._store[request.match_info["id"]], request.match_info["name"]
+        except UnknownBuffer as e:
+            raise RequestError(404, str(e)) from e
+        if name not in (MANIFEST_FILE, WEIGHTS_FILE):
+            raise RequestError(404, f"only {MANIFEST_FILE} and {WEIGHTS_FILE} can be read")
+        return web.FileResponse(buffer.folder / name)
 
     async def _handle(self, kind: Any, request: web.Request) -> web.Response:
         try:

@@ -1,7 +1,7 @@
 """Where weight servers keep their memory, and how it is reclaimed after they die.
 
-The layout is MEMORY_FOLDER/torchtitan_rl_ft-UID/SESSION/SERVER/. The reaper imports this module,
-so it uses only the standard library.
+The layout is MEMORY_FOLDER/torchtitan_rl_ft-UID/SESSION/SERVER/ on each node. The reaper imports
+this module, so it uses only the standard library.
 """
 
 from __future__ import annotations
@@ -16,7 +16,12 @@ from pathlib import Path
 from torchtitan_rl_ft.run_folder import ProcessId
 
 LOCK_FILE = "lock"
+"""Locked by the server, whose `ProcessId` it contains."""
+
 OWNER_FILE = "owner.json"
+
+LINKS = "links"
+"""Beside the servers' folders: for each engine that spans nodes, a link to this node's copy."""
 
 
 def user_memory(memory_folder: str) -> Path:
@@ -24,13 +29,23 @@ def user_memory(memory_folder: str) -> Path:
     return Path(memory_folder) / f"torchtitan_rl_ft-{os.getuid()}"
 
 
+def link(path: Path, target: str) -> None:
+    """Create or replace a symbolic link. Raises OSError."""
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.symlink_to(target)
+
+
 def remove_leftovers(memory: Path) -> None:
     """Remove every server folder in a `user_memory` whose server and owner are both dead."""
     for folder in memory.glob("*/*/"):
         if _is_abandoned(folder):
             shutil.rmtree(folder, ignore_errors=True)
-            with contextlib.suppress(OSError):  # the session has other servers
-                folder.parent.rmdir()
+    for session in memory.glob("*/"):
+        with contextlib.suppress(OSError):  # it has other servers
+            if os.listdir(session) == [LINKS]:
+                shutil.rmtree(session / LINKS)
+            session.rmdir()
     with contextlib.suppress(OSError):
         memory.rmdir()
 

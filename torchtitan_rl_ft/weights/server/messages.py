@@ -12,6 +12,10 @@ from torchtitan_rl_ft.weights.manifest import Manifest
 MISMATCH = "differs from its checksum"
 """Part of a `Copy.problem` that is about damaged bytes."""
 
+FILE_ROUTE = "/v1/buffers/{id}/{name}"
+"""GET the manifest or the weights file of a buffer. The reader has to verify the bytes: the buffer
+may be recycled meanwhile."""
+
 
 class Copy(msgspec.Struct):
     """What one buffer holds of the manifest with this `digest`. `path` is a policy folder once the

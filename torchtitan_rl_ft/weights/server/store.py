@@ -215,6 +215,8 @@ def _claim(folder: Path, owner: ProcessId) -> int:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = os.open(folder / LOCK_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
             if try_lock(lock) and os.fstat(lock).st_nlink:
+                os.ftruncate(lock, 0)
+                os.write(lock, json.dumps(asdict(ProcessId.current())).encode())
                 write_atomic(folder / OWNER_FILE, json.dumps(asdict(owner)).encode())
                 remove_leftovers(user_memory)
                 return lock

@@ -1,7 +1,8 @@
 """Chooses a job's transport, once and for all of its roles.
 
 "nixl" means weight servers. A single server works without NIXL, so the library, its ports and a
-trial transfer are checked only if `weights.holders` is above 1.
+trial transfer are checked only if `weights.holders` is above 1. A cluster never falls back to the
+disk: its nodes are checked by node_check.py.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
@@ -53,6 +55,8 @@ def choose(resolved: Resolved, tried: Probe | None = None) -> Choice:
         return Choice("disk", "as configured")
     if debug_mode(rollout) is not DebugMode.NONE:
         return Choice("disk", "no policy is transferred in this mode")
+    if resolved.sections.cluster.on_ray:
+        return Choice("nixl", "over UCX between the nodes")
     shortage = None
     if rollout.external_urls:
         problem = "engines of rollout.external_urls load from a shared file system only"
@@ -67,6 +71,11 @@ def choose(resolved: Resolved, tried: Probe | None = None) -> Choice:
     if rollout.weight_transport == "nixl":
         raise TransportUnavailable(problem)
     return Choice("disk", problem, shortage and f"{TOO_SMALL}. {shortage}")
+
+
+def may_use_servers(rollout: RolloutSection) -> bool:
+    unused = rollout.external_urls or debug_mode(rollout) is not DebugMode.NONE
+    return not unused and rollout.weight_transport != "disk"
 
 
 def memory_problem(folder: str) -> str | None:
@@ -100,8 +109,7 @@ def small_memory_warning(resolved: Resolved, parameters: int) -> str | None:
     """For `torchtitan check`. It looks at the size of the file system, not at its free room: the
     job's own kept session may fill that."""
     rollout, folder = resolved.sections.rollout, resolved.sections.weights.memory_folder
-    unused = rollout.external_urls or debug_mode(rollout) is not DebugMode.NONE
-    if unused or rollout.weight_transport == "disk":
+    if resolved.sections.cluster.on_ray or not may_use_servers(rollout):
         return None
     problem = memory_problem(folder) or _shortage(resolved, parameters, disk_usage(folder).total)
     if problem and rollout.weight_transport == "nixl":
@@ -110,8 +118,11 @@ def small_memory_warning(resolved: Resolved, parameters: int) -> str | None:
 
 
 def _shortage(resolved: Resolved, parameters: int, room: int) -> str | None:
-    folder = resolved.sections.weights.memory_folder
     needed = shared_memory_bytes(resolved, parameters, on_cpu=not visible_gpus())
+    return room_problem(resolved.sections.weights.memory_folder, needed, room)
+
+
+def room_problem(folder: str, needed: int, room: int) -> str | None:
     if needed <= room:
         return None
     size = math.ceil(needed * SPARE_ROOM / 2**30)
