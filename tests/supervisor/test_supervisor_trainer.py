@@ -26,6 +26,7 @@ from torchtitan_rl_ft.roles.trainer import (
     wait_for_role,
 )
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.supervisor.launchers.spanning import Span
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 
@@ -35,21 +36,21 @@ def folder(tmp_path, monkeypatch):
     return RunFolder(tmp_path)
 
 
-def env_of(folder, n_ranks):
+def env_of(folder, n_ranks, span=None):
     return group_env(
         {**os.environ, ATTEMPT_ENV: "3"},
         folder=folder,
         replica_id=1,
         lighthouse_url="http://127.0.0.1:29510",
-        master_port=29511,
+        span=span or Span(0, 1, "127.0.0.1", [29511, 29512]),
         world_size=n_ranks,
     )
 
 
-def run(folder, script, n_ranks=2, **options):
+def run(folder, script, n_ranks=2, span=None, **options):
     command = [sys.executable, "-I", "-c", textwrap.dedent(script)]
     return asyncio.run(
-        RankGroup(folder, "trainer-1", command, env_of(folder, n_ranks), **options).run(n_ranks)
+        RankGroup(folder, "trainer-1", command, env_of(folder, n_ranks, span), **options).run()
     )
 
 
@@ -60,6 +61,17 @@ def test_ranks_get_torchrun_names_and_logs_of_their_own(folder):
     for rank in ("0", "1"):
         log = folder.log_file(f"trainer-1.{rank}", 3).read_text().strip()
         assert log == str([rank, rank, "2", "2", "127.0.0.1", "29511"])
+
+
+def test_a_node_of_a_spanning_group_runs_its_share_of_the_ranks(folder):
+    names = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE MASTER_ADDR MASTER_PORT"
+    script = f"import os; print(*(os.environ[n] for n in '{names}'.split()))"
+    assert run(folder, script, n_ranks=6, span=Span(1, 3, "127.0.0.9", [29600, 29601])) == 0
+    logs = {log.parent.name: log.read_text() for log in folder.path.glob("logs/*/attempt_3.log")}
+    assert logs == {
+        "trainer-1.2": "2 0 6 2 127.0.0.9 29600\n",
+        "trainer-1.3": "3 1 6 2 127.0.0.9 29600\n",
+    }
 
 
 def test_group_knows_the_run(folder):
@@ -205,7 +217,7 @@ def regroup_run(folder, max_restarts, deaths=(("1", 0),), script=REGROUPING):
     group = RankGroup(folder, "trainer-1", command, env_of(folder, 2), regrouping=regrouping)
     folder.phases.mkdir()
     regroup.write(folder.phases, "trainer-1", regroup.Generation(0, 0))
-    code = asyncio.run(group.run(2))
+    code = asyncio.run(group.run())
     lines = [line.split() for line in (folder.path / "told").read_text().splitlines()]
     return code, lines, events.events
 
@@ -287,7 +299,7 @@ def test_a_group_that_is_started_by_hand_keeps_its_name(folder, monkeypatch):
         def __init__(self, folder, name, *args, **options):
             named.append(name)
 
-        async def run(self, n_ranks):
+        async def run(self):
             return 0
 
     monkeypatch.setattr(trainer, "RankGroup", Group)

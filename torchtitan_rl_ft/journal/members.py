@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.journal.protocol import MemberView
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -16,7 +17,9 @@ LIVE_TTL_S = 10.0
 
 
 def process_gone(member: Member) -> bool:
-    """Whether the member ran on this host and its process has ended."""
+    """Whether the member's epoch is revoked, or it ran on this host and its process has ended."""
+    if member.epoch:
+        return not epochs.is_valid(member.epoch)
     if member.host != socket.gethostname():
         return False
     return not ProcessId(member.pid, member.start_time).alive()

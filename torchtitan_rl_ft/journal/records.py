@@ -107,6 +107,7 @@ class Member:
     pid: int
     start_time: float
     host: str
+    epoch: str = ""  # on a node of a cluster (host/epochs.py)
 
 
 class Share(NamedTuple):

@@ -115,11 +115,20 @@ class Registry(Tables):
                 "INSERT OR REPLACE INTO members VALUES (?, ?, ?, ?, ?)",
                 (member.uuid, member.replica_id, member.pid, member.start_time, member.host),
             )
+            if member.epoch:  # not a column, which would need a new journal format
+                db.execute(
+                    "INSERT OR REPLACE INTO meta VALUES ('epoch:' || ?, ?)",
+                    (member.uuid, member.epoch),
+                )
 
     def forget_members(self, uuids: Sequence[str]) -> None:
         with self._db.write() as db:
             db.executemany("DELETE FROM members WHERE uuid = ?", [(u,) for u in uuids])
+            db.executemany("DELETE FROM meta WHERE key = 'epoch:' || ?", [(u,) for u in uuids])
 
     def members(self) -> list[Member]:
-        rows = self._db.all("SELECT replica_id, uuid, pid, start_time, host FROM members")
+        rows = self._db.all(
+            "SELECT replica_id, uuid, pid, start_time, host, coalesce(value, '') FROM members"
+            " LEFT JOIN meta ON key = 'epoch:' || uuid"
+        )
         return [Member(*row) for row in rows]

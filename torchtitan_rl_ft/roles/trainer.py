@@ -4,6 +4,8 @@ A group with one rank executes the rank in place, so that exit codes and signals
 A larger group runs under this launcher. The death of any rank ends the group, because the others
 could only wait for it. With `recovery.inprocess_restart`, only the dead rank gets a new process
 (see regrouping.py).
+
+A group that spans nodes runs this role once on each, with an equal share of the ranks.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup
 from torchtitan_rl_ft.host.loop_beats import beating
-from torchtitan_rl_ft.host.ports import free_port
+from torchtitan_rl_ft.host.ports import free_ports
 from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.platform.loopback import advertised_host
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.devices import trainer_env
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, job_limits
@@ -41,6 +44,7 @@ from torchtitan_rl_ft.run_folder import (
 )
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.launchers.spanning import Span
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
@@ -94,23 +98,25 @@ def group_env(
     folder: RunFolder,
     replica_id: int,
     lighthouse_url: str | None,
-    master_port: int,
+    span: Span,
     world_size: int,
 ) -> dict[str, str]:
-    """Environment that the ranks of one group share (torchrun's names)."""
+    """Environment that the ranks of one group on this node share (torchrun's names)."""
+    master_port, standby_port = span.ports
     env = dict(base)
     env |= {
         RUN_ENV: str(folder.path),
         TOKEN_ENV: folder.token(),
         REPLICA_ENV: str(replica_id),
-        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_ADDR": span.address,
         "MASTER_PORT": str(master_port),
         regroup.GENERATION_ENV: "0",
         "WORLD_SIZE": str(world_size),
-        "LOCAL_WORLD_SIZE": str(world_size),
+        "LOCAL_WORLD_SIZE": str(world_size // span.nodes),
+        "GROUP_RANK": str(span.node_rank),
     }
     if STANDBY_ENV in base:
-        env[STANDBY_PORT_ENV] = str(free_port())
+        env[STANDBY_PORT_ENV] = str(standby_port)
     env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: ranks share the cores
     if "PYTORCH_CUDA_ALLOC_CONF" not in env:  # the older name of the same setting
         # Micro-batches differ in length, which fragments segments of a fixed size.
@@ -120,12 +126,18 @@ def group_env(
     return env
 
 
+def local_ranks(group: Mapping[str, str]) -> range:
+    """The ranks that run on this node."""
+    count, node = int(group["LOCAL_WORLD_SIZE"]), int(group["GROUP_RANK"])
+    return range(node * count, (node + 1) * count)
+
+
 def rank_env(group: Mapping[str, str], rank: int) -> dict[str, str]:
-    return {**group, "RANK": str(rank), "LOCAL_RANK": str(rank)}
+    return {**group, "RANK": str(rank), "LOCAL_RANK": str(local_ranks(group).index(rank))}
 
 
 def main(resolved: Resolved) -> int:
-    """Run one replica group and return its exit code. With one rank, exec it instead."""
+    """Run one replica group and return its exit code. With one rank here, exec it instead."""
     section = resolved.sections.fault_tolerance
     folder = RunFolder(resolved.sections.job.dump_folder)
     standby = os.environ.get(STANDBY_ENV, "").partition(":")[0]
@@ -142,7 +154,7 @@ def main(resolved: Resolved) -> int:
             folder=folder,
             replica_id=section.replica_id,
             lighthouse_url=lighthouse,
-            master_port=free_port(),
+            span=Span.from_environment() or Span(0, 1, advertised_host(), free_ports(2, "")),
             world_size=section.ranks_per_group,
         )
     except (RoleMissing, FileNotFoundError) as e:
@@ -151,10 +163,10 @@ def main(resolved: Resolved) -> int:
     if ATTEMPT_ENV not in os.environ:  # otherwise the supervisor has selected the GPUs
         env |= trainer_env(resolved.sections)
     command = [sys.executable, *RANK_COMMAND]
-    if section.ranks_per_group == 1:
+    if len(ranks := local_ranks(env)) == 1:
         sys.stdout.flush()
         sys.stderr.flush()
-        os.execve(command[0], command, rank_env(env, 0))
+        os.execve(command[0], command, rank_env(env, ranks[0]))
     recovery = resolved.sections.recovery
     with contextlib.closing(_events(folder, name)) as events:
         export_events(events, resolved.sections.otel, folder.token())
@@ -170,13 +182,13 @@ def main(resolved: Resolved) -> int:
         detector = None
         if ATTEMPT_ENV not in os.environ:  # started by hand: no supervisor watches the ranks
             detector = HangDetector(folder, events, job_limits(resolved), only=name)
-        return asyncio.run(_launch(group, section.ranks_per_group, detector))
+        return asyncio.run(_launch(group, detector))
 
 
-async def _launch(group: RankGroup, n_ranks: int, detector: HangDetector | None) -> int:
+async def _launch(group: RankGroup, detector: HangDetector | None) -> int:
     detecting = asyncio.create_task(detector.run()) if detector is not None else None
     try:
-        return await group.run(n_ranks)
+        return await group.run()
     finally:
         if detecting is not None:
             detecting.cancel()
@@ -194,7 +206,7 @@ def _regrouping(
     if not recovery.inprocess_restart:
         return None
     limits = RestartLimits(recovery.role_max_restarts, recovery.role_restart_window_s)
-    return Regrouping(folder, name, limits, events, free_port)
+    return Regrouping(folder, name, limits, events, lambda: free_ports(1, "")[0])
 
 
 def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
@@ -241,7 +253,7 @@ class RankGroup:
         self._launcher = LocalLauncher()
         self._ranks: dict[int, Process] = {}
 
-    async def run(self, n_ranks: int) -> int:
+    async def run(self) -> int:
         """Run the ranks. Returns 0 if all succeeded, REQUEUE if they stopped at a step boundary,
         and otherwise the exit code for the first failure."""
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
@@ -252,7 +264,7 @@ class RankGroup:
         async with beating(self._folder.phases, self._name, "launcher"):
             (place,) = await self._launcher.reserve(Needs(self._name))
             try:
-                for rank in range(n_ranks):
+                for rank in local_ranks(self._env):
                     await self._start(place, rank, {})
                 if (failed := await self._first_failure(place, stop)) is not None:
                     await self._stop_ranks()

@@ -13,6 +13,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
+from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.reports.otel import export_events, forward_torchft
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
@@ -36,6 +37,7 @@ def this_member(replica_id: int) -> Member:
         pid=me.pid,
         start_time=me.start_time,
         host=socket.gethostname(),
+        epoch=os.environ.get(EPOCH_ENV, ""),
     )
 
 
@@ -67,8 +69,9 @@ def _event_log(path: Path, replica_id: int) -> EventLog:
 
 def register_with_serving(serving: RoleClient, member: Member) -> None:
     """Tell serving, in the background, which job owns this process. Serving kills the process if
-    that job dies and leaves it behind. Does nothing in a process that no job started."""
-    if (owner := Owner.from_environment()) is None:
+    that job dies and leaves it behind. Does nothing in a process that no job started, nor on a node
+    of a cluster, where the process ends with its place."""
+    if (owner := Owner.from_environment()) is None or member.epoch:
         return
     name = rank_name(member.replica_id)
     body = {

@@ -29,6 +29,7 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import regroup
+from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
@@ -129,7 +130,7 @@ def _next_generation(run: RunFolder, group: str) -> regroup.Generation:
     current = int(os.environ.get(regroup.GENERATION_ENV, "0"))
     if os.environ.get("WORLD_SIZE", "1") == "1":
         with socket.socket() as s:
-            s.bind(("127.0.0.1", 0))
+            s.bind((own_address(), 0))
             return regroup.Generation(current + 1, s.getsockname()[1])
     deadline_s = time.monotonic() + REGROUP_TIMEOUT_S
     while time.monotonic() < deadline_s:

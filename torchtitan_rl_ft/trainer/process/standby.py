@@ -16,6 +16,7 @@ import msgspec
 import torch.distributed as dist
 from aiohttp import web
 
+from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import (
@@ -112,7 +113,7 @@ async def _serve(name: str, run: RunFolder) -> Promotion:
         return web.json_response({})
 
     app = server.make_app(run.token(), [web.post("/v1/promote", promote)])
-    url, runner = await server.start(app)
+    url, runner = await server.start(app, own_address())
     try:
         run.register(name, url)
         return await accepted

@@ -191,7 +191,7 @@ class ReplicaGroup(TorchFTManager):
         self._manager.register_state_dict_fn(STATE_KEY, load, state.state_dict)
         self.set_step(step, batches_committed)
         logger.info("torchft: step %d, %d batches committed", step, batches_committed)
-        if not loopback.on_one_host():
+        if loopback.listen_address() is None:
             logger.warning(
                 "torchft's manager server and torch's store (rank 0 of each group) listen on all "
                 "interfaces and answer without credentials, kill calls included: keep their ports "
