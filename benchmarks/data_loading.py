@@ -133,10 +133,7 @@ def main() -> int:
     small, large = results
     aims = aims_of(small, large, refusal_s)
     figures = {"files": small + large, "huge_row_mb": huge_mb, "refusal_s": refusal_s}
-    if args.out:
-        saved = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        args.out.write_text(json.dumps({**figures, "aims": saved}, indent=1) + "\n")
-    return finish("data_loading", figures, aims, verify=args.verify)
+    return finish("data_loading", figures, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import signal
 import statistics
@@ -229,10 +228,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     figures, aims = measure(2 if args.quick else args.repeats, args.job)
-    if args.out is not None:
-        shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        args.out.write_text(json.dumps({"figures": figures, "aims": shown}, indent=1) + "\n")
-    return finish("engine_recovery", figures, aims, verify=args.verify)
+    return finish("engine_recovery", figures, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

@@ -58,7 +58,7 @@ from benchmarks.live.arms import ENGINES, GROUPS, Arm, config_hash, plan
 from benchmarks.live.driver import ArmFailed, Disturbed, run
 from benchmarks.live.results import Results
 from benchmarks.live.trace import WINDOW_STEPS, TraceFault, draw
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, aims_json, finish
 
 ROOT = Path(__file__).parents[1]
 FULL = ROOT / "benchmarks" / "results" / "ettr_live.json"
@@ -198,9 +198,7 @@ def main() -> int:
     if found:
         plots.save(found, out.with_suffix(".png"))
     aims = tables.aims(found)
-    results.data["aims"] = {
-        n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()
-    }
+    results.data["aims"] = aims_json(aims)
     results.write()
     if failed:
         print("\n".join(["not measured:", *failed]))

@@ -11,7 +11,6 @@ Aims: ours is no slower, and needs little memory besides the state.
 from __future__ import annotations
 
 import argparse
-import json
 import multiprocessing
 import resource
 import statistics
@@ -128,10 +127,7 @@ def main() -> int:
         "speed, ours / torchft": Aim(speedup, 1.0, at_most=False),
         "extra host memory / state": Aim(max(ours["donor_extra"], ours["joiner_extra"]), 0.1),
     }
-    if args.out is not None:
-        shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        args.out.write_text(json.dumps({"figures": figures, "aims": shown}, indent=1) + "\n")
-    return finish("heal_speed", figures, aims, verify=args.verify)
+    return finish("heal_speed", figures, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
 import math
 import statistics
 import sys
@@ -40,7 +39,6 @@ from benchmarks.live.arms import LOADS
 from benchmarks.live.driver import Job
 from benchmarks.report import Aim, finish, transport_of
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.run_folder import write_atomic
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results" / "overhead.json"
@@ -251,9 +249,7 @@ def main() -> int:
         "added_percent": Aim(told["added_percent"], 2.0),
         "off_ms": Aim(statistics.fmean(told["off_ms"]), 1000.0, at_most=False),
     }
-    shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-    write_atomic(out, json.dumps({"figures": told, "aims": shown}, indent=1).encode() + b"\n")
-    return finish("overhead", told, aims, verify=args.verify)
+    return finish("overhead", told, aims, verify=args.verify, out=out)
 
 
 if __name__ == "__main__":

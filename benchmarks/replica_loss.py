@@ -26,7 +26,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from report import Aim, finish
+from report import Aim, aims_json, finish
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT / "tests" / "support"))
@@ -132,8 +132,7 @@ def measure(path: Path, layout: str, points: Sequence[str]) -> Iterator[Kill]:
 
 def write(path: Path, rows: list[list[Any]], aims: dict[str, Aim]) -> None:
     table = {"title": "Kills", "head": ["layout", "killed in", "step s", "added s"], "rows": rows}
-    shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-    result = {"figures": LIMITS, "tables": [table], "aims": shown}
+    result = {"figures": LIMITS, "tables": [table], "aims": aims_json(aims)}
     path.write_text(json.dumps(result, indent=1) + "\n")
 
 

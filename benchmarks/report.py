@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import sys
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +27,10 @@ class Aim:
         return self.value <= self.aim if self.at_most else self.value >= self.aim
 
 
+def aims_json(aims: dict[str, Aim]) -> dict[str, dict[str, Any]]:
+    return {name: {"value": a.value, "aim": a.aim, "met": a.met} for name, a in aims.items()}
+
+
 def transport_of(events: Iterable[Event]) -> str:
     """By which the policies of a job have reached its engines; empty when it published none."""
     used = [e.data.get("transport", "") for e in events if e.kind == "publish"]
@@ -45,19 +48,22 @@ def also_written_to(path: Path | None) -> Generator[None]:
 
 
 def finish(
-    benchmark: str, figures: dict[str, Any], aims: dict[str, Aim], *, verify: bool = False
+    benchmark: str,
+    figures: dict[str, Any],
+    aims: dict[str, Aim],
+    *,
+    verify: bool = False,
+    out: Path | None = None,
 ) -> int:
-    """Print the aims and the JSON line; the exit code: non-zero only with `verify` and a miss."""
+    """Print the aims and the JSON line, and store the result in `out`. Returns the exit code, which
+    is non-zero only with `verify` and a miss."""
     for name, aim in aims.items():
         sign = "<=" if aim.at_most else ">="
         print(
             f"{'met   ' if aim.met else 'MISSED'} {name}: {aim.value:.4g} (aim {sign} {aim.aim:g})"
         )
-    line = {
-        "benchmark": benchmark,
-        "figures": figures,
-        "aims": {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()},
-    }
-    print(json.dumps(line))
-    sys.stdout.flush()
+    result = {"figures": figures, "aims": aims_json(aims)}
+    print(json.dumps({"benchmark": benchmark, **result}), flush=True)
+    if out is not None:
+        out.write_text(json.dumps(result, indent=1) + "\n")
     return 1 if verify and not all(a.met for a in aims.values()) else 0

@@ -128,10 +128,7 @@ def main() -> int:
         "seconds to make the trace": Aim(made["whole"]["took_s"], 20.0),
         "memory, whole / tenth": Aim(made["whole"]["peak_mib"] / made["tenth"]["peak_mib"], 1.5),
     }
-    if args.out is not None:
-        shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        args.out.write_text(json.dumps({"figures": figures, "aims": shown}, indent=1) + "\n")
-    return finish("run_trace", figures, aims, verify=args.verify)
+    return finish("run_trace", figures, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

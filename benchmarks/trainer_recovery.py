@@ -301,10 +301,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     figures, aims = measure(args.arms, 1 if args.quick else args.repeats)
-    if args.out is not None:
-        shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        args.out.write_text(json.dumps({"figures": figures, "aims": shown}, indent=1) + "\n")
-    return finish("trainer_recovery", figures, aims, verify=args.verify)
+    return finish("trainer_recovery", figures, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import signal
 import statistics
@@ -137,10 +136,7 @@ def main() -> int:
     for name, found in figures.items():
         ms = found["median_ms"]
         aims[f"{name}: file / tensors"] = Aim(ms["from_file"] / ms["from_tensors"], 1.0)
-    if args.out is not None:
-        shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        args.out.write_text(json.dumps({"figures": figures, "aims": shown}, indent=1) + "\n")
-    return finish("weight_handover", figures, aims, verify=args.verify)
+    return finish("weight_handover", figures, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

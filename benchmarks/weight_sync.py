@@ -41,7 +41,7 @@ import torch
 ROOT = Path(__file__).parents[1]
 sys.path[:0] = [str(ROOT)]
 
-from benchmarks.report import Aim, finish  # noqa: E402
+from benchmarks.report import Aim, aims_json, finish  # noqa: E402
 from benchmarks.weight_paths import bare, crew, plot, references, servers  # noqa: E402
 from benchmarks.weight_paths.crew import Sample  # noqa: E402
 from torchtitan_rl_ft.config.sections.weights import WeightsSection  # noqa: E402
@@ -249,8 +249,7 @@ def main() -> int:
     aims = aims_of(rows, stalls)
     figures: dict[str, Any] = {"stall": stalls, "left_out": left_out}
     if args.out is not None:
-        shown = {n: {"value": a.value, "aim": a.aim, "met": a.met} for n, a in aims.items()}
-        found = {"figures": figures, "tables": [ratios(rows), table(rows)], "aims": shown}
+        found = {"figures": figures, "tables": [ratios(rows), table(rows)], "aims": aims_json(aims)}
         args.out.write_text(json.dumps(found, indent=1) + "\n")
         plot.save(rows, args.out.with_suffix(".png"))
     return finish("weight_sync", figures, aims, verify=args.verify)
