@@ -16,6 +16,7 @@ import pytest
 
 FAKES = Path(__file__).parents[1] / "fakes"
 
+from engine_commands import prepared  # noqa: E402
 from policies import tiny_model, token_of, write_policy  # noqa: E402
 from serving_pool import Pool, open_pool  # noqa: E402
 
@@ -356,8 +357,9 @@ def test_colocated_engines_get_no_expandable_segments(
 ) -> None:
     monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:64,expandable_segments:True")
     rollout = RolloutSection(placement="colocated")
-    command = SGLangCommands(rollout, tmp_path, RunFolder(tmp_path), on_cpu=False).prepare(0)
+    command = prepared(SGLangCommands(rollout, tmp_path, RunFolder(tmp_path), on_cpu=False), 0)
     assert "--enable-memory-saver" in command.nodes[0]
     assert (
-        command.env["PYTORCH_CUDA_ALLOC_CONF"] == "max_split_size_mb:64,expandable_segments:False"
+        command.envs[0]["PYTORCH_CUDA_ALLOC_CONF"]
+        == "max_split_size_mb:64,expandable_segments:False"
     )

@@ -10,11 +10,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from engine_commands import prepared
 from requests.utils import should_bypass_proxies
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines import launch
+from torchtitan_rl_ft.engines import environment, launch
 from torchtitan_rl_ft.engines.environment import compiler_problem, make_scratch
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -26,7 +27,7 @@ def commands(tmp_path: Path, **rollout) -> SGLangCommands:
 
 def test_sockets_leave_a_run_folder_that_cannot_hold_them(tmp_path_factory, monkeypatch):
     run = tmp_path_factory.mktemp("r")
-    assert make_scratch(RunFolder(run), 0).is_relative_to(run)
+    assert make_scratch(run / "serving" / "engine-0").is_relative_to(run)
     bind = socket.socket.bind
 
     def mounted(self, address):
@@ -36,7 +37,7 @@ def test_sockets_leave_a_run_folder_that_cannot_hold_them(tmp_path_factory, monk
 
     monkeypatch.setattr(socket.socket, "bind", mounted)
     monkeypatch.setattr("tempfile.tempdir", str(run))  # schedulers put TMPDIR there too
-    scratch = make_scratch(RunFolder(run), 0)
+    scratch = make_scratch(run / "serving" / "engine-0")
     scratch.rmdir()
     assert scratch.parent == Path("/tmp")
     assert [p.name for p in run.rglob("*")] == ["serving"]
@@ -44,7 +45,7 @@ def test_sockets_leave_a_run_folder_that_cannot_hold_them(tmp_path_factory, monk
 
 def test_ninja_is_found_without_an_activated_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    path = commands(tmp_path).prepare(0).env["PATH"]
+    path = prepared(commands(tmp_path), 0).envs[0]["PATH"]
     assert shutil.which("ninja", path=path) == str(Path(sys.executable).with_name("ninja"))
 
 
@@ -52,16 +53,16 @@ def test_ninja_is_found_without_an_activated_environment(tmp_path, monkeypatch):
 def test_the_warm_up_request_bypasses_a_proxy(tmp_path, monkeypatch, listed):
     monkeypatch.delenv("no_proxy", raising=False)
     monkeypatch.setenv("NO_PROXY", listed)
-    command = commands(tmp_path).prepare(0)
+    command = prepared(commands(tmp_path), 0)
     for url in (command.url, "http://example.org"):
-        assert should_bypass_proxies(url, command.env["no_proxy"])
+        assert should_bypass_proxies(url, command.envs[0]["no_proxy"])
 
 
 def test_missing_compilers_are_named(tmp_path, monkeypatch):
     (programs := tmp_path / "bin").mkdir()
     environ = {"CUDA_HOME": str(tmp_path), "PATH": str(programs)}
     assert f"{programs}/nvcc does not exist: install the CUDA" in compiler_problem(environ)
-    monkeypatch.setattr(launch, "has_accelerator", lambda: True)
+    monkeypatch.setattr(environment, "visible_gpus", lambda: ["0"])
     assert launch.interpreter_problem(RolloutSection(), environ) == compiler_problem(environ)
     assert launch.interpreter_problem(RolloutSection(engines=0), environ) is None
     (programs / "nvcc").touch(0o755)
@@ -87,12 +88,12 @@ def test_missing_compilers_are_named(tmp_path, monkeypatch):
 def test_a_full_context_gets_two_more_tokens(tmp_path, given, positions, context, beyond_model):
     (tmp_path / "config.json").write_text(json.dumps({"max_position_embeddings": positions}))
     limits = {"max_prompt_tokens": 1024, "max_response_tokens": 8192}
-    command = commands(tmp_path, engine_args=given.split(), **limits).prepare(0)
+    command = prepared(commands(tmp_path, engine_args=given.split(), **limits), 0)
     assert option(command.nodes[0], ("--context-length",)) == context
-    assert ("SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN" in command.env) == beyond_model
+    assert ("SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN" in command.envs[0]) == beyond_model
 
 
 @pytest.mark.parametrize("mode", ["in_place", "retract", "abort"])
 def test_only_in_place_updates_turn_the_overlap_schedule_off(tmp_path, mode):
-    argv = commands(tmp_path, pause_mode=mode).prepare(0).nodes[0]
+    argv = prepared(commands(tmp_path, pause_mode=mode), 0).nodes[0]
     assert ("--disable-overlap-schedule" in argv) == (mode == "in_place")

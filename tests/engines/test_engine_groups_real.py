@@ -12,6 +12,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from engine_commands import prepared
 from serving_role import serving_role
 
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
@@ -91,7 +92,9 @@ def test_sglangs_parser_takes_the_arguments_of_all_groups(tmp_path: Path) -> Non
         ],
     )
     launcher = SGLangCommands(rollout, tmp_path / "model", RunFolder(tmp_path), on_cpu=False)
-    launches = [launcher.prepare(plan.slot) for plan in slot_plans(rollout)]
+    launches = [
+        prepared(launcher, plan.slot, plan.group.nodes_per_engine) for plan in slot_plans(rollout)
+    ]
     argvs = [node[3:] for launch in launches for node in launch.nodes]
     done = subprocess.run(
         [sys.executable, "-c", PARSE],

@@ -317,8 +317,8 @@ async def test_a_new_engine_at_the_address_of_a_dead_one_is_another(
         old = engine(pool, 1)
         port, prepare = old.client.url.rsplit(":", 1)[1], pool.commands.prepare
 
-        def at_the_same_address(slot: int) -> EngineCommand:
-            launch = prepare(slot)
+        async def at_the_same_address(slot: int, places) -> EngineCommand:
+            launch = await prepare(slot, places)
             nodes = [
                 [f"--port={port}" if a.startswith("--port=") else a for a in node]
                 for node in launch.nodes

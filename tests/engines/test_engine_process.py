@@ -26,11 +26,11 @@ def forking() -> Iterator[subprocess.Popen[bytes]]:
 
 
 async def test_an_engine_is_observed_and_read_at_the_same_time(
-    forking: subprocess.Popen[bytes], tmp_path: Path
+    forking: subprocess.Popen[bytes],
 ) -> None:
     """If an engine exits while it starts, its last observation overlaps a running one."""
     root = ProcessId.of(forking.pid)
-    engine = EngineProcess((await LocalLauncher().find(root, Path(os.devnull)),), "", "", tmp_path)
+    engine = EngineProcess((await LocalLauncher().find(root, Path(os.devnull)),), "", "")
 
     async def observe() -> None:
         for _ in range(20):
@@ -39,7 +39,6 @@ async def test_an_engine_is_observed_and_read_at_the_same_time(
     observing = asyncio.gather(*(observe() for _ in range(3)))
     seen: frozenset[ProcessId] = frozenset()
     while not observing.done():
-        engine.work()
         members = engine.record(0, "policy", "active").members
         assert members >= seen
         seen = members
@@ -54,12 +53,12 @@ async def test_a_build_below_an_engine_counts_as_compiling(tmp_path: Path) -> No
     argv = [sys.executable, "-c", code, Path(sys.executable).with_name("ninja"), "-C", tmp_path]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, start_new_session=True) as server:
         root = await LocalLauncher().find(ProcessId.of(server.pid), Path(os.devnull))
-        engine = EngineProcess((root,), "", "", tmp_path)
+        engine = EngineProcess((root,), "", "")
         try:
-            assert not engine.compiling()
+            assert not (await engine.activity())[2]
             os.write(server.stdin.fileno(), b"\n")
             async with asyncio.timeout(20):
-                while not engine.compiling():
+                while not (await engine.activity())[2]:
                     await asyncio.sleep(0.01)
         finally:
             await root.end(5.0)

@@ -306,7 +306,7 @@ async def test_a_silent_prefill_is_never_taken_for_a_hang(tmp_path: Path, model:
 
 
 async def test_a_scheduler_that_spins_on_a_hung_gpu_is_retired(tmp_path, model, monkeypatch):
-    monkeypatch.setattr(health_times, "has_accelerator", lambda: True)
+    monkeypatch.setattr("serving_pool.FakeCommands.on_cpu", False)
     monkeypatch.setattr(health_times, "LONGEST_GPU_PASS_S", 2.0)
     async with open_pool(tmp_path, model, engines=1, **health(0.0, 0.3, 0.5)) as pool:
         await pool.publish(0)

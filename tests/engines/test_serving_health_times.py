@@ -20,7 +20,7 @@ def test_they_may_change_and_do_something():
         )
     )
     assert {f"rollout.{name}" for name in asdict(theirs)} <= MUTABLE_KEYS
-    limits = limits_of(replace(mine, **asdict(theirs)))
+    limits = limits_of(replace(mine, **asdict(theirs)), on_cpu=True)
     assert (limits.first_wait_s, limits.interval_s, limits.timeout_s, limits.failures) == (
         1,
         2,

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
+from engine_commands import prepared
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
@@ -31,7 +32,7 @@ def launcher(tmp_path: Path, on_cpu: bool = True, **rollout: object) -> SGLangCo
 def test_an_engine_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(TOKEN_ENV, "secret")
     made = launcher(tmp_path)
-    launch = made.prepare(1)
+    launch = prepared(made, 1)
     assert launch.nodes[0][1:3] == ["-m", "torchtitan_rl_ft.platform.sglang_cpu"]
     assert option(launch.nodes[0], ("--model-path",)) == str(tmp_path / "model")
     assert option(launch.nodes[0], ("--host",)) == "127.0.0.1"
@@ -41,9 +42,13 @@ def test_an_engine_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     )
     assert launch.url == f"http://127.0.0.1:{port}"
     assert port != torch_port
-    assert launch.env["OMP_NUM_THREADS"] == "1"
-    assert launch.env["TMPDIR"] == str(launch.scratch) == str(tmp_path / "serving" / "engine-1")
-    assert TOKEN_ENV not in launch.env
+    assert launch.envs[0]["OMP_NUM_THREADS"] == "1"
+    assert (
+        launch.envs[0]["TMPDIR"]
+        == str(launch.scratch[""])
+        == str(tmp_path / "serving" / "engine-1")
+    )
+    assert TOKEN_ENV not in launch.envs[0]
     assert not any("secret" in word for word in launch.nodes[0])
     layout = made.layout(POLICY)
     assert made.seeded(POLICY)
@@ -54,7 +59,7 @@ def test_an_engine_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 def test_engines_on_gpus_take_devices_side_by_side(tmp_path: Path) -> None:
     arguments = ["--tp-size", "2", "--dtype=float16"]
     made = launcher(tmp_path, on_cpu=False, engines=4, engine_args=arguments)
-    argv = made.prepare(3).nodes[0]
+    argv = prepared(made, 3).nodes[0]
     assert argv[1:3] == ["-m", "torchtitan_rl_ft.platform.sglang_server"]
     assert option(argv, ("--base-gpu-id",)) == "6"
     layout = made.layout(POLICY)
@@ -65,7 +70,7 @@ def test_engines_on_gpus_take_devices_side_by_side(tmp_path: Path) -> None:
 
 def test_sglang_is_told_its_address(tmp_path, monkeypatch):
     monkeypatch.delenv("SGLANG_HOST_IP", raising=False)
-    assert launcher(tmp_path).prepare(0).env["SGLANG_HOST_IP"] == "127.0.0.1"
+    assert prepared(launcher(tmp_path), 0).envs[0]["SGLANG_HOST_IP"] == "127.0.0.1"
 
 
 def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
@@ -75,15 +80,15 @@ def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
 
 
 def test_gpu_engines_compute_logits_in_float32(tmp_path):
-    assert "--enable-fp32-lm-head" in launcher(tmp_path, on_cpu=False).prepare(0).nodes[0]
+    assert "--enable-fp32-lm-head" in prepared(launcher(tmp_path, on_cpu=False), 0).nodes[0]
 
 
 def test_the_users_arguments_win_and_in_place_updates_need_no_prefix_cache(tmp_path: Path) -> None:
     made = launcher(tmp_path, engine_args=["--max-total-tokens=99"], pause_mode="in_place")
-    argv = made.prepare(0).nodes[0]
+    argv = prepared(made, 0).nodes[0]
     assert option(argv, ("--max-total-tokens",)) == "99"
     assert "--disable-radix-cache" in argv
-    assert "--disable-radix-cache" not in launcher(tmp_path).prepare(0).nodes[0]
+    assert "--disable-radix-cache" not in prepared(launcher(tmp_path), 0).nodes[0]
 
 
 GROUPS = [
@@ -96,36 +101,36 @@ GROUPS = [
 
 def test_engines_of_groups(tmp_path: Path) -> None:
     made = launcher(tmp_path, on_cpu=False, engine_args=["--dtype=float16"], groups=GROUPS)
-    prefill, decode = made.prepare(0), made.prepare(2)
+    prefill, decode = prepared(made, 0), prepared(made, 2)
     (argv,) = prefill.nodes
     assert "--disaggregation-mode=prefill" in argv
     assert option(argv, ("--disaggregation-bootstrap-port",)) == str(prefill.bootstrap_port)
-    assert prefill.bootstrap_port not in (made.prepare(0).bootstrap_port, None)
+    assert prefill.bootstrap_port not in (prepared(made, 0).bootstrap_port, None)
     assert "--disaggregation-mode=decode" in decode.nodes[0]
     assert decode.bootstrap_port is None
     # Devices side by side: 2 of prefill, 4 x 2 of decode.
-    assert option(made.prepare(3).nodes[0], ("--base-gpu-id",)) == "4"
-    first, second = made.prepare(6).nodes
+    assert option(prepared(made, 3).nodes[0], ("--base-gpu-id",)) == "4"
+    first, second = prepared(made, 6, nodes=2).nodes
     address = option(first, ("--dist-init-addr",))
     assert address == option(second, ("--dist-init-addr",))
     assert [option(n, ("--node-rank",)) for n in (first, second)] == ["0", "1"]
     assert [option(n, ("--base-gpu-id",)) for n in (first, second)] == ["10", "12"]
     assert option(first, ("--port",)) != option(second, ("--port",))
-    frozen = made.prepare(7).nodes[0]
+    frozen = prepared(made, 7).nodes[0]
     assert option(frozen, ("--model-path",)) == "/models/base"
     assert option(frozen, ("--base-gpu-id",)) == "14"
 
 
 def test_colocated_engines_can_give_their_memory_up(tmp_path: Path) -> None:
     made = launcher(tmp_path, placement="colocated", groups=[POLICY, GROUPS[3]])
-    assert "--enable-memory-saver" in made.prepare(0).nodes[0]
-    assert "--enable-weights-cpu-backup" not in made.prepare(0).nodes[0]
+    assert "--enable-memory-saver" in prepared(made, 0).nodes[0]
+    assert "--enable-weights-cpu-backup" not in prepared(made, 0).nodes[0]
     # Nobody would give it its weights again.
-    assert "--enable-weights-cpu-backup" in made.prepare(1).nodes[0]
+    assert "--enable-weights-cpu-backup" in prepared(made, 1).nodes[0]
 
 
 def test_another_interpreter_runs_the_launcher_by_path(tmp_path: Path) -> None:
-    argv = launcher(tmp_path, engine_python="/usr/bin/python3").prepare(0).nodes[0]
+    argv = prepared(launcher(tmp_path, engine_python="/usr/bin/python3"), 0).nodes[0]
     assert argv[:2] == ["/usr/bin/python3", sglang_cpu.__file__]
     rollout = RolloutSection(engine_python="no-such-python")
     assert interpreter_problem(rollout, {"PATH": "/usr/bin"}) == (
@@ -136,12 +141,12 @@ def test_another_interpreter_runs_the_launcher_by_path(tmp_path: Path) -> None:
 
 def test_scratch_is_short_enough_for_a_socket_and_empty(tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 100)
-    launch = SGLangCommands(RolloutSection(), tmp_path, RunFolder(deep), on_cpu=True).prepare(0)
-    assert len(str(launch.scratch)) < 80
-    launch.scratch.rmdir()
+    launch = prepared(SGLangCommands(RolloutSection(), tmp_path, RunFolder(deep), on_cpu=True), 0)
+    assert len(str(launch.scratch[""])) < 80
+    launch.scratch[""].rmdir()
     again = launcher(tmp_path / "r")
-    (again.prepare(0).scratch / "old").touch()
-    assert not list(again.prepare(0).scratch.iterdir())
+    (prepared(again, 0).scratch[""] / "old").touch()
+    assert not list(prepared(again, 0).scratch[""].iterdir())
 
 
 def test_model_folders_that_cannot_be_served_are_named(tmp_path: Path) -> None:

@@ -265,6 +265,7 @@ class FakeEngine(Generation):
     def app(self) -> web.Application:
         key = os.environ.get("TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY")
         api_key = os.environ.get("FAKE_SGLANG_API_KEY")
+        api_key = api_key or os.environ.get("TORCHTITAN_RL_FT_ENGINE_API_KEY")
 
         @web.middleware
         async def note(request: web.Request, handler: Any) -> web.StreamResponse:

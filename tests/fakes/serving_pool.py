@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,7 +17,7 @@ from policies import token_of, write_policy
 
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.engines.environment import make_scratch
+from torchtitan_rl_ft.engines.environment import hosts_of
 from torchtitan_rl_ft.engines.groups import slot_plan
 from torchtitan_rl_ft.engines.launch import (
     EngineCommand,
@@ -25,7 +25,6 @@ from torchtitan_rl_ft.engines.launch import (
     stream_arguments,
 )
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest
@@ -33,6 +32,7 @@ from torchtitan_rl_ft.serving.gateway.gateway import GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
+from torchtitan_rl_ft.supervisor.launchers.base import Place, ProcessLauncher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.messages import PublishRequest
@@ -52,29 +52,34 @@ class FakeCommands:
     faults: dict[int, list[dict[str, Any]]] = field(default_factory=dict)
     starts: dict[int, int] = field(default_factory=dict)
     is_seeded: bool = True
+    on_cpu = True
 
-    def prepare(self, slot: int) -> EngineCommand:
+    async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
         start = self.starts[slot] = self.starts.get(slot, 0) + 1
         given = self.faults.get(slot, [])
         faults = given[min(start, len(given)) - 1] if given else {}
         group = slot_plan(self.rollout, slot).group
-        bootstrap, nodes_port, *ports = free_ports(2 + group.nodes_per_engine)
-        prefill = group.role == "prefill"
+        bootstrap, nodes_port, *ports = await places[0].free_ports(2 + len(places))
+        prefill, address = group.role == "prefill", places[0].address
         nodes = tuple(
             [
                 *self._command(slot),
+                f"--host={address}",
                 f"--port={port}",
                 f"--nnodes={group.nodes_per_engine}",
                 f"--node-rank={node}",
-                f"--dist-init-addr={HOST}:{nodes_port}",
+                f"--dist-init-addr={address}:{nodes_port}",
                 *([f"--disaggregation-bootstrap-port={bootstrap}"] if prefill else []),
             ]
             for node, port in enumerate(ports)
         )
         env = {**os.environ, "FAKE_SGLANG_FAULTS": json.dumps(faults)}
-        scratch = make_scratch(self.folder, slot)
-        url = f"http://{HOST}:{ports[0]}"
-        return EngineCommand(nodes, env, url, scratch, bootstrap if prefill else None)
+        hosts = await hosts_of(places, self.folder, slot, "")
+        scratch = {node: host.scratch for node, host in hosts.items()}
+        url = f"http://{address}:{ports[0]}"
+        return EngineCommand(
+            nodes, (env,) * len(nodes), url, scratch, bootstrap if prefill else None
+        )
 
     def fingerprint(self, slot: int) -> str:
         return fingerprint(self._command(slot))
@@ -101,6 +106,10 @@ class FakeCommands:
             if group.role == "frozen":
                 command.append("--enable-weights-cpu-backup")
         return [*command, *stream_arguments(self.rollout)]
+
+
+def key_of(engine: Any) -> dict[str, str]:
+    return {"Authorization": f"Bearer {engine.process.api_key}"}
 
 
 async def publish_folder(
@@ -174,13 +183,15 @@ class Pool:
     async def fault(self, slot: int, **faults: Any) -> dict[str, Any]:
         engine = self.service.pool.slots[slot].engine
         assert engine is not None
-        async with self.http.post(engine.client.url + "/fault", json=faults) as r:
+        async with self.http.post(
+            engine.client.url + "/fault", json=faults, headers=key_of(engine)
+        ) as r:
             return await r.json()
 
     async def calls(self, slot: int) -> list[tuple[float, str]]:
         engine = self.service.pool.slots[slot].engine
         assert engine is not None
-        async with self.http.get(engine.client.url + "/calls") as r:
+        async with self.http.get(engine.client.url + "/calls", headers=key_of(engine)) as r:
             return [(at, path) for at, path in await r.json()]
 
     def states(self) -> list[str]:
@@ -225,6 +236,7 @@ async def open_pool(
     gateway_program: GatewayProgram = smg_program,
     weights: dict[str, Any] | None = None,
     parking: ParkingTimes | None = None,
+    launcher: ProcessLauncher | None = None,
     **rollout: Any,
 ) -> AsyncIterator[Pool]:
     """A service over `engines` fake engines, open. With `weights`, the keys of [weights], it has
@@ -258,6 +270,7 @@ async def open_pool(
             servers=servers,
             gateway_program=gateway_program,
             parking=parking,
+            launcher=launcher,
         )
         pool = Pool(service, events, folder, model, http, commands)
         await service.open()

@@ -14,6 +14,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
+from engine_commands import prepared
 from policies import tiny_model
 from serving_role import ServingRole, serving_role
 
@@ -38,8 +39,8 @@ class Owner:
     def of(cls, folder: Path) -> Owner:
         run = RunFolder(folder)
         launcher = SGLangCommands(RolloutSection(), tiny_model(run.model), run, on_cpu=True)
-        launch = launcher.prepare(0)
-        return cls(launch.nodes[0], launch.env, launch.url, folder / "engine.log")
+        launch = prepared(launcher, 0)
+        return cls(launch.nodes[0], launch.envs[0], launch.url, folder / "engine.log")
 
     def start(self) -> None:
         with open(self.log, "ab") as log:

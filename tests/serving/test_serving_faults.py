@@ -228,9 +228,9 @@ def start_first_at(pool: Pool, port: int) -> None:
     """The next engine is started there, those after it where they would be."""
     prepare = pool.commands.prepare
 
-    def at_the_taken_port(slot: int) -> EngineCommand:
+    async def at_the_taken_port(slot: int, places) -> EngineCommand:
         pool.commands.prepare = prepare
-        launch = prepare(slot)
+        launch = await prepare(slot, places)
         [node] = launch.nodes
         node = [f"--port={port}" if a.startswith("--port=") else a for a in node]
         return replace(launch, nodes=(node,), url=f"http://127.0.0.1:{port}")

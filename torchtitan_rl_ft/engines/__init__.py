@@ -6,7 +6,7 @@ then `incarnation`.
 The pool       pool, shared, groups (the plan of each slot), roles (active or standby), unit
 Its size       scaling, capacity, lending, lent_slots
 A slot         slot, external, incarnation, engine, states
-Processes      launch (command lines), process, records, adoption
+Processes      launch (command lines), environment, process, workers, records, adoption
 Health         verdict (decisions), prober, health_times
 Weights        updates, held_versions, memory (colocation)
 Requests       client, streaming, samples, sample_times, pair, drain, deregistration, profiles

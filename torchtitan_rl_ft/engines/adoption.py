@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.records import EngineRecord, Memory
 from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole
+from torchtitan_rl_ft.supervisor.launchers.base import Place
 
 LENT = "its slot is lent"
 
@@ -17,6 +18,9 @@ class Inheritance:
     """The `adopted` engines by slot, and the `rejected` ones with the reason to stop them."""
 
     adopted: dict[int, EngineRecord] = field(default_factory=dict)
+    places: dict[int, list[Place]] = field(default_factory=dict)
+    """Those of the adopted engines on other nodes, by slot."""
+
     rejected: list[tuple[EngineRecord, str]] = field(default_factory=list)
     memory_lent: bool = False
     """The trainer may have the memory of colocated engines."""
@@ -26,22 +30,29 @@ def inherit(
     records: Iterable[EngineRecord],
     fingerprints: Mapping[int, str],
     lent: Container[int] = (),
+    kept: Iterable[Place] = (),
 ) -> Inheritance:
     """Adopt each living engine whose slot is not `lent`, and whose fingerprint equals that of the
-    engine that the slot would start now."""
-    found = Inheritance()
+    engine that the slot would start now. An engine on other nodes counts as living if all of its
+    places were `kept`."""
+    found, places = Inheritance(), {place.id: place for place in kept}
     for record in records:
-        reason = LENT if record.slot in lent else _objection(record, fingerprints)
+        reason = LENT if record.slot in lent else _objection(record, fingerprints, places)
         found.memory_lent |= record.memory is not Memory.HELD
         if reason is None:
             found.adopted[record.slot] = record
+            found.places[record.slot] = [places[p.place] for p in record.processes if p.place]
         else:
             found.rejected.append((record, reason))
     return found
 
 
-def _objection(record: EngineRecord, fingerprints: Mapping[int, str]) -> str | None:
-    if not record.alive:
+def _objection(
+    record: EngineRecord, fingerprints: Mapping[int, str], kept: Container[str]
+) -> str | None:
+    if gone := [p.node for p in record.processes if p.place and p.place not in kept]:
+        return f"its place on node {gone[0]} is gone"
+    if not (record.node or record.alive):
         return "it has ended meanwhile"
     if record.slot not in fingerprints:
         return "there is no such slot any more"

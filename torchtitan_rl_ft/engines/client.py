@@ -74,6 +74,16 @@ class EngineClient:
         fail and pending responses are discarded."""
         self._fenced = True
 
+    async def answers(self, timeout_s: float) -> bool:
+        """Whether an HTTP server answers at its address. Sends no key, because another program may
+        have taken the port."""
+        limit = aiohttp.ClientTimeout(total=timeout_s)
+        try:
+            async with self._http.get(self.url + "/model_info", timeout=limit):
+                return True
+        except (aiohttp.ClientError, OSError):
+            return False
+
     async def model_info(self, timeout_s: float) -> dict[str, Any]:
         return await self._json("GET", "/model_info", timeout_s=timeout_s)
 
@@ -277,7 +287,6 @@ class EngineClient:
     ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
         self._check_fence(path)
-        # Readiness polls carry no admin key: another program may have taken the port.
         headers = self._admin_headers if method == "POST" and path != "/generate" else self._headers
         try:
             async with self._http.request(

@@ -27,6 +27,10 @@ class HealthHistory:
     checked_mono_s: float = float("-inf")  # end of the last check
 
 
+_ROUTINE = frozenset({EngineState.STALE, EngineState.INSTALLING, EngineState.SERVING})
+"""Moves between these states happen at every step, and concern no other engine."""
+
+
 class Engine:
     """An engine of a slot. `in_flight` counts samples that it is generating."""
 
@@ -42,7 +46,7 @@ class Engine:
         self.process, self.client = process, client
         self.name = client.name
         self._machine = StateMachine(self.name, events)
-        self._changes = changes
+        self._pool_changes, self.changes = changes, changes.scope()
         self.role = EngineRole.ACTIVE
         self.joins: RefillGate | None = None
         """Decides when it may take a version. None means at once."""
@@ -65,6 +69,8 @@ class Engine:
         overlap."""
         self.dead_reason = ""
         """Why it must be retired, once it was found dead. Never cleared."""
+        self.evicted = False
+        """It leaves because the cluster drains a node of its unit."""
         self.checking: asyncio.Task[Any] | None = None
         """The current or last health check."""
         self.attention = asyncio.Event()
@@ -95,6 +101,7 @@ class Engine:
         return self.state is EngineState.SERVING and self.version == version
 
     def move(self, new: EngineState, reason: str) -> None:
+        routine = {self.state, new} <= _ROUTINE
         self._machine.transition(new, reason, version=self.version)
         now = self.history.moved_mono_s = time.monotonic()
         if new in (EngineState.SERVING, EngineState.STANDBY):
@@ -102,7 +109,7 @@ class Engine:
         self.attention.set()
         if new is EngineState.RETIRED:
             self.gone.set()
-        self._changes.notify()
+        (self.changes if routine else self._pool_changes).notify()
 
     def suspect(self, reason: str) -> None:
         """Stop routing requests to it, and check it at once."""
@@ -114,7 +121,7 @@ class Engine:
         """Return to the previous state. Unlike `move`, this does not restart `first_wait`."""
         self._machine.clear_suspicion(reason)
         self.history.moved_mono_s = time.monotonic()
-        self._changes.notify()
+        self._pool_changes.notify()
 
     def mark_dead(self, reason: str) -> bool:
         """Have the engine retired. Returns False if it was already marked."""
@@ -137,7 +144,7 @@ class Engine:
 
     def end(self, samples: int) -> None:
         self.in_flight -= samples
-        self._changes.notify()
+        self.changes.notify()
 
     def record(self, memory: Memory | None = None) -> EngineRecord:
         """The engine's stored form. `memory` overrides its current memory state."""
@@ -156,6 +163,8 @@ class Engine:
             "reason": self.reason,
             "in_flight": self.in_flight,
             **self.process.shown,
+            "node": next(iter(self.process.nodes), None),
+            "nodes": self.process.nodes,
             "bootstrap_port": self.process.bootstrap_port,
             "released": bool(self.client.released),
         }

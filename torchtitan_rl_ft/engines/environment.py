@@ -1,4 +1,7 @@
-"""What an engine needs from its host: environment variables, compilers and a scratch folder."""
+"""What an engine needs from its host: variables, compilers and a scratch folder.
+
+`hosts_of` runs the other functions on the engine's hosts.
+"""
 
 from __future__ import annotations
 
@@ -7,27 +10,84 @@ import shutil
 import socket
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft import platform
+from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.network import interface_of
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.launchers.base import Place
+
+PROGRAMS = Path(platform.__file__).parent
 
 _LONGEST_SCRATCH = 80
 """SGLang puts sockets into its TMPDIR; a socket's path has at most 107 characters."""
 
 
-def host_variables(environ: Mapping[str, str], python: str) -> dict[str, str]:
-    """Additions to `environ` for an engine that `python` runs; empty means this interpreter."""
-    path = environ.get("PATH", os.defpath)
+@dataclass(frozen=True)
+class EngineHost:
+    """What one host contributes to one start of an engine."""
+
+    variables: dict[str, str]
+    scratch: Path
+    """The engine's TMPDIR, which is removed with it."""
+
+    interface: str
+    """The network interface with the place's address."""
+
+    programs: Path
+    """Its `PROGRAMS`, the folder of the engines' entry points."""
+
+
+async def hosts_of(
+    places: Sequence[Place], folder: RunFolder, slot: int, python: str
+) -> dict[str, EngineHost]:
+    """Prepare the host of each place, and return them by node. Raises OSError."""
+    hosts = {}
+    for node, place in {place.node: place for place in places}.items():
+        # The run folder of a cluster is shared storage, which is no place for sockets.
+        scratch = None if node else folder.path / "serving" / f"engine-{slot}"
+        hosts[node] = await place.call(prepare_host, place.address, scratch, python)
+    return hosts
+
+
+def prepare_host(address: str, scratch: Path | None, python: str) -> EngineHost:
+    """`python` is `rollout.engine_python`. Raises OSError."""
+    if problem := host_problem(python):
+        raise OSError(f"on {socket.gethostname()}, {problem}")
+    scratch = make_scratch(scratch)
+    variables = _variables(address, python) | {"TMPDIR": str(scratch)}
+    interface = os.environ.get("GLOO_SOCKET_IFNAME") or interface_of(address) or "lo"
+    return EngineHost(variables, scratch, interface, PROGRAMS)
+
+
+def _variables(address: str, python: str) -> dict[str, str]:
+    path = os.environ.get("PATH", os.defpath)
     # SGLang compiles kernels with ninja, which pip puts beside the interpreter.
     program = shutil.which(python or sys.executable, path=path) or sys.executable
-    # SGLang sends its warm-up request to itself, and exits if a proxy gets it instead.
-    direct = environ.get("no_proxy") or environ.get("NO_PROXY")
+    # SGLang sends its warm-up request to itself, and exits if a proxy gets it instead. On a
+    # cluster it also calls engines on nodes that are not known yet.
+    direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    all_direct = direct == "*" or address != HOST
     return {
         "PATH": os.pathsep.join([path, os.path.dirname(os.path.abspath(program))]),
-        "no_proxy": "*" if direct == "*" else ",".join(filter(None, [direct, HOST])),
+        "no_proxy": "*" if all_direct else ",".join(filter(None, [direct, HOST])),
+        # Without an address SGLang looks for a route to the internet.
+        "SGLANG_HOST_IP": os.environ.get("SGLANG_HOST_IP") or address,
     }
+
+
+def host_problem(python: str, environ: Mapping[str, str] = os.environ) -> str | None:
+    """Why SGLang cannot run on this host, or None. Another interpreter than this one may bring its
+    own compilers."""
+    if python and shutil.which(python, path=environ.get("PATH")) is None:
+        return f"rollout.engine_python = {python!r} is not a program"
+    if not python and visible_gpus() and not Path("/dev/kfd").exists():
+        return compiler_problem(environ)
+    return None
 
 
 def compiler_problem(environ: Mapping[str, str]) -> str | None:
@@ -48,12 +108,13 @@ def compiler_problem(environ: Mapping[str, str]) -> str | None:
     return None
 
 
-def make_scratch(folder: RunFolder, slot: int) -> Path:
-    """Create an empty folder for an engine's sockets: in the run folder if it can hold them, else
-    in a temporary folder. Raises OSError."""
-    path = folder.path / "serving" / f"engine-{slot}"
-    shutil.rmtree(path, ignore_errors=True)
-    path.mkdir(parents=True)
+def make_scratch(preferred: Path | None) -> Path:
+    """Create an empty folder for an engine's sockets: `preferred` if it can hold them, else a
+    temporary folder. Raises OSError."""
+    if preferred is not None:
+        shutil.rmtree(preferred, ignore_errors=True)
+        preferred.mkdir(parents=True)
+    path = preferred or Path(tempfile.mkdtemp(prefix="rl_ft-"))
     for parent in (tempfile.gettempdir(), "/tmp"):
         if _holds_sockets(path):
             break

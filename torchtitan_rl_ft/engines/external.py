@@ -8,7 +8,6 @@ import contextlib
 import os
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NoReturn
 
 import aiohttp
@@ -56,7 +55,7 @@ class ExternalProcess(EngineProcess):
     """Stands in for the processes of an external engine, which cannot be seen or signalled."""
 
     def __init__(self, url: str) -> None:
-        super().__init__((), url, fingerprint="", scratch=Path())
+        super().__init__((), url, fingerprint="")
 
     @property
     def adopted(self) -> bool:

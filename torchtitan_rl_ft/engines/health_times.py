@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.launch import has_accelerator
 from torchtitan_rl_ft.engines.verdict import LONGEST_GPU_PASS_S, LONGEST_PASS_S, Limits
 
 
@@ -23,7 +22,7 @@ class HealthTimes:
         return cls(**{f.name: getattr(rollout, f.name) for f in fields(cls)})
 
 
-def limits_of(rollout: RolloutSection) -> Limits:
+def limits_of(rollout: RolloutSection, *, on_cpu: bool) -> Limits:
     return Limits(
         first_wait_s=rollout.health_check_first_wait,
         interval_s=rollout.health_check_interval,
@@ -31,5 +30,5 @@ def limits_of(rollout: RolloutSection) -> Limits:
         failures=rollout.health_check_failure_threshold,
         start_s=rollout.engine_start_timeout_s,
         install_s=rollout.install_timeout_s,
-        pass_s=LONGEST_GPU_PASS_S if has_accelerator() else LONGEST_PASS_S,
+        pass_s=LONGEST_PASS_S if on_cpu else LONGEST_GPU_PASS_S,
     )

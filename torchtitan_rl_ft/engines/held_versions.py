@@ -21,7 +21,7 @@ async def highest_held(http: aiohttp.ClientSession, records: Iterable[EngineReco
 
 
 async def _held(http: aiohttp.ClientSession, record: EngineRecord) -> int:
-    client = EngineClient(http, record.url, f"engine-{record.slot}")
+    client = EngineClient(http, record.url, f"engine-{record.slot}", api_key=record.api_key)
     try:
         return await client.held_version(ASK_TIMEOUT_S) or 0
     except (EngineUnreachable, EngineRefused, AnswerInvalid):

@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.drain import preempt
 from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.engines.process import WorkerGone
 from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole, RefillGate
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, update
+from torchtitan_rl_ft.engines.workers import WorkerGone
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 
 READY_POLL_S = 0.1
 OBSERVE_S = 1.0
+EVICTION_LIMIT_S = 5.0
+"""How long an engine on a draining node gets to abort its requests."""
 
 
 class Incarnation:
@@ -38,6 +41,7 @@ class Incarnation:
             asyncio.get_running_loop().create_future()
         )
         self._worker: WorkerGone | None = None
+        self._observed_s, self._warned = -math.inf, False
         self._unit = shared.unit(engine.plan)
 
     async def run(self) -> str:
@@ -49,6 +53,7 @@ class Incarnation:
             asyncio.create_task(_reason(self._watch_workers())),
             asyncio.create_task(_reason(self._shared.prober.watch(engine))),
             asyncio.create_task(self._leave()),
+            *(asyncio.create_task(self._evict(place)) for place in engine.process.places),
             asyncio.create_task(self._join_when_up())
             if self._on_trial
             else self._unit.join(engine),
@@ -82,6 +87,12 @@ class Incarnation:
         await preempt(self.engine, limit_s, reason)
         return reason
 
+    async def _evict(self, place: Place) -> str:
+        await place.draining.wait()
+        self.engine.evicted, reason = True, f"node {place.node} is being drained"
+        await preempt(self.engine, EVICTION_LIMIT_S, reason)
+        return reason
+
     async def _watch_workers(self) -> str:
         """Return a reason when a worker process exits while the server process is up."""
         await self.engine.up.wait()
@@ -96,7 +107,7 @@ class Incarnation:
 
         Raises Retire.
         """
-        engine, changes = self.engine, self._shared.changes
+        engine, changes = self.engine, self.engine.changes
         await self._wait_until_up()
         if engine.role in STANDS_BY:
             engine.move(EngineState.STANDBY, "up, kept for the next fault")
@@ -133,34 +144,40 @@ class Incarnation:
 
     async def _wait_until_up(self) -> None:
         """The prober enforces the start timeout, and `run` notices an exit."""
-        engine, shared = self.engine, self._shared
+        engine = self.engine
         await self._record()
         engine.process.resume()
         adopted = engine.process.adopted
         began = time.monotonic() if adopted else engine.process.main.started_mono_s
-        observed = 0.0
-        warned = False
+        await self._poll(self._owns_address)
+        await self._poll(self._has_started)
+        await engine.process.observe()
+        engine.up.set()
+        await self._record()
+        start_s = round(time.monotonic() - began, 3)
+        self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
+
+    async def _poll(self, condition: Callable[[], Awaitable[bool]]) -> None:
         while True:
-            now = time.monotonic()
-            if now - observed >= OBSERVE_S:
-                observed = now
-                await engine.process.observe()
-            if not await self._has_started():
-                await asyncio.sleep(READY_POLL_S)
-                continue
-            await engine.process.observe()
-            if not await asyncio.to_thread(engine.process.listens):
-                if not warned:
-                    warned = True
-                    cause = f"another process listens at its address, {engine.client.url}"
-                    shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
-                await asyncio.sleep(OBSERVE_S)
-                continue
-            engine.up.set()
-            await self._record()
-            start_s = round(time.monotonic() - began, 3)
-            self._slot.ready(engine.client.url, adopted=adopted, start_s=start_s)
-            return
+            if time.monotonic() - self._observed_s >= OBSERVE_S:
+                self._observed_s = time.monotonic()
+                await self.engine.process.observe()
+            if await condition():
+                return
+            await asyncio.sleep(READY_POLL_S)
+
+    async def _owns_address(self) -> bool:
+        engine = self.engine
+        if not await engine.client.answers(timeout_s=2.0):
+            return False
+        if await engine.process.listens():
+            return True
+        if not self._warned:
+            self._warned = True
+            cause = f"another process listens at its address, {engine.client.url}"
+            self._shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
+        await asyncio.sleep(OBSERVE_S)
+        return False
 
     async def _has_started(self) -> bool:
         """SGLang answers before its warm-up request has ended. That request may compile kernels
@@ -190,7 +207,7 @@ class Incarnation:
         left = await engine.process.end(shared.rollout.cleanup_timeout)
         await asyncio.to_thread(shared.records.remove, engine.slot)
         self._slot.exited(
-            "stop" if self.ending else "fault",
+            "stop" if self.ending or engine.evicted else "fault",
             reason,
             code,
             process=self._worker.title if self._worker else "server",
@@ -201,7 +218,7 @@ class Incarnation:
 async def _reason(work: Coroutine[Any, Any, str]) -> str:
     try:
         return await work
-    except Retire as e:
+    except (Retire, PlaceLost) as e:
         return str(e)
 
 

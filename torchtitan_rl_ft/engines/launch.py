@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -16,25 +15,27 @@ from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
-from torchtitan_rl_ft.engines.environment import compiler_problem, host_variables, make_scratch
+from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_problem, hosts_of
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.gpus import visible_gpus
-from torchtitan_rl_ft.host.ports import HOST, free_ports
-from torchtitan_rl_ft.platform import sglang_cpu, sglang_server
+from torchtitan_rl_ft.host.ports import HOST
+from torchtitan_rl_ft.platform import sglang_cpu, sglang_server, sglang_stages
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.supervisor.launchers.base import Place
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
 
 @dataclass(frozen=True)
 class EngineCommand:
-    """One start of an engine, with a command line for each node. Node 0 answers at `url`. `scratch`
-    is its TMPDIR, which is removed with it. Only a prefill engine has a `bootstrap_port`."""
+    """One start of an engine, with a command line and an environment for each node. Node 0 answers
+    at `url`. `scratch` holds its TMPDIR by `Place.node`. Only a prefill engine has a
+    `bootstrap_port`."""
 
     nodes: tuple[list[str], ...]
-    env: dict[str, str]
+    envs: tuple[dict[str, str], ...]
     url: str
-    scratch: Path
+    scratch: dict[str, Path]
     bootstrap_port: int | None = None
 
 
@@ -42,7 +43,11 @@ class EngineCommands(Protocol):
     """Describes the engine of each slot. `prepare` is called for every start. Two starts with the
     same `fingerprint` give equivalent engines."""
 
-    def prepare(self, slot: int) -> EngineCommand: ...
+    on_cpu: bool
+
+    async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
+        """Raises OSError."""
+        ...
 
     def fingerprint(self, slot: int) -> str: ...
 
@@ -57,24 +62,24 @@ class EngineCommands(Protocol):
         ...
 
     def devices(self, slot: int) -> list[int]:
-        """The indices of the slot's accelerators on this node. Empty on a CPU."""
+        """The indices of the slot's accelerators with the local launcher. Empty on a CPU."""
         ...
 
 
 class SGLangCommands:
-    """SGLang servers on this node. They listen on loopback."""
+    """SGLang servers that listen at the address of their first place."""
 
     def __init__(
         self, rollout: RolloutSection, model_path: Path, folder: RunFolder, *, on_cpu: bool
     ) -> None:
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
-        self._on_cpu = on_cpu
+        self.on_cpu = on_cpu
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
         dtype = option(fixed, ("--dtype",)) or "auto"
         given = (*self._rollout.engine_args, *group.engine_args)
-        hash = cpu_hash if self._on_cpu else gpu_hash
+        hash = cpu_hash if self.on_cpu else gpu_hash
         return EngineLayout(dtype, engine_ranks(fixed), hash, given)
 
     def seeded(self, group: EngineGroup) -> bool:
@@ -85,68 +90,77 @@ class SGLangCommands:
 
     def devices(self, slot: int) -> list[int]:
         plan = slot_plan(self._rollout, slot)
-        if self._on_cpu:
+        if self.on_cpu:
             return []
         return list(range(plan.first_device, plan.first_device + plan.ranks))
 
-    def prepare(self, slot: int) -> EngineCommand:
-        plan = slot_plan(self._rollout, slot)
-        n_nodes = plan.group.nodes_per_engine
-        torch_port, nodes_port, bootstrap, *ports = free_ports(3 + n_nodes)
+    async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
+        plan, first = slot_plan(self._rollout, slot), places[0]
+        torch_port, nodes_port, bootstrap, *ports = await first.free_ports(3 + len(places))
         shared = [f"--nccl-port={torch_port}"]
-        if not self._on_cpu:
+        if not self.on_cpu:
             # As in the trainer. The fingerprint leaves it out: an engine that was started without
             # it holds the same weights and reports log-probs that are only noisier.
             shared.append("--enable-fp32-lm-head")
-        if n_nodes > 1:
-            shared.append(f"--dist-init-addr={HOST}:{nodes_port}")
+        if len(places) > 1:
+            shared.append(f"--dist-init-addr={first.address}:{nodes_port}")
         bootstrap_port = bootstrap if plan.group.role == "prefill" else None
         if bootstrap_port is not None:
             shared.append(f"--disaggregation-bootstrap-port={bootstrap_port}")
         model = self.model_path(plan.group)
         wider, variables = widened_context(self._rollout, self._fixed(plan.group), model)
         shared += wider
-        nodes = tuple(
-            [*self._program(), *self._arguments(plan, node), *shared, f"--port={port}"]
-            for node, port in enumerate(ports)
-        )
-        scratch = make_scratch(self._folder, slot)
-        url = f"http://{HOST}:{ports[0]}"
-        return EngineCommand(nodes, self._env(scratch) | variables, url, scratch, bootstrap_port)
+        hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python)
+        if len(hosts) > 1:
+            variables[sglang_stages.FOLDER_ENV] = str(self._folder.path)
+        elif first.node and len(places) == 1:  # keeps the store on loopback
+            variables["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = f"tcp://{HOST}:{torch_port}"
+        nodes, envs = [], []
+        for n, place in enumerate(places):
+            host = hosts[place.node]
+            port = ports[n] if place.node == first.node else (await place.free_ports(1))[0]
+            # The other nodes serve only health routes, which nobody needs and no key guards.
+            address = HOST if n else place.address
+            # Ray shows a place only its own devices.
+            device = 0 if place.node else plan.first_device + n * (plan.ranks // len(places))
+            arguments = self._arguments(plan, n, address, device)
+            nodes.append([*self._program(host.programs), *arguments, *shared, f"--port={port}"])
+            envs.append(self._env(host, spans_hosts=len(hosts) > 1) | variables)
+        url = f"http://{first.address}:{ports[0]}"
+        scratch = {node: host.scratch for node, host in hosts.items()}
+        return EngineCommand(tuple(nodes), tuple(envs), url, scratch, bootstrap_port)
 
     def fingerprint(self, slot: int) -> str:
-        program = self._program()
-        if not self._on_cpu:  # the name in sessions of release 0.1.0, whose engines stay adoptable
+        """That of the command line on this host, wherever the engine runs."""
+        plan, program = slot_plan(self._rollout, slot), self._program(PROGRAMS)
+        if not self.on_cpu:  # the name in sessions of release 0.1.0, whose engines stay adoptable
             program = [program[0], "-m", "sglang.launch_server"]
-        return fingerprint([*program, *self._arguments(slot_plan(self._rollout, slot), 0)])
+        return fingerprint([*program, *self._arguments(plan, 0, HOST, plan.first_device)])
 
-    def _arguments(self, plan: SlotPlan, node: int) -> list[str]:
-        """The arguments that are the same for every start."""
+    def _arguments(self, plan: SlotPlan, node: int, address: str, device: int) -> list[str]:
+        """The arguments that are the same for every start in one place."""
         group, fixed = plan.group, self._fixed(plan.group)
-        argv = [
-            f"--model-path={self.model_path(group)}",
-            f"--host={HOST}",
-        ]
-        if not self._on_cpu and option(fixed, ("--base-gpu-id",)) is None:
-            share = node * (plan.ranks // group.nodes_per_engine)
-            argv.append(f"--base-gpu-id={plan.first_device + share}")
+        argv = [f"--model-path={self.model_path(group)}", f"--host={address}"]
+        if not self.on_cpu and option(fixed, ("--base-gpu-id",)) is None:
+            argv.append(f"--base-gpu-id={device}")
         if group.nodes_per_engine > 1:
             argv += [f"--nnodes={group.nodes_per_engine}", f"--node-rank={node}"]
         if group.role in ("prefill", "decode"):
             argv.append(f"--disaggregation-mode={group.role}")
         return [*argv, *fixed]
 
-    def _program(self) -> list[str]:
-        module = sglang_cpu if self._on_cpu else sglang_server
+    def _program(self, programs: Path) -> list[str]:
+        module = sglang_cpu if self.on_cpu else sglang_server
         if python := self._rollout.engine_python:
-            return [python, str(module.__file__)]  # this package need not be installed there
+            # By path, because this package need not be installed there.
+            return [python, str(programs / Path(str(module.__file__)).name)]
         return [sys.executable, "-m", module.__name__]
 
     def _fixed(self, group: EngineGroup) -> list[str]:
         """The user's arguments come last, so that they win."""
         rollout = self._rollout
         fixed = ["--log-level-http=warning"]
-        fixed += sglang_cpu.ARGUMENTS if self._on_cpu else ["--dtype=bfloat16"]
+        fixed += sglang_cpu.ARGUMENTS if self.on_cpu else ["--dtype=bfloat16"]
         fixed += stream_arguments(rollout)
         if rollout.pause_mode == "in_place" and takes_versions(group):
             # Running requests keep their cache, so an update cannot flush it, and new requests
@@ -163,24 +177,21 @@ class SGLangCommands:
                 fixed.append("--enable-weights-cpu-backup")
         return [*fixed, *rollout.engine_args, *group.engine_args]
 
-    def _env(self, scratch: Path) -> dict[str, str]:
+    def _env(self, host: EngineHost, *, spans_hosts: bool) -> dict[str, str]:
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
-        if self._on_cpu:
+        if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
-        env |= host_variables(env, self._rollout.engine_python)
+        env |= host.variables
         if self._rollout.placement == "colocated":  # torch_memory_saver cannot free such segments
             for name in {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & env.keys():
                 env[name] = env[name].replace(
                     "expandable_segments:True", "expandable_segments:False"
                 )
-        env["TMPDIR"] = str(scratch)
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")
         env.setdefault("HF_HUB_OFFLINE", "1")  # everything that it loads is a folder here
-        # All ranks are on this host. Without an address SGLang looks for a route to the internet.
-        env.setdefault("SGLANG_HOST_IP", HOST)
-        env.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        env.setdefault("GLOO_SOCKET_IFNAME", host.interface if spans_hosts else "lo")
         return env
 
 
@@ -212,11 +223,7 @@ def check_model_folder(path: Path) -> str | None:
 
 
 def interpreter_problem(rollout: RolloutSection, environ: Mapping[str, str]) -> str | None:
-    """Why SGLang cannot run, or None. Another interpreter may bring its own compilers."""
-    python = rollout.engine_python
-    if python and shutil.which(python, path=environ.get("PATH")) is None:
-        return f"rollout.engine_python = {python!r} is not a program"
-    starts_engines = rollout.engines or rollout.groups
-    if starts_engines and not python and has_accelerator() and not Path("/dev/kfd").exists():
-        return compiler_problem(environ)
+    """Why the job's engines cannot run on this host, or None."""
+    if rollout.engine_python or rollout.engines or rollout.groups:
+        return host_problem(rollout.engine_python, environ)
     return None

@@ -195,7 +195,7 @@ class _Check:
         overdue = silent_s >= self._limits.pass_s
         computing = computes(self._before, after, elapsed_s, self._accepted, pass_overdue=overdue)
         verdict = conclude(self._failures(), silent_s, computing, self._limits)
-        if verdict.health is Health.DEAD and (stopped := self._engine.process.stopped()):
+        if verdict.health is Health.DEAD and (stopped := await self._engine.process.stopped()):
             return replace(verdict, reason=f"{verdict.reason}; stopped: {', '.join(stopped)}")
         return verdict
 
@@ -204,8 +204,7 @@ class _Check:
             published_s, prefilled = await self._engine.client.load_figures(limit_s)
         except (EngineUnreachable, EngineRefused, AnswerInvalid):
             return None
-        process = self._engine.process
-        return Figures(published_s, prefilled, *process.work(), process.compiling())
+        return Figures(published_s, prefilled, *await self._engine.process.activity())
 
 
 async def _wait_for(work: Coroutine[Any, Any, Any], timeout_s: float) -> None:

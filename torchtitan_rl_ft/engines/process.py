@@ -1,4 +1,4 @@
-"""The processes of one engine, with their scratch folder and shared memory."""
+"""The processes of one engine, with their scratch folders and shared memory."""
 
 from __future__ import annotations
 
@@ -6,43 +6,35 @@ import asyncio
 import contextlib
 import secrets
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-import psutil
-
+from torchtitan_rl_ft.engines import workers
 from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.records import EngineRecord, ProcessRecord, remove_files
-from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.footprint import listens
+from torchtitan_rl_ft.engines.workers import WorkerGone
+from torchtitan_rl_ft.host.process import describe
 from torchtitan_rl_ft.host.tasks import race
-from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
+from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV, API_KEY_ENV
 from torchtitan_rl_ft.run_folder import ProcessId
-from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessLauncher, ProcessSpec
+from torchtitan_rl_ft.supervisor.launchers.base import (
+    Place,
+    PlaceLost,
+    Process,
+    ProcessLauncher,
+    ProcessSpec,
+)
 
-WORKER_PREFIX = "sglang::"
-"""The prefix of the process titles of SGLang's schedulers and detokenizers."""
+T = TypeVar("T")
 
-SCHEDULER_PREFIX = WORKER_PREFIX + "scheduler"
-DETOKENIZER_PREFIX = WORKER_PREFIX + "detokenizer"
+HERE = ""
+"""The `Place.node` of this host."""
 
-
-@dataclass(frozen=True)
-class WorkerGone:
-    """An SGLang worker process has exited while the server process is up."""
-
-    title: str
-    pid: int
-    returncode: int | None
-
-    def __str__(self) -> str:
-        how = f"{self.title} (pid {self.pid}) ended"
-        if self.returncode is not None:
-            how += f" ({process.describe(self.returncode)})"
-        return f"{how}, the server process is up"
+ANSWER_S = 2.0
+"""How long a health check waits for a node's /proc. The node may be silent, but not lost yet."""
 
 
 @dataclass
@@ -52,13 +44,18 @@ class EngineProcess:
     processes: tuple[Process, ...]
     url: str
     fingerprint: str
-    scratch: Path
+    scratch: Mapping[str, Path] = field(default_factory=dict)
+    shared_memory: dict[str, frozenset[Path]] = field(default_factory=dict)
+    """Both by node."""
+
     members: frozenset[ProcessId] = frozenset()
-    shared_memory: frozenset[Path] = frozenset()
+    """The processes that it was seen to have on this host."""
+
     bootstrap_port: int | None = None
     """The port on which decode engines reach this prefill engine."""
 
     admin_key: str = field(default="", repr=False)
+    api_key: str = field(default="", repr=False)
 
     @classmethod
     async def start(
@@ -68,50 +65,66 @@ class EngineProcess:
         command: EngineCommand,
         fingerprint: str,
         log: Path,
+        api_key: str,
     ) -> EngineProcess:
-        """Start one process per node, each with its own log.
+        """Start one process per node, each with its own log. Only an engine on another node asks
+        for `api_key`.
 
         The processes outlive this one, so they are held until they are recorded: see `resume`.
         Raises OSError, and then leaves none of them running.
         """
-        nodes: list[Process] = []
-        key = secrets.token_urlsafe(24)
-        env = {**command.env, ADMIN_KEY_ENV: key}
+        started: list[Process] = []
+        admin_key, api_key = secrets.token_urlsafe(24), api_key if places[0].node else ""
         try:
-            for node, (place, argv) in enumerate(zip(places, command.nodes, strict=True)):
-                file = log.with_name(f"{log.stem}-node-{node}.log") if node else log
-                spec = ProcessSpec(argv, env, file, outlives_parent=True, held=True)
-                nodes.append(await launcher.start(place, spec))
+            for n, place in enumerate(places):
+                spec = ProcessSpec(
+                    command.nodes[n],
+                    {**command.envs[n], ADMIN_KEY_ENV: admin_key, API_KEY_ENV: api_key},
+                    log.with_name(f"{log.stem}-node-{n}.log") if n else log,
+                    outlives_parent=True,
+                    held=True,
+                    leaves=[command.scratch[place.node]],
+                )
+                started.append(await launcher.start(place, spec))
         except OSError:
-            for started in nodes:
-                started.signal(signal.SIGKILL)
+            for server in started:
+                server.signal(signal.SIGKILL)
             raise
         return cls(
-            tuple(nodes),
+            tuple(started),
             command.url,
             fingerprint,
             command.scratch,
             bootstrap_port=command.bootstrap_port,
-            admin_key=key,
+            admin_key=admin_key,
+            api_key=api_key,
         )
 
     @classmethod
-    async def adopt(cls, launcher: ProcessLauncher, record: EngineRecord) -> EngineProcess:
-        """Take over an engine that another serving role started."""
+    async def adopt(
+        cls, launcher: ProcessLauncher, record: EngineRecord, places: Sequence[Place]
+    ) -> EngineProcess:
+        """Take over an engine that another serving role started. `places` are its kept ones."""
+        kept = {place.id: place for place in places}
+        found = [
+            await launcher.find(p.id, p.log, record.members, kept.get(p.place))
+            for p in record.processes
+        ]
         return cls(
-            tuple([await launcher.find(p.id, p.log, record.members) for p in record.processes]),
+            tuple(found),
             record.url,
             record.fingerprint,
-            record.scratch,
+            {HERE: record.scratch} if record.scratch else {},
+            {HERE: record.shared_memory},
             record.members,
-            record.shared_memory,
             record.bootstrap_port,
             record.admin_key,
+            record.api_key,
         )
 
     def resume(self) -> None:
-        for node in self.processes:
-            node.resume()
+        for server in self.processes:
+            server.resume()
 
     @property
     def main(self) -> Process:
@@ -119,11 +132,21 @@ class EngineProcess:
 
     @property
     def id(self) -> ProcessId:
+        """Valid on the host of the first place only."""
         return self.main.id
 
     @property
     def adopted(self) -> bool:
         return self.main.adopted
+
+    @property
+    def places(self) -> list[Place]:
+        return [server.place for server in self.processes]
+
+    @property
+    def nodes(self) -> list[str]:
+        """The names of its nodes. Empty for an engine on this host."""
+        return [place.node for place in self.places if place.node]
 
     @property
     def shown(self) -> dict[str, Any]:
@@ -141,86 +164,79 @@ class EngineProcess:
 
     @property
     def ended(self) -> str | None:
-        """How a node exited, in words, or None while all run."""
-        for node, root in enumerate(self.processes):
-            if root.ended:
-                how = process.describe(root.returncode)
-                return f"node {node}: {how}" if len(self.processes) > 1 else how
+        """How a node exited or was lost, in words, or None while all run."""
+        if lost := next((p.lost for p in self.processes if p.lost), None):
+            return lost
+        for n, server in enumerate(self.processes):
+            if server.ended:
+                how = describe(server.returncode)
+                return f"node {n}: {how}" if len(self.processes) > 1 else how
         return None
 
     async def wait(self) -> str:
-        """Wait until a node exits, and say how."""
+        """Wait until a node exits or is lost, and say how."""
         await race(*(p.wait() for p in self.processes))
         return self.ended or "ended"
 
     async def observe(self) -> None:
         """Record the engine's processes and shared memory while they can still be found. Segments
         have random names and survive SIGKILL."""
-        for node in self.processes:
-            found = await node.inspect()
-            self.members |= {node.id, *found.members}
-            self.shared_memory |= found.shared_memory
+        await asyncio.gather(*map(self._observe, self.processes))
 
-    def listens(self) -> bool:
-        """Whether an observed member listens on the engine's port. Another program may have taken
-        the port while the engine was starting."""
-        port = urlsplit(self.url).port
-        assert port is not None
-        return any(listens(member, port) for member in self.members)
+    async def _observe(self, server: Process) -> None:
+        found, node = await server.inspect(), server.place.node
+        self.shared_memory[node] = found.shared_memory.union(self.shared_memory.get(node, ()))
+        if node == HERE:
+            self.members |= {server.id, *found.members}
+
+    async def listens(self) -> bool:
+        """Whether it listens on its port. Another program may have taken the port while the engine
+        was starting. Raises PlaceLost."""
+        return await self.main.place.call(workers.listens, self.id, urlsplit(self.url).port)
 
     async def worker_gone(self) -> WorkerGone:
         """Wait until a worker process exits while the server is up. The server outlives its
-        scheduler by seconds, without answering. Call this once the engine is up."""
-
-        async def exit_of(worker: ProcessId, title: str) -> WorkerGone:
-            return WorkerGone(title, worker.pid, await process.wait_gone(worker))
-
-        if workers := await asyncio.to_thread(self._workers):
-            gone = await race(*(exit_of(*worker) for worker in workers))
-            if all(p.id.alive() for p in self.processes):
-                return gone
+        scheduler by seconds, without answering. Call this once the engine is up. Raises
+        PlaceLost."""
+        found = [
+            (server, worker, title)
+            for server in self.processes
+            for worker, title in (await server.place.call(workers.titles, server.id)).items()
+            if title.startswith(workers.WORKER_PREFIX)
+        ]
+        exits = [s.place.call(workers.exit_of, s.id, worker, title) for s, worker, title in found]
+        if exits and (gone := await race(*exits)) and not self.ended:
+            return gone
         return await asyncio.Future()  # never: `wait` reports the exit of a server process
 
-    def _workers(self) -> list[tuple[ProcessId, str]]:
-        """The living worker processes and their titles."""
-        below = [p for root in self.processes for p in process.descendants(root.id)]
-        titles = ((p, _title(p)) for p in below)
-        return [(p, title.split()[0]) for p, title in titles if title.startswith(WORKER_PREFIX)]
+    async def activity(self) -> tuple[float | None, int | None, bool]:
+        """The seconds that the schedulers were runnable, how often the detokenizers ran, and
+        whether it compiles a kernel. A number is None if there is no such process."""
+        nodes = await self._ask_nodes(workers.activity)
+        runnable_s = [s for node in nodes for s in node.scheduler_s]
+        runs = [n for node in nodes for n in node.detokenizer_runs]
+        compiling = any(node.compiling for node in nodes)
+        return sum(runnable_s) if runnable_s else None, sum(runs) if runs else None, compiling
 
-    def work(self) -> tuple[float | None, int | None]:
-        """The seconds that the schedulers were runnable, and how often the detokenizers ran. Each
-        is None if there is no such process."""
-        schedulers, detokenizers = [], []
-        for member in self.members:
-            title = _title(member)
-            if title.startswith(WORKER_PREFIX) and (done := process.scheduled(member)):
-                if title.startswith(SCHEDULER_PREFIX):
-                    schedulers.append(done[0])
-                elif title.startswith(DETOKENIZER_PREFIX):
-                    detokenizers.append(done[1])
-        return sum(schedulers) if schedulers else None, sum(detokenizers) if detokenizers else None
-
-    def compiling(self) -> bool:
-        """Whether it runs ninja, as SGLang and FlashInfer do at the first use of a GPU kernel."""
-        below = (p for root in self.processes for p in process.descendants(root.id))
-        return any(Path(_title(p).partition(" ")[0]).name == "ninja" for p in below)
-
-    def stopped(self) -> list[str]:
+    async def stopped(self) -> list[str]:
         """Processes that a signal has stopped."""
-        found = []
-        for member in sorted(self.members, key=lambda m: m.pid):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                if psutil.Process(member.pid).status() == psutil.STATUS_STOPPED:
-                    title = _title(member)
-                    name = title.split()[0] if title.startswith(WORKER_PREFIX) else "its server"
-                    found.append(f"{name} (pid {member.pid})")
-        return found
+        return [found for node in await self._ask_nodes(workers.stopped) for found in node]
+
+    async def _ask_nodes(self, function: Callable[[ProcessId], T]) -> list[T]:
+        """The answer of each node, or none at all if a node is silent."""
+        with contextlib.suppress(PlaceLost, TimeoutError):
+            async with asyncio.timeout(ANSWER_S if self.nodes else None):
+                return [await p.place.call(function, p.id) for p in self.processes]
+        return []
 
     async def end(self, timeout_s: float) -> list[ProcessId]:
-        """Kill all processes of the engine and remove its files. Returns the survivors."""
+        """Kill all processes of the engine and remove its files. Returns the survivors. A lost
+        place is not waited for: it cleans up when it answers again."""
         await self.observe()
         survivors = await asyncio.gather(*(p.end(timeout_s) for p in self.processes))
-        await asyncio.to_thread(remove_files, self.scratch, self.shared_memory)
+        for node, place in {place.node: place for place in self.places}.items():
+            with contextlib.suppress(PlaceLost):
+                await place.call(remove_files, self.scratch.get(node), self.shared_memory[node])
         return sorted(set().union(*survivors), key=lambda p: p.pid)
 
     def record(self, slot: int, group: str, duty: str) -> EngineRecord:
@@ -228,20 +244,15 @@ class EngineProcess:
             slot=slot,
             url=self.url,
             fingerprint=self.fingerprint,
-            processes=tuple(ProcessRecord(p.id, p.log) for p in self.processes),
+            processes=tuple(
+                ProcessRecord(p.id, p.log, p.place.node, p.place.id) for p in self.processes
+            ),
             members=self.members,
-            scratch=self.scratch,
-            shared_memory=self.shared_memory,
+            scratch=self.scratch.get(HERE),
+            shared_memory=self.shared_memory.get(HERE, frozenset()),
             group=group,
             bootstrap_port=self.bootstrap_port,
             duty=duty,
             admin_key=self.admin_key,
+            api_key=self.api_key,
         )
-
-
-def _title(member: ProcessId) -> str:
-    """The process title, or "" if the process is gone."""
-    try:
-        return " ".join(psutil.Process(member.pid).cmdline())
-    except psutil.NoSuchProcess:
-        return ""

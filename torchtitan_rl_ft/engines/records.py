@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import shutil
 import threading
 from collections.abc import Iterable
@@ -36,19 +37,23 @@ class RecordsCorrupt(SessionUnreadable):
 class ProcessRecord:
     id: ProcessId
     log: Path
+    node: str = ""
+    place: str = ""
+    """Both are empty on this host. Otherwise `id` means nothing here."""
 
 
 @dataclass(frozen=True)
 class EngineRecord:
-    """One engine. `processes` has one entry per node, the main one first. `members` holds every
-    process that it was seen to have. `fingerprint` is the hash of its command line."""
+    """One engine. `processes` has one entry per node, the main one first. `fingerprint` is the hash
+    of its command line. `members` (every process that it was seen to have), `scratch` and
+    `shared_memory` cover this host only: a place on another node keeps track of its own."""
 
     slot: int
     url: str
     fingerprint: str
     processes: tuple[ProcessRecord, ...]
     members: frozenset[ProcessId]
-    scratch: Path
+    scratch: Path | None
     shared_memory: frozenset[Path]
     group: str = "policy"
     bootstrap_port: int | None = None
@@ -60,20 +65,28 @@ class EngineRecord:
     admin_key: str = field(default="", repr=False)
     """The key of its admin routes. Empty for an engine of release 0.1.0, which needs none."""
 
+    api_key: str = field(default="", repr=False)
+    """The key of its other routes. Empty for an engine on loopback, which needs none."""
+
     @property
     def main(self) -> ProcessId:
         return self.processes[0].id
 
     @property
+    def node(self) -> str:
+        return self.processes[0].node
+
+    @property
     def alive(self) -> bool:
-        """Whether the processes of all nodes are alive."""
-        return all(p.id.alive() for p in self.processes)
+        """Whether all of its server processes are alive on this host."""
+        return not self.node and all(p.id.alive() for p in self.processes)
 
     def to_json(self) -> dict[str, Any]:
         return {
             "slot": self.slot,
             "group": self.group,
             "duty": self.duty,
+            "node": self.node,
             "pid": self.main.pid,
             "start_time": self.main.start_time,
             "url": self.url,
@@ -81,15 +94,17 @@ class EngineRecord:
             "fingerprint": self.fingerprint,
             "processes": [
                 {"pid": p.id.pid, "start_time": p.id.start_time, "log": str(p.log)}
+                | {"node": p.node, "place": p.place}
                 for p in self.processes
             ],
             "members": [[m.pid, m.start_time] for m in sorted(self.members, key=lambda p: p.pid)],
-            "scratch": str(self.scratch),
+            "scratch": str(self.scratch) if self.scratch else None,
             "shared_memory": sorted(map(str, self.shared_memory)),
             "bootstrap_port": self.bootstrap_port,
             "up": self.up,
             "memory": str(self.memory),
             "admin_key": self.admin_key,
+            "api_key": self.api_key,
         }
 
     @classmethod
@@ -100,11 +115,16 @@ class EngineRecord:
             url=str(given["url"]),
             fingerprint=str(given["fingerprint"]),
             processes=tuple(
-                ProcessRecord(ProcessId(p["pid"], p["start_time"]), Path(p["log"]))
+                ProcessRecord(
+                    ProcessId(p["pid"], p["start_time"]),
+                    Path(p["log"]),
+                    p.get("node", ""),
+                    p.get("place", ""),
+                )
                 for p in given["processes"]
             ),
             members=frozenset(ProcessId(pid, start_time) for pid, start_time in given["members"]),
-            scratch=Path(given["scratch"]),
+            scratch=Path(given["scratch"]) if given["scratch"] else None,
             shared_memory=frozenset(map(Path, given["shared_memory"])),
             group=str(given["group"]),
             bootstrap_port=given["bootstrap_port"],
@@ -113,6 +133,7 @@ class EngineRecord:
             up=bool(given.get("up", False)),
             memory=Memory(given.get("memory", Memory.HELD)),
             admin_key=str(given.get("admin_key", "")),
+            api_key=str(given.get("api_key", "")),
         )
 
 
@@ -121,6 +142,8 @@ class EngineRecords:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.api_key = secrets.token_urlsafe(24)
+        """For new engines. All share one, because the gateway passes its own key on to them."""
         self._records: dict[int, EngineRecord] = {}
         self._lock = threading.Lock()
 
@@ -138,9 +161,11 @@ class EngineRecords:
             ) from e
 
     def keep(self, records: Iterable[EngineRecord]) -> None:
-        """Replace all records with `records`."""
+        """Replace all records with `records`, and take over their API key."""
         with self._lock:
             self._records = {r.slot: r for r in records}
+            keys = (r.api_key for r in self._records.values() if r.api_key)
+            self.api_key = next(keys, self.api_key)
             self._write()
 
     def put(self, record: EngineRecord) -> None:
@@ -161,7 +186,10 @@ class EngineRecords:
 
 async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int]:
     """Kill an engine that an earlier serving role left, and remove its files. Returns the pids that
-    were alive. A process must match the recorded pid *and* start time."""
+    were alive. A process must match the recorded pid *and* start time. An engine on another
+    node is left alone: it ends with its places."""
+    if record.node:
+        return []
     roots = [p.id for p in record.processes]
     ended = [m.pid for m in {*roots, *record.members} if m.alive()]
     await process.kill_sessions(roots, deadline_mono_s, record.members)
@@ -169,7 +197,8 @@ async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int
     return ended
 
 
-def remove_files(scratch: Path, shared_memory: Iterable[Path]) -> None:
-    shutil.rmtree(scratch, ignore_errors=True)
+def remove_files(scratch: Path | None, shared_memory: Iterable[Path]) -> None:
+    if scratch is not None:
+        shutil.rmtree(scratch, ignore_errors=True)
     for path in shared_memory:
         path.unlink(missing_ok=True)

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
 FILE_NAME = "scale.json"
 
@@ -98,10 +99,15 @@ class Scaling:
         added = self._free_slots(engines - previous)
         slots = [*added, *(s.index for s in self._pool.slots)]
         devices = [d for slot in slots for d in self._shared.commands.devices(slot)]
-        if problem := trainer_conflict(devices, gpus):
+        if self._on_this_host and (problem := trainer_conflict(devices, gpus)):
             raise ScaleRefused(problem)
         if engines != previous:
             self._apply(added, self._leavers(previous - engines))
+
+    @property
+    def _on_this_host(self) -> bool:
+        """On a cluster, slots have no fixed devices, and a slot without room waits for a node."""
+        return isinstance(self._shared.process_launcher, LocalLauncher)
 
     @property
     def _configured(self) -> int:
@@ -130,6 +136,8 @@ class Scaling:
 
     def _size_problem(self, engines: int) -> str | None:
         if (more := engines - self.count) > 0:
+            if not self._on_this_host:
+                return None
             devices = self._shared.commands.devices
             pids = [e.process.id.pid for e in self._pool.engines]
             return memory_problem(more, pids) or device_problem(

@@ -15,15 +15,15 @@ from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.incarnation import Incarnation
 from torchtitan_rl_ft.engines.lent_slots import LentSlot
 from torchtitan_rl_ft.engines.process import EngineProcess
-from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.records import EngineRecord, Memory, remove_files
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate, SlotView
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
-from torchtitan_rl_ft.supervisor.process import SupervisedProcess
-from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
+from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
+from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
 
 PARKED_LOG_LINES = 4
 """Fewer than the supervisor shows of serving's log, which must also fit this message."""
@@ -54,11 +54,14 @@ class Slot(SupervisedProcess):
         self.parked_reason: str | None = None
         """Why the slot is parked. It stays parked until an engine serves or stands by in it."""
         self.parked_mono_s = 0.0
+        self.waits_for_room = False
+        """It is parked only because no node can take its engine."""
         self.leaving = False
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
         self._refused = False  # the last engine rejected its command line
+        self._evicted = False  # the last engine has left a draining node
         self._lost: RefillGate | None = None  # None until an engine has been lost
         self._task: asyncio.Task[None] | None = None
 
@@ -69,8 +72,8 @@ class Slot(SupervisedProcess):
         lost: bool = False,
         lent: LentSlot | None = None,
     ) -> None:
-        """Start an engine, or adopt the one in `record`. `lost` means that an earlier serving role
-        lost this slot's engine, and `lent` that it lent the slot."""
+        """Start an engine, or adopt the one in `record`, which runs in `self.places`. `lost` means
+        that an earlier serving role lost this slot's engine, and `lent` that it lent the slot."""
         self.lent = lent
         if lost and lent is None:
             self._lost = RefillGate("at_once", 0)
@@ -160,6 +163,8 @@ class Slot(SupervisedProcess):
                 "reason": self.parked_reason or self.last_failure or self._why_not_started,
                 "in_flight": 0,
                 "log": None,
+                "node": None,
+                "nodes": [],
                 "bootstrap_port": None,
                 "released": False,
             }
@@ -179,7 +184,7 @@ class Slot(SupervisedProcess):
 
     async def _run(self, record: EngineRecord | None) -> None:
         if record is not None:
-            engine = self._begin(await EngineProcess.adopt(self.launcher, record))
+            engine = self._begin(await EngineProcess.adopt(self.launcher, record, self.places))
             engine.was_up = record.up
             if record.memory is Memory.RELEASED:
                 engine.client.released = set(MEMORY)
@@ -193,51 +198,81 @@ class Slot(SupervisedProcess):
         for `rollout.refill_start`."""
         shared = self._shared
         refused, self._refused = self._refused, False
+        evicted, self._evicted = self._evicted, False
         await shared.changes.wait_until(lambda: self.lent is None, math.inf)
         if (lost := self._lost) is not None and not (refused or self.policy.parked):
             await shared.changes.wait_until(lambda: shared.may_start(lost), math.inf)
         if self.leaving:
             return False
-        if self.lent is None:
+        if evicted:
+            await self.back_off(Retry(0.0))
+        elif self.lent is None:
             why = "refused its command line (rollout.engine_args)"
             await self.back_off(self.policy.give_up(why) if refused else self.next_retry())
         await shared.changes.wait_until(lambda: not shared.memory_lent, math.inf)
         return not self.leaving and (self.lent is None or await self.wait_for_start())
 
+    @property
+    def wanted(self) -> bool:
+        return not self.leaving and self.lent is None
+
+    def no_room(self, cause: str) -> None:
+        """Waiting is no fault, but the slot does not count for `rollout.min_engines` meanwhile."""
+        self.waits_for_room = not self.policy.parked
+        self._park(f"{self.name} {cause}", cause, ROOM_RETRY_S)
+
     async def launch(self, log: Path) -> Process:
+        if self.waits_for_room:
+            self.waits_for_room, self.parked_reason = False, None
+            self.unpark()
+            self._shared.changes.notify()
         async with self._shared.launch(self.index):
             return await self._launch(log)
 
     async def _launch(self, log: Path) -> Process:
         shared = self._shared
         for _ in range(ADDRESS_TRIES):
-            command = shared.commands.prepare(self.index)
-            if command.url not in shared.deregistration.pending_urls:
+            command = await shared.commands.prepare(self.index, self.places)
+            if self.wanted and command.url not in shared.deregistration.pending_urls:
                 break
+            for place in self.places:
+                await place.call(remove_files, command.scratch[place.node], ())
+            if not self.wanted:
+                raise OSError("the slot was lent or removed meanwhile")
         else:
             raise OSError("all free ports are still registered for retired engines")
         fingerprint = shared.commands.fingerprint(self.index)
-        process = await EngineProcess.start(self.launcher, self.places, command, fingerprint, log)
+        process = await EngineProcess.start(
+            self.launcher, self.places, command, fingerprint, log, shared.records.api_key
+        )
         return self._begin(process).process.main
+
+    def launch_failed(self, error: OSError) -> None:
+        super().launch_failed(error)
+        for place in self.places:
+            place.blame()
 
     async def watch(self, process: Process) -> str:
         assert self._incarnation is not None
-        processes = self._incarnation.engine.process
+        engine = self._incarnation.engine
         reason = await self._run_incarnation(self._incarnation)
-        self._refused = processes.returncode == ExitCode.CONFIG and not self.was_ready
+        self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
+        self._evicted = engine.evicted
         return reason
 
     def park(self, cause: str, delay_s: float | None) -> None:
-        first = self.parked_reason is None
-        self.parked_reason = self.with_log(f"{self.name} {cause}", PARKED_LOG_LINES)
-        self.parked_mono_s = time.monotonic()
-        if first:
-            self.emit(Kind.FAULT, cause=self.parked_reason)
-        super().park(f"{cause}; log: {self.log}" if self.log else cause, delay_s)
+        reason = self.with_log(f"{self.name} {cause}", PARKED_LOG_LINES)
+        if self.parked_reason is None:
+            self.emit(Kind.FAULT, cause=reason)
+        self._park(reason, f"{cause}; log: {self.log}" if self.log else cause, delay_s)
+
+    def _park(self, reason: str, cause: str, delay_s: float | None) -> None:
+        self.parked_reason, self.parked_mono_s = reason, time.monotonic()
+        super().park(cause, delay_s)
         self._shared.changes.notify()
 
     async def _unpark_when_working(self, engine: Engine) -> None:
-        await self._shared.changes.wait_until(
+        await engine.changes.wait_until(
             lambda: engine.version is not None or engine.state is EngineState.STANDBY, math.inf
         )
         self.parked_reason = None
@@ -249,7 +284,12 @@ class Slot(SupervisedProcess):
     def _begin(self, process: EngineProcess) -> Engine:
         shared, half = self._shared, self.plan.group.role in ("prefill", "decode")
         client = EngineClient(
-            shared.http, process.url, self.name, half=half, admin_key=process.admin_key
+            shared.http,
+            process.url,
+            self.name,
+            half=half,
+            admin_key=process.admin_key,
+            api_key=process.api_key,
         )
         engine = Engine(self.plan, process, client, shared.events, shared.changes)
         engine.role, engine.joins = self.role, self._lost

@@ -27,4 +27,5 @@ class Unit:
         members, self._members = self._members, {}
         for other, ended in members.items():
             if other is not engine and not ended.done():
+                other.evicted |= engine.evicted
                 ended.set_result(f"{engine.name} of its unit was retired: {reason}")

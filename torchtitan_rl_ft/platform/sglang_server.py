@@ -1,9 +1,8 @@
-"""Run an SGLang 0.5.23 server with guarded admin routes and its torch store on loopback.
+"""Run an SGLang 0.5.23 server with guarded routes and its torch store on loopback.
 
     python -m torchtitan_rl_ft.platform.sglang_server <arguments of sglang.launch_server>
 
-SGLang logs the value of `--admin-api-key` and returns it from `/server_info`, which needs no key.
-So the key comes from the environment and goes directly to SGLang's middleware.
+The keys come from the environment, so that no command line shows them.
 
 `rollout.engine_python` runs this file by path, so it imports nothing from this package.
 """
@@ -18,17 +17,23 @@ from collections.abc import Sequence
 from typing import Any
 
 if __package__:
-    from torchtitan_rl_ft.platform import sglang_stages
+    from torchtitan_rl_ft.platform import sglang_keys, sglang_stages
 else:  # run by path, by an interpreter that may lack this package
+    import sglang_keys  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
+API_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_API_KEY"
+"""Unless it is empty, every route needs it or the admin key."""
+
 LOOPBACK = "127.0.0.1"
+REFUSED = 2
+"""The exit code of a command line that SGLang's parser rejects."""
 
 
 def serve(argv: Sequence[str]) -> None:
     """Run one server until it is stopped."""
-    key = os.environ.pop(ADMIN_KEY_ENV, "")
+    admin_key, api_key = os.environ.pop(ADMIN_KEY_ENV, ""), os.environ.pop(API_KEY_ENV, "")
     from sglang.launch_server import run_server
     from sglang.srt.plugins import load_plugins
     from sglang.srt.server_args import prepare_server_args
@@ -38,22 +43,19 @@ def serve(argv: Sequence[str]) -> None:
     bind_stores_to_loopback()
     try:
         args = prepare_server_args(list(argv))
+        if api_key and (setting := sglang_keys.unguarded_server(args)):
+            problem = f"{setting} would let requests bypass the engine's key on a cluster"
+            print(f"torchtitan: error: {problem}; remove it", file=sys.stderr)
+            sys.exit(REFUSED)
         args.resolve_once()  # sets environment variables, so it precedes the server's imports
-        if key:
-            _require_admin_key(key)
+        if admin_key:
+            sglang_keys.require_admin_key(admin_key)
+        if api_key:
+            sglang_keys.require_key(api_key, admin_key)
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
-
-
-def _require_admin_key(key: str) -> None:
-    from sglang.srt.entrypoints import http_server
-    from sglang.srt.utils.auth import AuthLevel, add_api_key_middleware, auth_level
-
-    # The server calls this harmless route itself after its warm-up, and does not know the key.
-    auth_level(AuthLevel.NORMAL)(http_server.freeze_gc_async)
-    add_api_key_middleware(http_server.app, api_key=None, admin_api_key=key)
 
 
 def bind_stores_to_loopback() -> None:

@@ -2,7 +2,7 @@
 
 Only the first stage has a channel to the HTTP server, so the other stages would go unverified. It
 also passes a request on only after it has answered, which rules out a collective. Here the later
-stages write their answers into the engine's TMPDIR, and the HTTP server waits for them.
+stages write their answers into a common folder, and the HTTP server waits for them.
 
 Like sglang_server.py, this file imports nothing from this package.
 """
@@ -20,6 +20,9 @@ from typing import Any
 
 STAGES_ENV = "TORCHTITAN_RL_FT_ENGINE_STAGES"
 """Tells the schedulers that SGLang spawns how many stages there are."""
+
+FOLDER_ENV = "TORCHTITAN_RL_FT_ENGINE_STAGE_FOLDER"
+"""The common folder of stages on different hosts. The default is the engine's TMPDIR."""
 
 LIMIT_S = 3600.0
 """The caller's own limit normally ends the wait, by replacing the engine."""
@@ -68,12 +71,16 @@ def report_from_stages() -> None:
         answers_for_stage = at.attn_tp_rank == 0 and at.attn_cp_rank == 0
         if asked.action == "checksum" and at.pp_rank > 0 and answers_for_stage:
             name = f"checksums-{asked.rid}-{at.pp_rank:04}-{at.dp_rank or 0:04}-{at.tp_rank:04}"
-            path = Path(tempfile.gettempdir(), name)
+            path = _folder() / name
             path.write_bytes(msgspec.json.encode(answer.payload or answer.message))
             path.rename(path.with_suffix(".json"))
         return answer
 
     SchedulerWeightUpdaterManager.check_weights = check_and_report  # type: ignore[method-assign]
+
+
+def _folder() -> Path:
+    return Path(os.environ.get(FOLDER_ENV) or tempfile.gettempdir())
 
 
 async def _later_ranks(request_id: str, count: int) -> list[Any]:
@@ -84,7 +91,7 @@ async def _later_ranks(request_id: str, count: int) -> list[Any]:
         if time.monotonic() > end_s:
             raise RuntimeError(f"a pipeline stage gave no checksums within {LIMIT_S:g} s")
         await asyncio.sleep(POLL_S)
-        for path in Path(tempfile.gettempdir()).glob(f"checksums-{request_id}-*.json"):
+        for path in _folder().glob(f"checksums-{request_id}-*.json"):
             answer = json.loads(path.read_bytes())
             path.unlink()
             if isinstance(answer, str):

@@ -87,7 +87,7 @@ class ServingService:
             commands=commands,
             http=http,
             installer=self._installer,
-            prober=Prober(limits_of(rollout), events),
+            prober=Prober(limits_of(rollout, on_cpu=commands.on_cpu), events),
             records=self._records,
             changes=self._changes,
             deregistration=Deregistration(events),
@@ -121,6 +121,7 @@ class ServingService:
             lambda: pool.serving(shared.version),
             program,
             parking=lambda: shared.parking,
+            engine_key=lambda: shared.records.api_key,
         )
         pool.on_deregister(gateway.forget)
         return gateway
@@ -137,12 +138,12 @@ class ServingService:
             for g in engine_groups(self._rollout)
             if not takes_versions(g)
         ]
-        for part in (self.gateway, self.weight_servers):
-            if part is not None:
-                self._background.append(asyncio.create_task(part.run()))
         self._scaling.restore(attempt)
         lent_slots = self._lent_slots.read()
         found = await self._inherit(lent_slots)
+        for part in (self.gateway, self.weight_servers):
+            if part is not None:
+                self._background.append(asyncio.create_task(part.run()))
         self._scaling.finish_removals(record.slot for record, _ in found.rejected)
         held = await highest_held(self._shared.http, found.adopted.values())
         await self.releases.number_above(held)
@@ -154,10 +155,17 @@ class ServingService:
         await self.lending.reclaim(attempt)
 
     async def _inherit(self, lent: Container[int]) -> Inheritance:
-        """Adopt the living engines that match the configuration, and stop the others."""
+        """Adopt the living engines that match the configuration, and stop the others. Places that
+        nobody claims are released, which ends their processes."""
+        launcher = self._shared.process_launcher
+        kept = await launcher.kept()
         slots = [s.index for s in self.pool.slots if s.role is not EngineRole.EXTERNAL]
         fingerprints = {i: self._shared.commands.fingerprint(i) for i in slots}
-        found = inherit(self._records.read(), fingerprints, lent)
+        found = inherit(self._records.read(), fingerprints, lent, kept)
+        for slot in self.pool.slots:
+            slot.places = found.places.get(slot.index, [])
+        claimed = [place for slot in self.pool.slots for place in slot.places]
+        await launcher.release(place for place in kept if place not in claimed)
         deadline = time.monotonic() + self._rollout.cleanup_timeout
         ends = (end_recorded(record, deadline) for record, _ in found.rejected)
         for (record, reason), pids in zip(found.rejected, await asyncio.gather(*ends), strict=True):
@@ -197,7 +205,7 @@ class ServingService:
         """Use the health-check settings of a job that has attached."""
         changed = replace(self._rollout, **asdict(health))
         self._rollout = self._shared.rollout = changed
-        self._shared.prober.judge_by(limits_of(changed))
+        self._shared.prober.judge_by(limits_of(changed, on_cpu=self._commands.on_cpu))
 
     def _retry_parked(self) -> None:
         self.pool.retry_parked()

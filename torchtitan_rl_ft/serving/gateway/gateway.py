@@ -54,7 +54,7 @@ def smg_program(port: int, metrics_port: int) -> list[str]:
 
 
 class Gateway(Sidecar):
-    """`wanted` returns the engines that may receive requests now."""
+    """`wanted` returns the engines that may get requests now, and `engine_key` their key."""
 
     def __init__(
         self,
@@ -65,12 +65,14 @@ class Gateway(Sidecar):
         wanted: Callable[[], Iterable[Engine]],
         program: GatewayProgram = smg_program,
         parking: Callable[[], ParkingTimes] = ParkingTimes.of,
+        engine_key: Callable[[], str] = secrets.token_urlsafe,
     ) -> None:
         super().__init__(
             NAME, "the gateway (rollout.router)", LocalLauncher(), folder, events, parking
         )
         self._http, self._changes, self._wanted = http, changes, wanted
-        self._program = program
+        self._program, self._engine_key = program, engine_key
+        self._unrouted: set[GatewayRoute] = set()
         self._ids: dict[str, str] = {}  # worker ids by URL
         self._ready: set[str] = set()
         self._added: dict[str, float] = {}  # when each pending addition was accepted
@@ -89,7 +91,7 @@ class Gateway(Sidecar):
         assert self.client is not None
         first = listed[0]
         return GatewayRoute(
-            self._http, self.client, first.version or 0, first.group, lambda: self._wanted()
+            self._http, self.client, first.version or 0, first.group, self._wanted, self._unrouted
         )
 
     @property
@@ -111,9 +113,9 @@ class Gateway(Sidecar):
         (place,) = self.places
         port, metrics_port = await place.free_ports(2)
         # smg passes a request's key on to the engine, so it must be the one that engines need.
-        key = external_key(EXTERNAL_API_KEY_ENV) or secrets.token_urlsafe(24)
+        key = external_key(EXTERNAL_API_KEY_ENV) or self._engine_key()
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
-        env |= {KEY_ENV: key, "NO_COLOR": "1"}
+        env |= {KEY_ENV: key, "NO_COLOR": "1", "no_proxy": "*", "NO_PROXY": "*"}
         self._next_client = GatewayClient(self._http, f"http://{place.address}:{port}", key)
         return await self.launcher.start(
             place, ProcessSpec(self._program(port, metrics_port), env, log)
@@ -191,7 +193,18 @@ class Gateway(Sidecar):
 
     async def forget(self, engine: Engine) -> None:
         """Unlist a retired engine now. Raises DeregistrationFailed; `_reconcile` then retries."""
-        client, url = self.client, engine.client.url
+        try:
+            await self._unlist(engine.client.url)
+        finally:
+            if engine.process.nodes:  # a silent node never closes its connections
+                asyncio.get_running_loop().call_later(RETRY_S, self._abandon_unrouted, engine)
+
+    def _abandon_unrouted(self, retired: Engine) -> None:
+        for route in self._unrouted:
+            route.abandon(f"{retired.name} may have got the request: {retired.reason}")
+
+    async def _unlist(self, url: str) -> None:
+        client = self.client
         if client is None or url not in self._ids:
             return
         self._ready.discard(url)

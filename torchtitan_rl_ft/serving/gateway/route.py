@@ -38,16 +38,24 @@ class GatewayRoute(EngineClient):
         version: int,
         group: EngineGroup,
         engines: Callable[[], Iterable[Engine]],
+        unrouted: set[GatewayRoute],
     ) -> None:
+        """The route is in `unrouted` while its request runs on an engine that is not known yet."""
         super().__init__(http, gateway.url, NAME)
         self.version, self.group, self._engines = version, group, engines
         self.stream_headers |= {**gateway.headers, ROUTING_KEY: uuid.uuid4().hex}
         self.gone = asyncio.Event()
         """Set when the chosen engine is retired."""
         self._chosen: Engine | None = None
+        self._unrouted, self._abandoned = unrouted, ""
         self._samples = 0
         self._engine_at_fault = True
         self._watch: asyncio.Task[None] | None = None
+
+    def abandon(self, reason: str) -> None:
+        """Have the router send the request again."""
+        self._abandoned = reason
+        self.gone.set()
 
     # The engine interface that the router uses ----------------------------------------------
 
@@ -57,12 +65,14 @@ class GatewayRoute(EngineClient):
 
     @property
     def reason(self) -> str:
-        return self._chosen.reason if self._chosen is not None else ""
+        return self._chosen.reason if self._chosen is not None else self._abandoned
 
     def begin(self, samples: int) -> None:
         self._samples = samples
+        self._unrouted.add(self)
 
     def end(self, samples: int) -> None:
+        self._unrouted.discard(self)
         if self._watch is not None:
             self._watch.cancel()
         if self._chosen is not None:
@@ -110,6 +120,7 @@ class GatewayRoute(EngineClient):
         if chosen is None:
             raise AnswerInvalid(f"{NAME}: response from an engine that is not serving: {url!r}")
         self._chosen, self.name = chosen, chosen.name
+        self._unrouted.discard(self)
         chosen.begin(self._samples)
         self._watch = asyncio.create_task(self._until_gone(chosen))
 
