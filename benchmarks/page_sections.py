@@ -352,8 +352,8 @@ def partials(r: Result) -> list[str]:
 
 
 def data_loading(r: Result) -> list[str]:
-    most = max(file["rows"] for file in r.data["files"])
-    files = [file for file in r.data["files"] if file["rows"] == most]
+    most = max(file["rows"] for file in r.figures["files"])
+    files = [file for file in r.figures["files"] if file["rows"] == most]
     return [
         f"""A fresh process opens {most:,} rows of JSONL, JSON, CSV or Parquet in
         {_span((file["first_s"] for file in files), ".0f")} s of CPU time and at most

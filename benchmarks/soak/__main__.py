@@ -47,10 +47,7 @@ def load(path: Path | None) -> Parts:
 
 def save(path: Path, parts: Parts) -> None:
     """The file is always judged as a full soak, so that a partial one shows as such."""
-    aims = {
-        name: {"value": a.value, "aim": a.aim, "met": a.met}
-        for name, a in summary.aims(parts, whole=True).items()
-    }
+    aims = report.aims_json(summary.aims(parts, whole=True))
     found = {"aims": aims, "tables": summary.tables(parts), "parts": parts}
     write_atomic(path, json.dumps(found, indent=1).encode() + b"\n")
 
