@@ -4,6 +4,7 @@
 # make test-all   the core and the extended tests (80 to 100 minutes); see CONTRIBUTING.md
 # make soak       long runs with random faults
 # make slurm      a job that a real Slurm preempts and requeues (7 minutes; needs Slurm's packages)
+# make cluster-test  hosts are lost under real jobs on Ray (30 minutes; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
 # make wheel      build the wheel into dist/
 #
@@ -32,8 +33,8 @@ export OMP_NUM_THREADS ?= 1
 # These jobs and tests are sized for a CPU, also on a host with GPUs.
 export CUDA_VISIBLE_DEVICES =
 
-.PHONY: run demo test test-all test-extended test-left-out
-.PHONY: soak slurm lint format wheel environment environment-key clean
+.PHONY: run demo test test-all test-extended test-left-out test-host-loss
+.PHONY: soak slurm cluster-test lint format wheel environment environment-key clean
 
 run: environment
 	@$(BIN)/torchtitan run --job.config_file rl_ft.toml --job.dump_folder $(RUN_FOLDER) $(ARGS)
@@ -73,6 +74,15 @@ slurm: environment
 		PATH="$$PATH:/usr/sbin" command -v $$program >/dev/null || { \
 			echo "no $$program: apt-get install slurmctld slurmd slurm-client munge"; exit 1; }; done
 	@$(PYTEST) -m slurm $(ARGS)
+
+# The hosts are namespaces of this machine.
+cluster-test: environment
+	@$(BIN)/python tests/support/namespace_host.py
+	@$(PYTEST) -m cluster tests/cluster $(ARGS)
+
+# The part of it that CI runs. Where there can be no hosts, it is skipped with the reason.
+test-host-loss: environment
+	@$(PYTEST) -rs tests/cluster/test_host_loss.py $(ARGS)
 
 lint: environment
 	@twice=$$(find tests -name 'test_*.py' -printf '%f\n' | sort | uniq -d); [ -z "$$twice" ] || { \

@@ -223,3 +223,7 @@ class Host:
 def _setns(descriptor: int) -> None:
     if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+if __name__ == "__main__":
+    sys.exit(why_impossible())

@@ -1,0 +1,21 @@
+"""The short job that CI always runs: a host with a trainer and an engine loses power."""
+
+import pytest
+from host_faults import ENGINES, TRAINERS, EndlessJob, Fault
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+
+
+@pytest.mark.timeout(360)
+def test_a_job_survives_the_loss_of_a_host(hosts):
+    with EndlessJob(hosts) as job:
+        job.start().wait_until_whole()
+        (victim,) = {job.host_of(n) for n in TRAINERS} & {job.host_of(n) for n in ENGINES}
+        fault, lost = Fault(job), job.roles_on(victim)
+        hosts.kill(victim)
+        fault.check_recovery(lost)
+        assert fault.events(Kind.COMMIT, participants=1), "the other group went on"
+        assert fault.events(Kind.HEAL) and not fault.events(Kind.RESTORE)
+        assert job.stop() == ExitCode.INTERRUPTED
+        job.wait_for_empty_hosts()

@@ -1,0 +1,13 @@
+"""The default task's reward, delayed so that a running job leaves CPU to processes that start."""
+
+from __future__ import annotations
+
+import asyncio
+
+from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.rollout.tasks import sorting
+
+
+async def reward(prompt: Prompt, response: Response) -> float:
+    await asyncio.sleep(0.7)
+    return sorting.reward(prompt, response)
