@@ -17,7 +17,7 @@ import psutil
 import pytest
 from host_faults import ENGINES, ON_HEAD, TRAINERS, EndlessJob, Fault, eventually_empty
 from namespace_host import Host
-from ray_hosts import GCS_ADDRESS, RayHosts, faketime_library
+from ray_hosts import GCS_ADDRESS, RayHosts
 
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Kind
@@ -37,8 +37,7 @@ class SharedJob:
 
     def get(self) -> EndlessJob:
         if self._job is None:
-            skew_s = WALL_SKEW_S if faketime_library() else {}
-            hosts = RayHosts(self._folders.mktemp("hosts"), wall_skew_s=skew_s)
+            hosts = RayHosts(self._folders.mktemp("hosts"), wall_skew_s=WALL_SKEW_S)
             job = self._stack.enter_context(EndlessJob(self._stack.enter_context(hosts)))
             job.start().wait_until_whole()
             self._job = job

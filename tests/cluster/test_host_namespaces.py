@@ -36,8 +36,12 @@ class BareHosts(RayHosts):
 
 @pytest.fixture
 def hosts(tmp_path):
-    with BareHosts(tmp_path) as started:
+    with BareHosts(tmp_path, wall_skew_s={"node2": 7200}) as started:
         yield started
+
+
+def wall_s() -> float:
+    return time.time()
 
 
 def reaches(source, target, port) -> bool:
@@ -54,6 +58,7 @@ def test_hosts_share_only_the_folder(hosts):
     assert one.call(socket.gethostname) == "node1"
     assert one.call(socket.gethostbyname, "node2") == other.address
     assert abs(one.call(time.monotonic) - other.call(time.monotonic)) > 3600
+    assert other.call(wall_s) > one.call(wall_s) + 3600
     hosts.kill(one)
     assert not hosts.add_worker("node1").path("/tmp/private").exists()
 

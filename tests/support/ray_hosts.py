@@ -55,7 +55,7 @@ class RayHosts:
 
     `folder` is the shared storage and every command's working directory. `env` is added on every
     host. A host's monotonic clock is always hours apart from the others', and `wall_skew_s` shifts
-    the wall clock of the named hosts. With `trace`, strace logs every address that a process uses.
+    Python's wall clock on the named hosts. With `trace`, strace logs every address that is used.
     """
 
     def __init__(
@@ -171,14 +171,17 @@ class RayHosts:
         assert name not in self.hosts or not self.hosts[name].on, f"{name} is running"
         self._boots += 1
         imports = [CHECKOUT, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+        if self._wall_skew_s:
+            imports.append(Path(__file__).with_name("wall_skew"))
         imports = list(dict.fromkeys(Path(folder).resolve() for folder in imports))
         env = {key: os.environ[key] for key in INHERITED if key in os.environ}
-        env |= NO_OUTBOUND | FRUGAL | _wall_clock(self._wall_skew_s.get(name, 0))
+        env |= NO_OUTBOUND | FRUGAL
         env |= {
             "PYTHONPATH": os.pathsep.join(map(str, imports)),
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN_PATH": f"{HOME}/ray_token",
             "SGLANG_HOST_IP": "127.0.0.1",
+            "WALL_SKEW_S": str(self._wall_skew_s.get(name, 0)),
         }
         strace = ["strace", "-DDD", "-ff", "--seccomp-bpf", "-qq", "-Y", "--signal=none"]
         strace += ["--trace=connect,sendto,sendmsg,sendmmsg", f"--output={self._logs}/{name}.trace"]
@@ -207,21 +210,3 @@ class RayHosts:
         for logs in host.path("/tmp/ray").glob("session_2*/logs"):
             with contextlib.suppress(OSError):  # files come and go
                 shutil.copytree(logs, self._logs / f"{host.name}-{host.init_pid}")
-
-
-def faketime_library() -> Path | None:
-    return next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
-
-
-def _wall_clock(skew_s: int) -> dict[str, str]:
-    """Linux has no namespace for the wall clock."""
-    if not skew_s:
-        return {}
-    assert faketime_library(), "a skewed wall clock needs: apt-get install libfaketime"
-    return {
-        "LD_PRELOAD": str(faketime_library()),
-        "FAKETIME": f"{skew_s:+d}",
-        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-        "NO_FAKE_STAT": "1",
-    }
