@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 from policies import token_of, write_policy
 
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.environment import hosts_of
@@ -237,10 +238,11 @@ async def open_pool(
     weights: dict[str, Any] | None = None,
     parking: ParkingTimes | None = None,
     launcher: ProcessLauncher | None = None,
+    plan: ClusterPlan | None = None,
     **rollout: Any,
 ) -> AsyncIterator[Pool]:
     """A service over `engines` fake engines, open. With `weights`, the keys of [weights], it has
-    real weight servers and its routes are served."""
+    real weight servers and its routes are served, one server per node if there is a `plan`."""
     folder = RunFolder(run)
     settings = RolloutSection(
         **{
@@ -259,7 +261,7 @@ async def open_pool(
     if weights is not None:
         section = WeightsSection(**{"memory_folder": str(run / "memory"), **weights})
         Path(section.memory_folder).mkdir(exist_ok=True)
-        servers = ServerSetup(section, "session", TOKEN, model, ProcessId.current)
+        servers = ServerSetup(section, "session", TOKEN, model, ProcessId.current, plan)
     async with aiohttp.ClientSession() as http:
         service = ServingService(
             settings,

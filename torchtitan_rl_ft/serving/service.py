@@ -105,9 +105,8 @@ class ServingService:
         self.sampler = Sampler(self.pool, self._shared, self.gateway, randomness)
 
     def _installer(self, slot: int) -> Installer:
-        """On one host, the engine in slot n counts as being on node n."""
         servers, rollout = self.weight_servers, self._rollout
-        transport = NodeTransport(servers, slot, self._shared) if servers else DiskTransport()
+        transport = NodeTransport(servers, slot) if servers else DiskTransport()
         return Installer(transport, rollout.pause_mode, rollout.install_timeout_s)
 
     def _make_gateway(self, program: GatewayProgram) -> Gateway:
@@ -159,6 +158,8 @@ class ServingService:
         nobody claims are released, which ends their processes."""
         launcher = self._shared.process_launcher
         kept = await launcher.kept()
+        if self.weight_servers is not None:
+            kept = self.weight_servers.adopt(kept)
         slots = [s.index for s in self.pool.slots if s.role is not EngineRole.EXTERNAL]
         fingerprints = {i: self._shared.commands.fingerprint(i) for i in slots}
         found = inherit(self._records.read(), fingerprints, lent, kept)
