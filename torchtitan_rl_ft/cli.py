@@ -64,6 +64,12 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
     resolved = _resolve(args.file, args.run_folder, overrides, command="run")
+    on_ray = resolved.sections.cluster.on_ray
+    if on_ray and args.role is not None and ATTEMPT_ENV not in os.environ:
+        raise ConfigError(
+            "on Ray the supervisor starts every role; leave out --role, or use the local launcher: "
+            + resolved.where("cluster.launcher")
+        )
     if note := hide_unused_gpus(resolved.sections):
         _say(note)
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
@@ -77,6 +83,10 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         from torchtitan_rl_ft.commands.preview import check_data
 
         check_data(resolved)
+    if args.role is None and on_ray:  # before the run folder is made, or a model is downloaded
+        from torchtitan_rl_ft.roles.preflight.connection import connect
+
+        connect(resolved.sections.cluster.address)
     try:
         if args.role is not None and ATTEMPT_ENV not in os.environ:
             from torchtitan_rl_ft.roles import job
@@ -363,7 +373,8 @@ def _quick_checks(resolved: Resolved, *, starting: bool) -> None:
     """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
     report = checks.check(resolved, starting=starting)
     if ATTEMPT_ENV not in os.environ:
-        for line in [*resolved.notes, *(f"warning: {w}" for w in report.warnings)]:
+        notes = [] if resolved.sections.cluster.on_ray else resolved.notes  # nodes may change them
+        for line in [*notes, *(f"warning: {w}" for w in report.warnings)]:
             _say(line)
     problems = [*report.problems, *_chaos_problems(resolved)]
     if problems:

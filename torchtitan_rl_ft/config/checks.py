@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules import (
+    cluster,
     data,
     engine_packages,
     engines,
@@ -48,6 +49,7 @@ RULES = (
     groups.min_engines,
     groups.engine_gpus,
     groups.placement,
+    cluster.on_ray,
     journaling.resumable,
     journaling.saved_optimizer,
     journaling.dump_files,
@@ -79,7 +81,7 @@ def check_weights(resolved: Resolved) -> list[str]:
 
 
 def check_trainer_host(resolved: Resolved) -> list[str]:
-    """The problems of starting the job's trainers on this machine."""
+    """The problems of starting the job's trainers on this machine, or on its nodes."""
     return list(replica_groups.nccl_devices(Job(resolved, Machine())))
 
 
@@ -93,4 +95,5 @@ def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool 
     """All problems and warnings. With `starting`, the job's input files must exist."""
     job = Job(resolved, machine or Machine(), starting)
     problems = [problem for rule in RULES for problem in rule(job)]
-    return Report(problems, [*suspicious.warnings(job), *unused_keys.warnings(job)])
+    warnings = [*suspicious.warnings(job), *unused_keys.warnings(job), *cluster.warnings(job)]
+    return Report(problems, warnings)

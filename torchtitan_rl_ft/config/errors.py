@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+
+MOST_LISTED = 8
 
 
 class ConfigError(Exception):
@@ -19,3 +21,10 @@ def near_miss(word: str, known: Iterable[str]) -> str:
     by_case = {each.lower(): each for each in known}
     found = difflib.get_close_matches(word.lower(), by_case, n=1, cutoff=0.6)
     return f"; did you mean '{by_case[found[0]]}'?" if found else ""
+
+
+def listed(items: Sequence[str], conjunction: str = "and") -> str:
+    """`a, b and c`, cut short if there are many."""
+    if len(items) > MOST_LISTED:
+        items = [*items[: MOST_LISTED - 1], f"{len(items) - MOST_LISTED + 1} more"]
+    return f"{', '.join(items[:-1])} {conjunction} {items[-1]}" if items[1:] else "".join(items)

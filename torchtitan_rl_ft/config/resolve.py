@@ -125,6 +125,15 @@ class Resolved:
         draft.put(path, value, f"{CHOSEN}{why}")
         return Resolved(draft.values, draft.origins)
 
+    def on_nodes(self, *, with_gpus: bool) -> Resolved:
+        """The same job on a cluster whose nodes have GPUs or not, with the values that follow. Its
+        roles read the answer from `job.use_gpus`, whatever their own host has."""
+        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
+        if not with_gpus:
+            draft.put("job.use_gpus", False, f"{CHOSEN}no GPU is visible on the nodes")
+        draft.put_gpu_defaults()
+        return draft.finish()
+
     def write(self, folder: RunFolder | None = None) -> Path:
         """Write `config.resolved.json` into the run folder and return its path."""
         path = (folder or self.run_folder).resolved_config
@@ -203,7 +212,8 @@ def resolve_overrides(
     anchor_paths(draft.values, Path.cwd())
     if draft.values["data"]["path"]:
         draft.put_data_defaults()
-    draft.put_gpu_defaults()
+    if draft.values["cluster"]["launcher"] == "local":
+        draft.put_gpu_defaults()
     return draft.finish()
 
 

@@ -45,6 +45,12 @@ def free_of(numbers: Iterable[int], enough: int = LAST_PORT) -> int:
     return free
 
 
+def has_port(address: str) -> bool:
+    """Whether `address` has the form HOST:PORT."""
+    host, _, port = address.rpartition(":")
+    return bool(host) and ":" not in host and port.isdecimal() and 0 < int(port) <= LAST_PORT
+
+
 def _is_free(port: int) -> bool:
     with socket.socket() as s:
         try:

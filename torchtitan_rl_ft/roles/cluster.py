@@ -2,26 +2,50 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import sys
+
+from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
+from torchtitan_rl_ft.roles.preflight.survey import Survey, Surveyor
 from torchtitan_rl_ft.roles.session import Session
 
 
 def prepare(resolved: Resolved, session: Session) -> Resolved:
-    """Write the plan into the run folder. Returns the job with `job.use_gpus` decided."""
-    from torchtitan_rl_ft.supervisor.launchers import ray_cluster
-
-    cluster = resolved.sections.cluster
-    ray_cluster.connect(cluster.address)
-    nodes = ray_cluster.nodes()
-    (head,) = (node for node in nodes if node.id == ray_cluster.own_node_id())
-    gpus = resolved.sections.job.use_gpus and any("GPU" in node.total for node in nodes)
+    """Check the cluster, and write the plan into the run folder. Returns the job with
+    `job.use_gpus` decided. Raises ConfigError, and has then changed nothing in the folder."""
+    session.meet_cluster(connect(resolved.sections.cluster.address))
+    found = survey(resolved, session, resolved.sections.cluster.join_timeout_s)
+    layout = found.require()
+    if problems := checks.check_trainer_host(layout.resolved):
+        raise ConfigError(problems)
+    for line in [*layout.resolved.notes, *(f"warning: {w}" for w in found.warnings)]:
+        _say(line)
+    assert layout.spread is not None
     ClusterPlan(
-        head_address=head.address,
-        resource="GPU" if gpus else "CPU",
-        nodes_per_group=cluster.nodes_per_group or 1,
+        head_address=layout.members[0].node.address,
+        resource=layout.resource,
+        nodes_per_group=layout.spread.nodes_per_group,
+        nodes=layout.spread.nodes,
+        left_out=layout.spread.left_out,
+        node_ids=[member.node.id for member in layout.members],
     ).write(resolved.run_folder)
-    if not visible_gpus():
-        return resolved.with_choice("job.use_gpus", False, "no GPU was found")
-    return resolved
+    return layout.resolved
+
+
+def survey(resolved: Resolved, session: Session, wait_s: float = 0.0) -> Survey:
+    """Raises ConfigError if the cluster cannot be joined."""
+    cluster = connect(resolved.sections.cluster.address)
+    require_extra("scipy")
+    # The run has no log yet, so Python would print Ray's tracebacks beside the one error.
+    logging.getLogger(cluster.__name__).addHandler(logging.NullHandler())
+    kept = session.kept_places(cluster)
+    return asyncio.run(Surveyor(resolved, cluster, kept).run(wait_s, _say))
+
+
+def _say(line: str) -> None:
+    print(f"torchtitan: {line}", file=sys.stderr, flush=True)

@@ -26,7 +26,7 @@ def hide_unused_gpus(sections: Sections) -> str | None:
 
 def require_gpus(sections: Sections, role: str | None) -> None:
     """Raises ConfigError if some GPUs are visible, but too few for `role` (None: the whole job)."""
-    if not (gpus := visible_gpus()):
+    if sections.cluster.on_ray or not (gpus := visible_gpus()):
         return
     if role is None:
         place(sections, gpus)
@@ -45,7 +45,7 @@ def trainer_env(sections: Sections) -> dict[str, str]:
     """Selects the GPUs of a replica group that is started by hand. If it sees one for each rank,
     they are its own. Otherwise it shares the host with the whole job. Raises ConfigError."""
     gpus, ft = visible_gpus(), sections.fault_tolerance
-    if len(gpus) in (0, ft.ranks_per_group):
+    if sections.cluster.on_ray or len(gpus) in (0, ft.ranks_per_group):
         return {}
     name, needed = f"trainer-{ft.replica_id}", devices_needed(sections)
     if len(gpus) < needed or not (own := place(sections, gpus).trainers.get(name)):

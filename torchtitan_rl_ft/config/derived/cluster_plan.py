@@ -21,6 +21,15 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes of each replica group, standby and engine. A role starts elsewhere if they are
     gone or full."""
 
+    left_out: list[str] = []
+    """The roles for which the nodes of `node_ids` have no room."""
+
+    node_ids: list[str] = []
+
+    def allows(self, role: str, node_id: str) -> bool:
+        """A role that was left out waits for a new node, or it would take another role's place."""
+        return role not in self.left_out or node_id not in self.node_ids
+
     def write(self, folder: RunFolder) -> None:
         write_atomic(folder.path / FILE, msgspec.json.format(msgspec.json.encode(self), indent=1))
 

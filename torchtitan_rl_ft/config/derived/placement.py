@@ -59,7 +59,7 @@ def place(sections: Sections, devices: Sequence[D]) -> Placement[D]:
     """
     if len(devices) < devices_needed(sections):
         raise ConfigError(_too_few(sections, len(devices)))
-    engines, names = _engines(sections), _trainer_names(sections)
+    engines, names = _engines(sections), trainer_names(sections)
     ranks = sections.fault_tolerance.ranks_per_group
     taken = sorted(position for engine in engines for position in engine)
     if _colocated(sections):
@@ -77,7 +77,7 @@ def place(sections: Sections, devices: Sequence[D]) -> Placement[D]:
 
 def devices_needed(sections: Sections) -> int:
     engines = _engines(sections)
-    trainers = len(_trainer_names(sections)) * sections.fault_tolerance.ranks_per_group
+    trainers = len(trainer_names(sections)) * sections.fault_tolerance.ranks_per_group
     ranks = sum(map(len, engines)) + (0 if _colocated(sections) else trainers)
     return max([ranks, *(engine.stop for engine in engines)])
 
@@ -106,7 +106,8 @@ def _engines(sections: Sections) -> list[range]:
     return [engine_positions(rollout, slot) for slot in range(len(slot_groups(rollout)))]
 
 
-def _trainer_names(sections: Sections) -> list[str]:
+def trainer_names(sections: Sections) -> list[str]:
+    """Replica groups, then spare standbys."""
     if debug_mode(sections.rollout) is DebugMode.ROLLOUT_ONLY:
         return []
     spares = sections.recovery.standby_groups if sections.recovery.standby == "spare" else 0
@@ -119,7 +120,7 @@ def _colocated(sections: Sections) -> bool:
 
 
 def _too_few(sections: Sections, available: int) -> str:
-    engines, groups = _engines(sections), len(_trainer_names(sections))
+    engines, groups = _engines(sections), len(trainer_names(sections))
     ranks = sections.fault_tolerance.ranks_per_group
     uses = [f"{sum(map(len, engines))} for engines"] if engines else []
     if groups and not _colocated(sections):

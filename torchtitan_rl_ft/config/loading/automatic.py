@@ -37,7 +37,9 @@ def automatic_values(
 
 
 def on_gpus(values: Mapping[str, Mapping[str, Any]]) -> bool:
-    return values["job"]["use_gpus"] and bool(visible_gpus())
+    """On Ray this host's GPUs say nothing: `Resolved.on_nodes` puts the answer into the job."""
+    on_ray = values["cluster"]["launcher"] == "ray"
+    return values["job"]["use_gpus"] and (on_ray or bool(visible_gpus()))
 
 
 def splittable_groups(values: Mapping[str, Mapping[str, Any]]) -> int | None:

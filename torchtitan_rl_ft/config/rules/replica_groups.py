@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
-from torchtitan_rl_ft.host.gpus import visible_gpus
-from torchtitan_rl_ft.host.ports import LAST_PORT
+from torchtitan_rl_ft.host.ports import has_port
 
 FT = "fault_tolerance"
 SEMI_SYNC_METHODS = ("local_sgd", "diloco")
@@ -29,7 +29,7 @@ def torchft_installed(job: Job) -> Iterator[str]:
 def replica_groups(job: Job) -> Iterator[str]:
     ft, groups = job.resolved.sections.fault_tolerance, f"{FT}.replica_groups"
     yield from _process_group(job)
-    if ":" in ft.heal_address and not _has_port(ft.heal_address):
+    if ":" in ft.heal_address and not has_port(ft.heal_address):
         yield job.broken("expected host or host:port", f"{FT}.heal_address")
     if not ft.enable and ft.replica_groups > 1:
         yield job.broken("several replica groups need fault tolerance", groups, f"{FT}.enable")
@@ -62,7 +62,7 @@ def nccl_devices(job: Job) -> Iterator[str]:
     """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
     sections = job.resolved.sections
     ft, trains = sections.fault_tolerance, sections.rollout.debug_mode != DebugMode.ROLLOUT_ONLY
-    if trains and ft.enable and ft.process_group == "nccl" and not visible_gpus():
+    if trains and ft.enable and ft.process_group == "nccl" and not on_gpus(job.resolved.values):
         rule = 'nccl needs GPUs, and none is visible; set process_group to "gloo"'
         yield job.broken(rule, f"{FT}.process_group")
 
@@ -89,11 +89,6 @@ def timeouts(job: Job) -> Iterator[str]:
         yield from shorter(f"{FT}.process_group_timeout_ms", why, train, vote)
         why = "because startup takes longer than a step"
         yield from shorter(train, why, "comm.init_timeout_seconds")
-
-
-def _has_port(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    return bool(host) and ":" not in host and port.isdecimal() and 0 < int(port) <= LAST_PORT
 
 
 def semi_sync(job: Job) -> Iterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat
+from torchtitan_rl_ft.config.ranges import NonNegativeFloat, NonNegativeInt, PositiveFloat
 
 
 @dataclass(kw_only=True, slots=True)
@@ -16,6 +16,17 @@ class ClusterSection:
 
     address: str = "auto"
     """The Ray cluster, as HOST:PORT of its head. "auto" finds the one that runs on this host."""
+
+    allow_unauthenticated: bool = False
+    """Accept a Ray cluster without token authentication. Whoever reaches it can read the job's
+    secret."""
+
+    expected_nodes: NonNegativeInt = 0
+    """The number of nodes, with the head, for which a start waits even if the job fits on fewer."""
+
+    join_timeout_s: NonNegativeFloat = 60.0
+    """How long a start waits for missing nodes or devices. If devices are still missing, a new run
+    fails, and one that resumes goes on if its minimums fit."""
 
     node_timeout_s: PositiveFloat = 10.0
     """A node that does not answer for this long is lost, and its roles start elsewhere."""

@@ -1,0 +1,80 @@
+"""Checks that every node shares the job's folders and has its models."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.roles.preflight.probes import Probe, ask_all
+
+_MODEL_KEYS = ("model.hf_assets_path", "rl.kl_reference", "checkpoint.initial_load_path")
+
+
+async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
+    """A folder of the same name proves nothing, so each node must write into a new one."""
+    run = resolved.run_folder.path
+    folders = {"job.dump_folder": run}
+    if resolved.get("checkpoint.enable"):
+        folders["checkpoint.folder"] = run / resolved.get("checkpoint.folder")
+    for key, folder in folders.items():
+        existing = next(path for path in (folder, *folder.parents) if os.path.isdir(path))
+        try:
+            nonce = tempfile.TemporaryDirectory(
+                prefix=".preflight-", dir=existing, ignore_cleanup_errors=True
+            )
+        except OSError as e:
+            return f"this host cannot write to {existing} ({e.strerror}): change {key}"
+        with nonce:
+            if problem := await ask_all(probes, write_problem, Path(nonce.name), folder, key):
+                return problem
+    return None
+
+
+def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
+    try:
+        (nonce / secrets.token_hex(8)).write_bytes(b"\n")
+    except (FileNotFoundError, NotADirectoryError):
+        return (
+            f"{folder} is not the folder that the head sees: set {key} to shared storage that "
+            "every node mounts at the same path"
+        )
+    except OSError as e:
+        return (
+            f"{folder} cannot be written ({e.strerror}): mount it read-write, and run Ray as the "
+            "user who runs this command"
+        )
+    return None
+
+
+async def model_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
+    """A copy on each node will do. Hub models and the tiny model are put into the run folder."""
+    named = [(key, resolved.get(key)) for key in _MODEL_KEYS]
+    named += [("rollout.groups", g.model) for g in engine_groups(resolved.sections.rollout)]
+    for key, name in named:
+        if name and os.path.isdir(name):
+            folder = Path(name).absolute()
+            if problem := await ask_all(probes, copy_problem, folder, file_sizes(folder), key):
+                return problem
+    return None
+
+
+def file_sizes(folder: Path) -> dict[str, int]:
+    files = (path for path in folder.glob("[!.]*") if path.is_file() and os.access(path, os.R_OK))
+    return {path.name: path.stat().st_size for path in sorted(files)}
+
+
+def copy_problem(folder: Path, sizes: dict[str, int], key: str) -> str | None:
+    own = file_sizes(folder) if os.access(folder, os.R_OK | os.X_OK) else {}
+    for name, size in sizes.items():
+        if own.get(name) != size:
+            state = "differs from the head's" if name in own else "is missing or unreadable"
+            return (
+                f"{folder / name} {state}: put the model ({key}) on shared storage, or copy it "
+                "to the same path on every node"
+            )
+    return None
