@@ -30,6 +30,12 @@ class RequestError(Exception):
         self.status = status
 
 
+def require_epoch(request: web.Request) -> None:
+    """Raises RequestError (403) if the sender has an epoch that is no longer valid."""
+    if (epoch := request.headers.get(epochs.EPOCH_HEADER)) and not epochs.is_valid(epoch):
+        raise RequestError(403, "the supervisor has replaced this process")
+
+
 async def read_body(request: web.Request, body_type: type[T]) -> T:
     """Decode the JSON body into `body_type`, usually a `msgspec.Struct`. No body counts as `{}`.
 
@@ -41,6 +47,7 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
         body = await request.json() if request.body_exists else {}
     except (ValueError, RecursionError) as e:  # RecursionError: nested too deeply
         raise RequestError(400, f"body is not JSON: {e}") from e
+    require_epoch(request)  # again: the sender may have frozen between its headers and its body
     if not isinstance(body, dict):
         raise RequestError(400, "body is not a JSON object")
     try:
@@ -62,9 +69,8 @@ def authorised(token: str) -> Any:
         given = request.headers.get("Authorization", "")
         if not hmac.compare_digest(given.encode(), f"Bearer {token}".encode()):
             return error_response(401, "missing or wrong token")
-        if (epoch := request.headers.get(epochs.EPOCH_HEADER)) and not epochs.is_valid(epoch):
-            return error_response(403, "the supervisor has replaced this process")
         try:
+            require_epoch(request)
             return await handler(request)
         except RequestError as e:
             return error_response(e.status, str(e))

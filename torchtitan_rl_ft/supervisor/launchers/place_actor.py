@@ -26,19 +26,19 @@ from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, Proc
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
 
 FORWARDED = (
-    "TORCHTITAN_",
-    "TORCH_",
-    "TORCHFT_",
+    "TORCH",
     "PYTORCH_",
     "NCCL_",
     "GLOO_",
     "SGLANG_",
     "HF_",
+    "TOKENIZERS_",
     "OMP_",
     "OTEL_",
     "WANDB_",
     "PYTHONUNBUFFERED",
     "PYTHONFAULTHANDLER",
+    "no_proxy",
 )
 """Prefixes of the variables that processes on other nodes inherit from the job. All others come
 from the node."""
@@ -148,8 +148,11 @@ class PlaceActor:
             process.signal(signum)
 
     async def inspect(self, target: ProcessId) -> Inspection:
-        process = self._processes.get(target)
-        return await process.inspect() if process else Inspection(frozenset(), frozenset())
+        if (process := self._processes.get(target)) is None:
+            return Inspection(frozenset(), frozenset())
+        found = await process.inspect()
+        self._leaves |= found.shared_memory
+        return found
 
     async def end(self, target: ProcessId, timeout_s: float) -> list[ProcessId]:
         process = self._processes.get(target)
@@ -160,9 +163,7 @@ class PlaceActor:
 
     async def close(self) -> None:
         """End all processes and remove their files."""
-        processes = self._processes.values()
-        for found in await asyncio.gather(*(p.inspect() for p in processes)):
-            self._leaves |= found.shared_memory
+        await asyncio.gather(*map(self.inspect, self._processes))
         await self._launcher.release([self._place])
         for path in self._leaves:
             shutil.rmtree(path, ignore_errors=True)
