@@ -13,10 +13,8 @@ from torchtitan_rl_ft.roles.serving import main
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
     overrides = [
-        Override("job.dump_folder", given["run"]),
-        Override("model.hf_assets_path", given["model"]),
-        *(Override(f"rollout.{key}", value) for key, value in given["rollout"].items()),
-        *(Override(f"weights.{key}", value) for key, value in given.get("weights", {}).items()),
-        *(Override(f"recovery.{key}", value) for key, value in given.get("recovery", {}).items()),
+        Override("job.dump_folder", given.pop("run")),
+        Override("model.hf_assets_path", given.pop("model")),
+        *(Override(f"{name}.{k}", v) for name, keys in given.items() for k, v in keys.items()),
     ]
     sys.exit(main(resolve_overrides(overrides)))

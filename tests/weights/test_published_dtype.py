@@ -2,6 +2,7 @@
 their size decides the shared memory and the time limits."""
 
 import asyncio
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -118,6 +119,18 @@ def test_a_step_that_may_be_exported_keeps_its_precision(tmp_path, values, exact
         assert torch.equal(
             found["w"], rank.weights["w"] if on_disk else rank.weights["w"].bfloat16()
         )
+
+
+def test_on_a_cluster_an_exported_step_goes_through_memory_that_has_room_for_it(tmp_path):
+    rank = Rank(tmp_path, precision=Precision.of(job(training__steps=5)), on_cluster=True)
+    rank.status, rank.weights = {"dtype": "bfloat16"}, {"w": torch.randn(8)}
+    for step, dtype in ((4, torch.bfloat16), (5, torch.float32)):
+        found, on_disk = published(rank, step)
+        assert not on_disk and torch.equal(found["w"], rank.weights["w"].to(dtype))
+    assert rank.asked[-2][1]["hosts"] == [socket.gethostname()]
+    best = {"export__best": True, "rl__eval_prompts": 4, "rl__eval_interval": 1}
+    for values, nbytes in (({"export__final": False}, 2 + 2), ({}, 2 + 4), (best, 4 + 4)):
+        assert shared_memory_bytes(job(cluster__launcher="ray", **values), 1, False) == nbytes
 
 
 @pytest.mark.parametrize(

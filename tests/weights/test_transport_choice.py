@@ -9,12 +9,17 @@ import pytest
 
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
+from torchtitan_rl_ft.config.rules import weights as rules
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import free_of, free_port
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import stored_parameters
-from torchtitan_rl_ft.weights.transports import choice
+from torchtitan_rl_ft.weights.server import launch
+from torchtitan_rl_ft.weights.server.leftovers import user_memory
+from torchtitan_rl_ft.weights.transports import choice, node_check
 from torchtitan_rl_ft.weights.transports.choice import Choice, TransportUnavailable, choose
+from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_problem
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
 CANNOT = {
@@ -82,6 +87,46 @@ def test_check_warns_of_a_containers_shared_memory(monkeypatch):
     assert "will not start" in choice.small_memory_warning(job("nixl"), parameters)
     assert choice.small_memory_warning(job("disk"), parameters) is None
     assert choice.small_memory_warning(job(), 100_000) is None
+
+
+def test_a_cluster_never_falls_back_and_is_not_judged_by_its_head():
+    small_head = job(cluster__launcher="ray", weights__memory_folder="/nowhere")
+    assert choose(small_head).transport == "nixl"
+    assert choice.small_memory_warning(small_head, 10**12) is None
+    on_disk = job("disk", cluster__launcher="ray")
+    assert choose(on_disk).transport == "disk" and NodeCheck.of(on_disk, 1) is None
+
+
+@pytest.mark.parametrize(
+    "values, told",
+    [
+        ({"weights__holders": 2}, "remove holders"),
+        ({"weights__host": "10.0.0.1"}, "remove host"),
+        ({"rollout__external_urls": ["http://127.0.0.1:1"]}, "use disk"),
+    ],
+)
+def test_settings_for_one_host_are_refused_on_a_cluster(values, told):
+    def problems(transport):
+        resolved = job(transport, cluster__launcher="ray", **values)
+        return list(rules.transport(SimpleNamespace(resolved=resolved, broken=lambda t, *_: t)))
+
+    assert told in problems("auto")[0] and not problems("disk")
+
+
+def test_a_node_needs_room_and_a_working_ucx(tmp_path, monkeypatch):
+    tried = []
+    monkeypatch.setattr(node_check, "probe", lambda w: tried.append(w) or Probe("UCX is broken"))
+    monkeypatch.setattr(node_check, "free_bytes", lambda folder: 7000)
+    monkeypatch.setattr(launch, "interface_of", {"10.0.0.2": "eth7"}.get)
+    values = {"cluster__launcher": "ray", "weights__memory_folder": str(tmp_path)}
+    check = NodeCheck.of(job(job__use_gpus=False, **values), 1000, "kept")
+    assert "--shm-size" in node_problem(check, "10.0.0.2") and not tried
+    held = user_memory(str(tmp_path)) / "kept" / "relay-3" / "step-1" / WEIGHTS_FILE
+    held.parent.mkdir(parents=True)
+    held.write_bytes(bytes(1000))
+    assert "UCX is broken" in node_problem(check, "10.0.0.2"), "the session's own memory is free"
+    node_problem(NodeCheck.of(job(weights__ucx_devices="mlx5_0:1", **values), 1), "10.0.0.2")
+    assert [weights.ucx_devices for weights in tried] == ["eth7", "mlx5_0:1"]
 
 
 def test_every_server_needs_ports():

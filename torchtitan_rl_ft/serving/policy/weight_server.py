@@ -114,6 +114,8 @@ class WeightServer(Sidecar):
             await super().run()
         finally:
             self._gone = self._gone or self.stop_cause or self.last_failure or "it was stopped"
+            if self.node:
+                self.unpark("removed")
             self._shared.changes.notify()
 
     async def wait_for_start(self) -> bool:

@@ -7,6 +7,7 @@ ledger gives the duty to another group, which writes the version again.
 from __future__ import annotations
 
 import functools
+import os
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from typing import Any, Literal
 import torch
 
 from torchtitan_rl_ft.config.derived.published import Precision, narrowed
+from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -132,7 +134,10 @@ class PolicyPublisher:
             on_progress()
             return ask_slowly(self._link, call)
 
-        target = self._run.weights / f"step-{version.step}-{version.history_id[:8]}"
+        name = f"step-{version.step}-{version.history_id[:8]}"
+        if epoch := os.environ.get(EPOCH_ENV):  # a node that comes back replaces no newer folder
+            name += f"-{epoch[:8]}"
+        target = self._run.weights / name
         digest = publish(
             tensors,
             version,

@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import json
 import os
+import secrets
 import shutil
 from pathlib import Path
 
@@ -32,8 +33,9 @@ def user_memory(memory_folder: str) -> Path:
 def link(path: Path, target: str) -> None:
     """Create or replace a symbolic link. Raises OSError."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    path.unlink(missing_ok=True)
-    path.symlink_to(target)
+    fresh = path.with_name(secrets.token_hex(8))
+    fresh.symlink_to(target)
+    fresh.replace(path)
 
 
 def remove_leftovers(memory: Path) -> None:

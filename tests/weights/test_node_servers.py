@@ -1,0 +1,180 @@
+"""Real weight servers and UCX on pretend nodes that are lost, drained and added. Engines are fakes.
+The nodes share this host's memory, so tests/cluster/ shows what needs real ones."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+from images import Policy
+from inprocess_places import PretendRay
+from policies import tiny_model, write_policy
+from serving_pool import TOKEN, open_pool
+
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.weights.manifest import WeightsInvalid
+from torchtitan_rl_ft.weights.messages import Location
+from torchtitan_rl_ft.weights.version_reader import open_version
+
+pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
+pytestmark = pytest.mark.timeout(120)
+
+LIMIT_S = 40.0
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return tiny_model(tmp_path_factory.mktemp("model") / "m")
+
+
+class Cluster:
+    """Plays the trainers. Engines can only run on the nodes that have a GPU."""
+
+    def __init__(self, ray, pool):
+        self.ray, self.pool = ray, pool
+
+    async def ask(self, method, route, **options):
+        headers = {"Authorization": f"Bearer {TOKEN}"}
+        url = self.pool.url + route
+        async with self.pool.http.request(method, url, headers=headers, **options) as response:
+            return response.status, await response.json()
+
+    def policy(self, step):
+        folder = self.pool.folder.path / "trainer"
+        return Policy.read(write_policy(folder, self.pool.model, step, scale=1 + step / 10)[0])
+
+    async def reserve(self, step, *hosts):
+        body = {**self.policy(step).reserve_body(range(len(hosts))), "hosts": hosts}
+        return await self.ask("POST", "/v1/reserve", json=body)
+
+    async def upload(self, step, *hosts):
+        status, reserved = await self.reserve(step, *hosts)
+        assert status == 200, reserved
+        return self.policy(step).upload(reserved)
+
+    async def announce(self, body, **fields):
+        status, answer = await self.ask("POST", "/v1/publish", json=body | fields)
+        assert status == 200, answer
+        return answer
+
+    async def publish(self, step, *hosts, **fields):
+        return await self.announce(await self.upload(step, *hosts), **fields)
+
+    @property
+    def servers(self):
+        return {server["node"]: server for server in self.pool.service.status()["relays"]}
+
+    def signal(self, node, signum):
+        server = self.servers[node]
+        process.kill(ProcessId(server["pid"], server["start_time"]), signum)
+
+    def fetched(self, step):
+        return sorted(node for e in self.pool.seen("fetch", step=step) for node in e["nodes"])
+
+    def memory_of(self, name):
+        return list(self.pool.folder.path.glob(f"memory/*/session/{name}"))
+
+    async def until(self, predicate):
+        await self.pool.until(predicate, LIMIT_S)
+
+
+@asynccontextmanager
+async def open_cluster(run, model, gpus, planned=(), **rollout):
+    plan = ClusterPlan(head_address="127.0.0.1", resource="GPU", nodes={"trainer-0": [*planned]})
+    async with PretendRay(gpus) as ray:
+        options = {"launcher": ray.launcher(timeout_s=3.0), "plan": plan, "weights": {}}
+        async with open_pool(run, model, install_timeout_s=30.0, **options, **rollout) as pool:
+            cluster = Cluster(ray, pool)
+            await cluster.until(lambda: not {"starting", "retired"} & set(pool.working_states()))
+            yield cluster
+
+
+def read(location):
+    with open_version(location, TOKEN) as (manifest, tensors):
+        return manifest.image.header + b"".join(tensors)
+
+
+async def test_only_nodes_with_engines_receive_a_version(tmp_path, model):
+    gpus = {"a": 2, "b": 1, "t": 0, "u": 0, "idle": 0}
+    async with open_cluster(tmp_path, model, gpus, planned=["t", "absent"], engines=3) as cluster:
+        assert "t" in cluster.servers and "u" not in cluster.servers
+        assert (await cluster.publish(1, "t", wait_relays="all"))["installed"] == [0, 1, 2]
+        assert cluster.fetched(1) == ["a", "b", "t"]
+        assert (await cluster.publish(2, "t", "u"))["installed"] == [0, 1, 2]
+        assert cluster.fetched(2) == ["a", "b"], "the writers keep only their own chunks"
+        await cluster.until(lambda: set(cluster.servers) == {"a", "b", "t", "u"})
+        _, directory = await cluster.ask("GET", "/v1/holders")
+        assert {holder["host"] for holder in directory["holders"]} == {"a", "b", "t", "u"}
+
+        written = cluster.policy(2)
+        _, answer = await cluster.ask(
+            "GET", "/v1/weights", params=written.manifest.version.to_json()
+        )
+        location = msgspec.convert(answer, Location)
+        location.path = f"/not/on/the/head/{Path(location.path).name}"
+        assert await asyncio.to_thread(read, location) == written.data
+        location.path += "-recycled"
+        with pytest.raises(WeightsInvalid, match=f"on node {location.node} cannot be read"):
+            await asyncio.to_thread(read, location)
+
+        status, answer = await cluster.reserve(3, "absent")
+        assert status == 503 and "node absent is not available" in answer["error"]
+        assert (await cluster.reserve(3, ""))[0] == 400
+        assert not cluster.pool.seen("warn") and not cluster.pool.seen("fault")
+    assert not list(tmp_path.glob("memory/*/*/*"))
+
+
+async def test_an_engine_that_spans_nodes_gets_one_path(tmp_path, model):
+    groups = [EngineGroup(name="wide", nodes_per_engine=2, engine_args=["--tp-size=2"])]
+    async with open_cluster(tmp_path, model, {"a": 1, "b": 1, "t": 0}, groups=groups) as cluster:
+        for step in (1, 2):
+            assert (await cluster.publish(step, "t"))["installed"] == [0]
+            assert cluster.fetched(step) == ["a", "b", "t"]
+            (engine,) = cluster.pool.service.pool.engines
+            path = Path((await engine.client.model_info(timeout_s=LIMIT_S))["model_path"])
+            assert path.is_symlink() and cluster.policy(step).is_in(path)
+
+
+@pytest.mark.parametrize("fault", ["killed", "silent"])
+async def test_a_version_whose_only_node_is_lost_is_published_again(tmp_path, model, fault):
+    async with open_cluster(tmp_path, model, {"a": 1, "t": 0, "u": 0}, engines=1) as cluster:
+        ray, pool = cluster.ray, cluster.pool
+        await cluster.publish(1, "t")
+        name, body = cluster.servers["t"]["name"], await cluster.upload(2, "t")
+        cluster.signal("a", signal.SIGSTOP)
+        assert (await cluster.announce(body, wait="none"))["version"] == 2
+        cluster.signal("t", signal.SIGSTOP)
+        await ray.kill("t") if fault == "killed" else ray.silence("t")
+        cluster.signal("a", signal.SIGCONT)
+        await cluster.until(lambda: pool.service.releases.awaits_publish)
+        await cluster.until(lambda: "t" not in cluster.servers)
+        assert pool.service.version == 2, "it never goes backwards"
+        assert (await cluster.publish(2, "u"))["version"] == 3 and pool.states() == ["serving"]
+        assert [e["subject"] for e in pool.seen("exit")] == [name]
+        assert not pool.seen("restart") and not pool.seen("park")
+
+        ray.add("t", 0) if fault == "killed" else ray.reconnect("t")
+        assert (await cluster.publish(3, "t"))["installed"] == [0]
+        assert cluster.servers["t"]["holds"] == [3]
+
+
+async def test_a_server_outlives_its_process_and_leaves_a_drained_node_last(tmp_path, model):
+    async with open_cluster(tmp_path, model, {"a": 1, "t": 0}, engines=1) as cluster:
+        pool, body = cluster.pool, await cluster.upload(1, "t")
+        name = cluster.servers["t"]["name"]
+        cluster.ray.drain("t")
+        (place,) = next(s for s in pool.service.weight_servers.all if s.name == name).places
+        await place.draining.wait()
+        cluster.signal("t", signal.SIGKILL)
+        assert (await cluster.announce(body))["installed"] == [0], "the upload kept it there"
+        await cluster.until(lambda: "t" not in cluster.servers)
+        exits = [(e["phase"], e["cause"]) for e in pool.seen("exit")]
+        assert exits == [("fault", "killed by SIGKILL"), ("stop", "node t is being drained")]
+        assert not cluster.memory_of(name) and not cluster.ray.living("t")
