@@ -171,7 +171,7 @@ class NodeServers(ServerSet):
 
 
 def _nodes_of(engines: Iterable[Engine]) -> list[str]:
-    places = (process.place for engine in engines for process in engine.process.processes)
+    places = (place for engine in engines for place in engine.process.places)
     return list(dict.fromkeys(place.node for place in places if not place.lost))
 
 
