@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import signal
 import sys
-import time
 from pathlib import Path
 
 import msgspec
@@ -149,9 +148,7 @@ def test_versions_arrive_despite_partitions_and_lost_senders(run: Run) -> None:
     network.drop(source=hosts["node3"], ports=UCX_PORTS)
     assert run.publish(3, "node3", wait="none")["version"] == 3
     hosts.kill(hosts["node3"])
-    began_s = time.monotonic()
     role.until(lambda: "awaits_publish" in role.client.get("/v1/version", deadline_s=10), LIMIT_S)
-    print(f"asked for the version again after {time.monotonic() - began_s:.1f} s")
     assert role.status()["version"] == 3
     network.heal()
     answer = run.publish(3, "node1")
