@@ -96,7 +96,13 @@ class TrainerRun:
         for name in names:
             self._start(name, host_args)
 
-    def _start(self, name: str, host_args: tuple[str, ...]) -> None:
+    def start_on(self, name: str, *nodes: dict[str, str]) -> None:
+        """Start a group with the environment of its node. A launched group may have several."""
+        self._start(name, (), nodes)
+
+    def _start(
+        self, name: str, host_args: tuple[str, ...], nodes: tuple[dict[str, str], ...] = ({},)
+    ) -> None:
         if name == "host":
             script = ROOT / "tests/fakes/run_host.py"
             command = [str(script), str(self.run.path), "--steps", str(self.steps), *host_args]
@@ -110,7 +116,11 @@ class TrainerRun:
             folder, group = str(self.run.path), name.removeprefix("trainer-")
             launcher = str(ROOT / "tests/fakes/probe_group.py")
             role = [launcher, "run", "--role", "trainer", "--run-folder", folder]
-            self._spawn(name, [([*role, "--fault_tolerance.replica_id", group], {})])
+            if name.startswith("standby-"):
+                nodes = tuple({**env, "TORCHTITAN_RL_FT_STANDBY": f"{name}:built"} for env in nodes)
+            else:
+                role += ["--fault_tolerance.replica_id", group]
+            self._spawn(name, [(role, env) for env in nodes])
         else:
             if name.startswith("standby-"):
                 own = {"TORCHTITAN_RL_FT_STANDBY": f"{name}:built"}
@@ -122,6 +132,7 @@ class TrainerRun:
                 "WORLD_SIZE": str(self.ranks),
                 "MASTER_ADDR": "127.0.0.1",
                 "MASTER_PORT": str(free_port()),
+                **nodes[0],
             }
             probe = [str(ROOT / "tests/fakes/trainer_probe.py")]
             ranks = [

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,7 +17,8 @@ import torch.distributed as dist
 from checkpoint_saver import WIDTH
 from tiny_trainer import TinyTrainer
 
-from torchtitan_rl_ft.journal.checkpoints import MARKER, finder, flaw, read_marker
+from torchtitan_rl_ft.journal.checkpoints import MARKER, damage, finder, flaw, read_marker
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
 
 FAKES = Path(__file__).parents[1] / "fakes"
 
@@ -69,6 +72,36 @@ def test_what_is_removed_by_hand_while_it_is_saved_is_a_failed_save(tmp_path, wh
         trainer.manager.save(2)
         trainer.manager.finish(wait=True)
         assert trainer.told[-1] == "saved 2"
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("then", ["completes", "fails"])
+def test_a_replaced_writer_cannot_touch_the_save_that_took_over(tmp_path, then):
+    store = dist.FileStore(str(tmp_path / "store"), 1)
+    dist.init_process_group("gloo", store=store, rank=0, world_size=1)
+    try:
+        replaced, successor = TinyTrainer(tmp_path, async_mode="async"), TinyTrainer(tmp_path)
+        replaced.manager.fence = Mock(confirm=Mock(side_effect=RoleUnreachable("cut off")))
+        successor.manager.fence = Mock()
+        replaced.train(), successor.train()
+        thawed = threading.Event()
+        replaced.manager._hashing.submit(thawed.wait)
+        replaced.manager.save(1)
+        replaced.manager.save_future.result()
+        successor.manager.save(1)
+        (saved,) = (Path(f.path) for f in finder(tmp_path / "checkpoint")() if f.token)
+        assert saved != replaced.path() and successor.told == ["saved 1"]
+
+        (replaced.path() / "__0_0.distcp").write_bytes(b"a late write")
+        if then == "fails":
+            (replaced.path() / "__0_0.distcp").unlink()
+            replaced.manager.fence = Mock()
+        thawed.set()
+        with pytest.raises(RoleUnreachable) if then == "completes" else contextlib.nullcontext():
+            replaced.manager.finish(wait=True)
+        assert not (replaced.path() / MARKER).exists()
+        assert damage(saved, read_marker(saved).files) is None
     finally:
         dist.destroy_process_group()
 

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from torchtitan_rl_ft.journal.checkpoints import MARKER, folder_name
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.checkpoint import last_save
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import LOCK_FILE, WriteLock
@@ -41,15 +42,14 @@ def writer(path):
         process.kill()
 
 
-def writes(path, wait_s=60.0):
+def writes(path, wait_s=60.0, fence=None):
     claims = []
-    checkpointer = Mock(folder=path.parent, write_lock=WriteLock())
+    checkpointer = Mock(folder=path.parent, write_lock=WriteLock(), fence=fence)
     checkpointer.save_for_exit = lambda step, coordinator: claims.append(coordinator.claim())
     ledger = Mock(state=TrainState(Version(3, "abc")), link=GroupLink())
     usual = LedgerCoordinator(ledger=ledger, parameters=[], reseed=Mock(), model="m", layout={})
     last_save.save_after_failure(checkpointer, usual, 0, wait_s)
-    (claimed,) = claims
-    return claimed
+    return claims == [True]
 
 
 def test_a_group_takes_over_from_a_writer_that_dies(path, writer, monkeypatch):
@@ -60,6 +60,19 @@ def test_a_group_takes_over_from_a_writer_that_dies(path, writer, monkeypatch):
 def test_a_checkpoint_that_another_group_completes_is_not_written_again(path, writer, monkeypatch):
     monkeypatch.setattr(last_save.time, "sleep", lambda _: (path / MARKER).touch())
     assert not writes(path)
+
+
+def test_a_checkpoint_in_a_second_folder_is_not_written_again(path):
+    second = path.with_name(f"{path.name}-0a0a0a0a")
+    second.mkdir()
+    (second / MARKER).touch()
+    assert not writes(path)
+
+
+def test_a_group_that_is_cut_off_from_the_head_does_not_save(path):
+    assert not writes(path, fence=Mock(confirm=Mock(side_effect=RoleUnreachable("cut off"))))
+    assert not path.exists()
+    assert writes(path, fence=Mock())
 
 
 def test_the_wait_for_a_frozen_writer_has_a_limit(path, writer):

@@ -308,6 +308,19 @@ def test_the_id_is_stable_while_members_and_lighthouse_are():
     assert client.latest.lighthouse_quorum_id == 1
 
 
+def test_a_quorum_with_a_replaced_member_is_skipped():
+    lighthouse, asked = Lighthouse(), []
+
+    def any_replaced(members):
+        asked.append(members)
+        lighthouse.result.replica_ids = ["a:1"]
+        return "b:1" in members
+
+    client = RendezvousClient(lighthouse, any_replaced=any_replaced)
+    assert [client._quorum().replica_ids for _ in range(2)] == [["a:1"], ["a:1"]]
+    assert asked == [["a:1", "b:1"], ["a:1"]]  # not in every step
+
+
 def test_a_restarted_lighthouse_never_repeats_an_id():
     lighthouse = Lighthouse()
     client = RendezvousClient(lighthouse)

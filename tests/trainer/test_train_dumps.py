@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from dataclasses import replace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -87,8 +87,8 @@ def test_the_proof_of_a_step_carries_every_sample_once_for_any_number_of_groups(
         coverage.check(total + other, claim, shards)
 
 
-def dumps(folder, events=None) -> TrainDumps:
-    return TrainDumps("t/{rollout_id}.safetensors", folder, 2.0, events or EventList())
+def dumps(folder, events=None, fence=None) -> TrainDumps:
+    return TrainDumps("t/{rollout_id}.safetensors", folder, 2.0, events or EventList(), fence)
 
 
 def test_a_file_holds_what_the_loss_saw(tmp_path):
@@ -110,6 +110,19 @@ def test_samples_of_a_share_are_named_by_their_place_in_the_whole(tmp_path):
     part = replace(BATCH, meta={**BATCH.meta, SAMPLE_INDICES: places})
     dumps(tmp_path).write(part, RECORD, expected(), {})
     assert load_train_dump(tmp_path / "t/3.safetensors").arrays["index"].tolist() == places
+
+
+def test_a_group_that_freezes_after_its_epoch_was_confirmed_overwrites_nothing(tmp_path):
+    again = replace(RECORD, token="u" * 32)
+
+    def successor_trains_the_step() -> None:
+        dumps(tmp_path, fence=Mock()).write(BATCH, again, expected(), {})
+
+    dumps(tmp_path, fence=Mock(confirm=successor_trains_the_step)).write(
+        BATCH, RECORD, expected(), {}
+    )
+    (path,) = (tmp_path / "t").iterdir()
+    assert load_train_dump(path).token == again.token
 
 
 def test_one_file_per_step_of_the_history_that_counts(tmp_path):

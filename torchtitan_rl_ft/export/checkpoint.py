@@ -15,7 +15,6 @@ from torchtitan_rl_ft.export.writer import (
     read_record,
     write_export,
 )
-from torchtitan_rl_ft.journal.audit import snapshot
 from torchtitan_rl_ft.journal.checkpoints import (
     CheckpointDamaged,
     CheckpointFolder,
@@ -27,6 +26,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     reading,
 )
 from torchtitan_rl_ft.journal.errors import JournalError
+from torchtitan_rl_ft.journal.snapshot import snapshot
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, config_digest, read_hf_config
 from torchtitan_rl_ft.run_folder import RunFolder

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import errno
 import fcntl
 import os
 import shutil
 from collections.abc import Generator
 from pathlib import Path
 
+from torchtitan_rl_ft.host.storage import NO_LOCKS
 from torchtitan_rl_ft.run_folder import fsync_dir
 
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
@@ -74,7 +74,7 @@ def flock(fd: int, operation: int) -> bool:
     try:
         fcntl.flock(fd, operation)
     except OSError as e:
-        if e.errno not in (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK):
+        if e.errno not in NO_LOCKS:
             raise
         return False
     return True

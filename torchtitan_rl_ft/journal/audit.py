@@ -8,22 +8,13 @@ its batch, and no superseded commit may be missing.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import json
-import os
-import sqlite3
-import urllib.parse
-from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from torchtitan_rl_ft.journal.database import FILE_NAME, check_format, check_pages, sqlite_error
-from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch, Share
-
-Rows = Callable[..., list[tuple[Any, ...]]]
+from torchtitan_rl_ft.journal.snapshot import Rows, snapshot
 
 _VALID_GROUPS = {  # (state, has samples, state of its batch, has a drop reason)
     ("pending", False, None, False),
@@ -72,39 +63,6 @@ def audit(folder: Path) -> Audit:
     """
     with snapshot(folder) as rows:
         return audit_rows(rows)
-
-
-@contextlib.contextmanager
-def snapshot(folder: Path) -> Generator[Rows]:
-    """A read-only query function on a consistent snapshot of the journal in `folder`.
-
-    Raises JournalError if the journal is missing, damaged or of another format.
-    """
-    path = folder / FILE_NAME
-    if not path.is_file():
-        raise JournalError(
-            f"there is no journal in {folder}: no run with a journal has been started there"
-        )
-    try:
-        db = sqlite3.connect(_uri(path), uri=True, isolation_level=None, timeout=5.0)
-        try:
-            db.execute("BEGIN")
-            check_format(db, str(path))
-            check_pages(db, str(path))
-            yield lambda sql, *values: db.execute(sql, values).fetchall()
-        finally:
-            db.close()
-    except sqlite3.Error as e:
-        raise sqlite_error(e, "read", str(path)) from e
-
-
-def _uri(path: Path) -> str:
-    """SQLite creates a file next to the journal even for reading, unless told it is immutable."""
-    wal = path.with_name(f"{path.name}-wal")
-    immutable = os.statvfs(path).f_flag & os.ST_RDONLY and not (wal.exists() and wal.stat().st_size)
-    return f"file:{urllib.parse.quote(str(path.resolve()))}?" + (
-        "immutable=1" if immutable else "mode=ro"
-    )
 
 
 def audit_rows(rows: Rows) -> Audit:

@@ -83,11 +83,13 @@ class CheckpointRegister:
             return []
         folders = self._find()
         complete = [f for f in folders if self._on_chain(f) and self._complete(f.ref)]
-        kept = sorted(complete, key=lambda f: f.step)[-self._keep :]
-        if len(kept) < self._keep:
+        steps = sorted({f.step for f in complete})[-self._keep :]
+        if len(steps) < self._keep:
             return []
-        stay = {f.name for f in kept} | {folder_name(v.step, v.history_id) for v in being_saved}
-        return [f.path for f in folders if f.step <= kept[-1].step and f.name not in stay]
+        kept = {f.name for f in complete if f.step in steps}
+        written = tuple(folder_name(v.step, v.history_id) for v in being_saved)
+        older = (f for f in folders if f.step <= steps[-1])
+        return [f.path for f in older if f.name not in kept and not f.name.startswith(written)]
 
     def free_covered(self, removable: Sequence[str] = ()) -> None:
         """Free the batches up to the oldest complete checkpoint of this history that is not

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.host.atomic_folder import flock
+from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.run_folder import fsync_dir, write_atomic
 
@@ -60,7 +61,8 @@ class Marker:
 
 
 def folder_name(step: int, token: str) -> str:
-    """Includes the history id, so that a late writer of another history cannot interfere."""
+    """Includes the history id, so that a late writer of another history cannot interfere. On a
+    cluster, a second writer of the same version appends a suffix."""
     return f"step-{step}-{token[:8]}"
 
 
@@ -120,6 +122,7 @@ def flaw(path: Path, step: int, token: str) -> str | None:
 
     This checks only names and sizes. `damage` checks the contents before they are loaded.
     """
+    refresh(path.parent, path)
     if not path.is_dir():
         return "the folder is gone"
     try:
@@ -196,6 +199,7 @@ def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
             number = path.name.split("-")[1]
             if not path.is_dir() or not number.isdecimal():
                 continue
+            refresh(path)
             try:
                 data = json.loads((path / MARKER).read_bytes())
                 step, token, batch = int(data["step"]), str(data["token"]), _batch_of(data)

@@ -148,8 +148,12 @@ _WRITE_CODES = {
 class Database:
     """One connection. Safe to call from several threads; `write` blocks are serialised."""
 
-    def __init__(self, path: Path | None) -> None:
+    def __init__(self, path: Path | None, *, exclusive: bool = False) -> None:
         """Open or create `path`; None keeps everything in memory.
+
+        SQLite shares the index of its write-ahead log through mapped memory, which is not coherent
+        between hosts. With `exclusive`, the index is private and the file stays locked until
+        `close`. Other processes then read a copy (snapshot.py).
 
         All pages of a file up to QUICK_CHECK_MAX_BYTES are checked now. In a larger file, damage is
         found when it is read. Raises JournalCorrupt, JournalWriteError.
@@ -167,6 +171,8 @@ class Database:
             )
         try:
             with self._errors("open"):
+                if exclusive:  # must precede the first access
+                    self._db.execute("PRAGMA locking_mode=EXCLUSIVE")
                 if fresh:
                     self._db.execute("PRAGMA page_size=16384")
                     self._db.execute("PRAGMA auto_vacuum=INCREMENTAL")

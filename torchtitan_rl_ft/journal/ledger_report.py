@@ -9,8 +9,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.journal.audit import Audit, HistoryRow, Rows, audit_rows, snapshot
+from torchtitan_rl_ft.journal.audit import Audit, HistoryRow, audit_rows
 from torchtitan_rl_ft.journal.records import GENESIS
+from torchtitan_rl_ft.journal.snapshot import Rows, snapshot
 
 MAX_SPANS = 12
 """The text shows this many ranges of steps with the same replica groups. The JSON has all."""

@@ -163,6 +163,10 @@ class ExitResponse(Struct):
     action: Literal["exit", "leave"]
 
 
+class Epochs(Struct):
+    epochs: list[str]
+
+
 class LeaveRequest(Struct):
     replica_id: int
     reason: str

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import ClassVar
 
+from torchtitan_rl_ft.host.storage import NO_LOCKS, without_locks
 from torchtitan_rl_ft.journal.errors import JournalBusy, JournalWriteError
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -41,6 +42,8 @@ class OwnerLock:
             except OSError as e:
                 owner = _describe(os.pread(self._fd, 4096, 0))
                 os.close(self._fd)
+                if e.errno in NO_LOCKS:
+                    raise JournalWriteError(without_locks(self._folder, e.strerror)) from e
                 raise JournalBusy(
                     f"{self._folder} is in use by {owner}: only one job can use a run folder. "
                     "End that job, or give this one another job.dump_folder"

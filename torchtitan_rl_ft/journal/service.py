@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.journal import messages as m
 from torchtitan_rl_ft.journal.errors import JournalError, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
@@ -57,6 +58,9 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         action = ledger.refused(r.member, r.batch_id, r.cause, numeric=r.numeric, attempt=r.attempt)
         return m.RefusedResponse(action)
 
+    def revoked(r: m.Epochs) -> m.Epochs:
+        return m.Epochs([epoch for epoch in r.epochs if not epochs.is_valid(epoch)])
+
     async def next_batch(request: web.Request) -> web.Response:
         with _http_errors(ledger):
             query = msgspec.convert(dict(request.query), m.NextQuery, strict=False)
@@ -92,6 +96,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         post(
             "leave", m.LeaveRequest, lambda r: {"granted": ledger.ask_leave(r.replica_id, r.reason)}
         ),
+        post("revoked", m.Epochs, revoked),
         web.get("/v1/ledger/next", next_batch),
         web.get("/v1/ledger/status", status),
         web.get("/v1/ledger/dead", dead),

@@ -97,13 +97,14 @@ class Journal(History, Partials):
         *,
         events: EventSink,
         durable: bool = True,
+        exclusive: bool = False,
         wall_s: Callable[[], float] = time.time,
     ) -> Self:
         """Open or create the journal in `folder` (RUN/journal).
 
         With `durable=False` (`rollout.journal = false`) the journal starts empty and is kept in
-        memory. Raises JournalBusy if another live job owns the folder, JournalCorrupt,
-        JournalWriteError.
+        memory. Set `exclusive` if other hosts can see the folder. Raises JournalBusy if another
+        live job owns the folder, JournalCorrupt, JournalWriteError.
         """
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -111,7 +112,7 @@ class Journal(History, Partials):
             raise JournalWriteError(f"cannot create {folder}: {e.strerror}") from e
         lock = OwnerLock(folder)
         try:
-            db = Database(folder / FILE_NAME if durable else None)
+            db = Database(folder / FILE_NAME if durable else None, exclusive=exclusive)
             journal = cls(db, lock, events, wall_s)
             journal.in_memory = not durable
             journal._outbox.recover()

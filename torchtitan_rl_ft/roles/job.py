@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import fcntl
 import os
+import socket
 import sys
+import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from torchtitan_rl_ft.config.derived import start_state
@@ -23,6 +25,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
+from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_of, without_locks
 from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.roles import transport
 from torchtitan_rl_ft.roles.session import SERVING, Session
@@ -32,23 +35,50 @@ from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
+LOCK_RETRY_S = 0.2
+
 
 @contextmanager
 def exclusive(folder: RunFolder) -> Generator[None]:
-    """Lock the run folder for one supervisor. Raises ConfigError if another one holds it."""
+    """Lock the run folder for one supervisor. Raises ConfigError if another one holds it, or if
+    its file system has no locks."""
     folder.path.mkdir(parents=True, exist_ok=True)
     fd = os.open(folder.path / ".supervisor.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock(fd)
         except BlockingIOError:
-            raise ConfigError(
-                f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
-                "job.dump_folder to another folder"
-            ) from None
+            raise ConfigError(_held_by_another(folder, os.pread(fd, 255, 0))) from None
+        except OSError as e:
+            if e.errno not in NO_LOCKS:
+                raise
+            raise ConfigError(without_locks(folder.path, e.strerror)) from None
+        with suppress(OSError):  # only for the message above
+            os.ftruncate(fd, 0)
+            os.write(fd, socket.gethostname().encode())
+            os.fsync(fd)
         yield
     finally:
         os.close(fd)
+
+
+def _lock(fd: int) -> None:
+    """Tries twice, because `torchtitan status` holds the lock for a moment to test it."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        time.sleep(LOCK_RETRY_S)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _held_by_another(folder: RunFolder, holder: bytes) -> str:
+    problem = (
+        f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
+        "job.dump_folder to another folder"
+    )
+    if (host := holder.decode(errors="replace")) in ("", socket.gethostname()):
+        return problem
+    return f"{problem}. It runs on {host}; if that host is lost, wait until its lock expires"
 
 
 def prepare(resolved: Resolved, session: Session) -> start_state.Start:
@@ -58,6 +88,8 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
     Raises ConfigError if the state of the folder or session forbids a start, and OSError.
     """
     folder = resolved.run_folder
+    if resolved.sections.cluster.on_ray and (option := mount_of(folder.path).local_locks):
+        raise ConfigError(without_locks(folder.path, f"it is mounted with {option}"))
     try:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.network import own_address
+from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.journal import service as ledger_service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
@@ -195,11 +196,14 @@ async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFo
 def _journal(resolved: Resolved, events: EventLog) -> Journal:
     """The run's journal. A debug mode uses a scratch journal that ends with the job."""
     rollout, folder = resolved.sections.rollout, resolved.run_folder
+    shared = resolved.sections.cluster.on_ray or mount_of(folder.path).on_network
     if debug_mode(rollout) is DebugMode.NONE:
-        return Journal.open(folder.journal, events=events, durable=rollout.journal)
+        return Journal.open(
+            folder.journal, events=events, durable=rollout.journal, exclusive=shared
+        )
     if ATTEMPT_ENV not in os.environ:  # no supervisor has removed the previous one
         folder.remove_scratch()
-    return Journal.open(folder.scratch_journal, events=events)
+    return Journal.open(folder.scratch_journal, events=events, exclusive=shared)
 
 
 def _ledger(

@@ -13,6 +13,7 @@ import gc
 import logging
 import os
 import sys
+import traceback
 from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -56,6 +57,9 @@ def main() -> int:
     except errors.JobFailed as e:
         print(f"torchtitan: the job has failed: {e}", file=sys.stderr, flush=True)
         os._exit(ExitCode.FAILED)  # a normal exit would join the thread that waits for a quorum
+    except errors.HealFailed:
+        traceback.print_exc()
+        os._exit(ExitCode.FAILED)  # the same thread may be waiting for a lost donor
     except errors.NumericStop as e:
         print(f"torchtitan: numeric stop: {e}", file=sys.stderr)
         return ExitCode.NUMERIC

@@ -53,8 +53,9 @@ from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
+from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.replica import nccl
-from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup
+from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
@@ -133,6 +134,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.config.fault_tolerance.replica_id = promotion.replica_id
             self.ft_manager.set_replica_id(promotion.replica_id)
             self._handle_signals(self.config)
+        self._fence = Fence.of_this_process(self.run_folder)
         self.loop = self._build_loop(self._connect())
         self._bind_checkpoints()
         self._bind_turns()
@@ -246,7 +248,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 events=self.events,
             )
         if (template := config.rollout.save_debug_train_data) and self.link.is_leader:
-            dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events)
+            dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events, self._fence)
         return Loop(
             trainer=self,
             state=self.train_state,
@@ -308,6 +310,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.link,
             RandomState(self.link.rank, self.device),
             saves_last=not config.recovery.disable_last_saving,
+            fence=self._fence,
         )
 
     def _bind_turns(self) -> None:
@@ -335,6 +338,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         state = self.train_state
         self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
         self.ft_manager.before_overwrite = self.checkpointer.maybe_wait_for_staging
+        if (fence := self._fence) is not None:
+            self.ft_manager.any_replaced = lambda members: self.link.ask(
+                lambda: fence.any_revoked(epochs_of(members))
+            )
         self.ft_manager.join(
             self.state, self.run_folder.token(), state.step, state.batches_committed
         )

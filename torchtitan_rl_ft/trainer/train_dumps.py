@@ -6,6 +6,9 @@ writes the file before it reports the commit, unless it exists, so every committ
 
 from __future__ import annotations
 
+import contextlib
+import secrets
+from collections.abc import Generator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,7 +25,9 @@ from torchtitan_rl_ft.journal.dump_files import (
     write_dump,
 )
 from torchtitan_rl_ft.journal.records import CommitRecord, SealedBatch
+from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.losses.policy_loss import MAX_LOG_RATIO
+from torchtitan_rl_ft.trainer.process.fence import Fence
 
 KIND = "train"
 COPIED = ("group_ids", "sample_offsets", "prompt_lens", "advantages", "loss_mask", "weights")
@@ -60,10 +65,15 @@ class TrainDumps:
     """Writes one file per committed step."""
 
     def __init__(
-        self, template: str, run_folder: Path, ratio_cap: float, events: EventSink
+        self,
+        template: str,
+        run_folder: Path,
+        ratio_cap: float,
+        events: EventSink,
+        fence: Fence | None = None,
     ) -> None:
         self._template, self._run_folder = template, run_folder
-        self._ratio_cap, self._events = ratio_cap, events
+        self._ratio_cap, self._events, self._fence = ratio_cap, events, fence
 
     def write(
         self,
@@ -83,10 +93,36 @@ class TrainDumps:
             "batch_digest": record.digest,
             "metrics": metrics,
         }
+        arrays = _arrays(batch, logprobs, self._ratio_cap)
         try:
-            write_dump(path, KIND, head, _arrays(batch, logprobs, self._ratio_cap))
-        except DumpWriteError as e:
+            if self._fence is None:
+                write_dump(path, KIND, head, arrays)
+                return
+            with _fenced(path, record.token, self._fence) as staged:
+                write_dump(staged, KIND, head, arrays)
+        except (DumpWriteError, OSError, RoleUnreachable) as e:
             self._events.emit(Kind.WARN, cause=str(e), step=record.step)
+
+
+@contextlib.contextmanager
+def _fenced(path: Path, history_id: str, fence: Fence) -> Generator[Path]:
+    """Yield a file that then replaces `path`, unless this process has been replaced.
+
+    A process can freeze between the check and the rename. Its file exists by then, and whoever
+    trains the step again removes it, so that the late rename fails.
+    """
+    prefix = f".{path.name}.staged."
+    staged = path.with_name(f"{prefix}{history_id}.{secrets.token_hex(4)}")
+    try:
+        yield staged
+        others = [f for f in path.parent.iterdir() if f.name.startswith(prefix)]
+        fence.confirm()
+        for other in others:
+            if not other.name.startswith(prefix + history_id):
+                other.unlink(missing_ok=True)
+        staged.replace(path)
+    finally:
+        staged.unlink(missing_ok=True)
 
 
 def _history_id_in(path: Path) -> str | None:

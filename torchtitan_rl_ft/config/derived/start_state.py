@@ -166,7 +166,7 @@ def _has_journal(path: Path) -> bool:
         with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=5.0)) as db:
             return bool(db.execute("SELECT EXISTS (SELECT 1 FROM groups)").fetchone()[0])
     except sqlite3.OperationalError as e:
-        # The writer was killed before it created the tables.
+        # The writer was killed before it created the tables, or it lives and holds the lock.
         return "no such table" not in str(e)
     except sqlite3.DatabaseError:
         return True  # damaged: opening the journal reports the remedy

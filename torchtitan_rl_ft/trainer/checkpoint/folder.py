@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from torchtitan_rl_ft.host.atomic_folder import flock
+from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.trainer.errors import FoldersDiffer
@@ -27,6 +28,7 @@ def require_same_folder(folder: Path, link: GroupLink) -> None:
     """Rank 0 puts a random id in the folder, and every rank must find it there. Collective over the
     group. Raises FoldersDiffer, OSError."""
     written = link.ask(lambda: _folder_id(folder))
+    refresh(folder.parent, folder)
     try:
         found = (folder / ID_FILE).read_text()
     except OSError:
@@ -56,6 +58,8 @@ class WriteLock:
     def __init__(self) -> None:
         self._file: IO[str] | None = None
         self._checkpoint: Path | None = None
+        self.created: Path | None = None
+        """The folder that the last `acquire` has created, until `release`."""
 
     def acquire(self, checkpoint: Path) -> bool:
         """Create the folder if needed, and lock it without waiting. On a file system without
@@ -63,18 +67,18 @@ class WriteLock:
         if self._file is not None and self._checkpoint == checkpoint:
             return True
         self.release()
-        created = False
         with contextlib.suppress(FileExistsError):
             checkpoint.mkdir(parents=True)
-            created = True
+            self.created = checkpoint
         with contextlib.ExitStack() as stack, contextlib.suppress(BlockingIOError):
             file = stack.enter_context(open(checkpoint / LOCK_FILE, "a"))
-            if flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB) or created:
+            if flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB) or self.created:
                 self._file, self._checkpoint = file, checkpoint
                 stack.pop_all()
         return self._file is not None
 
     def release(self) -> None:
+        self.created = None
         if self._file is not None:
             self._file.close()
             self._file = None

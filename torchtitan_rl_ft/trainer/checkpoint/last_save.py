@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
+from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
 from torchtitan_rl_ft.trainer.checkpoint.folder import WriteLock
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
@@ -22,7 +23,8 @@ def save_after_failure(
     """Save without the ledger, which may be down. Collective over the group.
 
     The next ledger finds the checkpoint by its marker. If another group is writing the same
-    version, this one waits up to `wait_s` and takes over if that group dies.
+    version, this one waits up to `wait_s` and takes over if that group dies. A group that is cut
+    off from the head of its cluster does not save, because it may have been replaced.
     """
     version = usual.ledger.state.version
     if not checkpointer.enable or version.fresh:
@@ -35,9 +37,11 @@ def save_after_failure(
         wait_s=wait_s,
     )
     try:
+        if checkpointer.fence is not None:
+            usual.ledger.link.ask(checkpointer.fence.confirm)
         checkpointer.save_for_exit(version.step, coordinator)
         usual.ledger.link.gather(None)  # a barrier: the first rank that exits ends the others
-    except (RuntimeError, OSError, PeerRankFailed) as e:  # a lost rank, a full disk
+    except (RuntimeError, OSError, PeerRankFailed, RoleUnreachable, RoleRefused) as e:
         coordinator.save_failed(version.step, str(e))
     finally:
         checkpointer.write_lock.release()
@@ -64,7 +68,7 @@ class _LockCoordinator(LedgerCoordinator):
             locked = self.lock.acquire(self.path)
         except FileNotFoundError:  # the other group gave up and removed the folder
             locked = False
-        if (self.path / MARKER).exists():
+        if any(self.path.parent.glob(f"{self.path.name}*/{MARKER}")):
             return False
         return locked if locked or time.monotonic() > deadline_s else None
 

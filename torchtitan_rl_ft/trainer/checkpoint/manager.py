@@ -4,6 +4,9 @@ A checkpoint is complete once its marker, `commit.json`, is written (journal/che
 ledger decides which one to load, because it knows which history each belongs to. A checkpoint holds
 TorchTitan's model, optimizer, scheduler and trainer state, every rank's random state, and the parts
 that `add_part` added.
+
+On a cluster, a writer that was given up on may wake at any moment and go on writing. So only the
+creator of a folder writes to it, and a group that takes over a save uses a new folder.
 """
 
 from __future__ import annotations
@@ -11,8 +14,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import secrets
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +47,7 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.titan import (
     DATALOADER,
     MODEL,
@@ -108,7 +113,8 @@ class RLCheckpointManager(CheckpointManager):
             config = dataclasses.replace(config, last_save_in_hf=False, last_save_model_only=False)
         super().__init__(config, **kwargs)
         self.leave_out(DATALOADER)  # the cursor is the journal's
-        self._load_path: Path | None = None
+        self._path: Path | None = None  # of the checkpoint that is being loaded or saved
+        self.fence: Fence | None = None
         self._without_rng = False
         self._in_flight: _Save | None = None
         self._saves_last = True
@@ -121,10 +127,12 @@ class RLCheckpointManager(CheckpointManager):
         random_state: RandomState,
         *,
         saves_last: bool = True,
+        fence: Fence | None = None,
     ) -> None:
         """Must be called before saving or loading. With `saves_last`, the last step is saved even
         if it is off the interval. Collective over the group. Raises FoldersDiffer."""
         self._coordinator, self._link, self._saves_last = coordinator, link, saves_last
+        self.fence = fence
         if self.enable:
             self.add_part(RNG, random_state)
             require_same_folder(Path(self.folder), link)
@@ -171,11 +179,17 @@ class RLCheckpointManager(CheckpointManager):
         self._load_from(-1, None)
 
     def _load_from(self, step: int, path: Path | None) -> None:
-        self._load_path = path
-        try:
+        with self._at(path):
             self.load(step=step)
+
+    @contextlib.contextmanager
+    def _at(self, path: Path | None) -> Generator[None]:
+        """Make TorchTitan use this folder instead of the one that it derives from the step."""
+        self._path = path
+        try:
+            yield
         finally:
-            self._load_path = None
+            self._path = None
 
     def _require_compatible(
         self, path: Path, metadata: Mapping[str, Any], marker: Marker, here: Marker
@@ -219,8 +233,8 @@ class RLCheckpointManager(CheckpointManager):
         )
 
     def _create_checkpoint_id(self, step: int, folder: str = "") -> str:
-        if self._load_path is not None:
-            return str(self._load_path)
+        if self._path is not None:
+            return str(self._path)
         name = folder_name(step, self._coordinator.marker().token)
         return str(Path(folder or self.folder) / name)
 
@@ -252,15 +266,10 @@ class RLCheckpointManager(CheckpointManager):
             return False
         self.finish(wait=True)
         marker = self._coordinator.marker()
-        path = Path(self._create_checkpoint_id(curr_step))
-        if self._link.is_leader:
-            # The coordinator chose this group, so write even if a frozen group holds the lock.
-            with contextlib.suppress(OSError):  # the write reports it
-                self.write_lock.acquire(path)
-            # An existing checkpoint must not look complete while it is overwritten.
-            (path / MARKER).unlink(missing_ok=True)
+        path = self._take_folder(Path(self._create_checkpoint_id(curr_step)))
         try:
-            super()._save(curr_step, last_step)
+            with self._at(path):
+                super()._save(curr_step, last_step)
         except CheckpointException as e:  # the same on all ranks
             self._abort_save(marker, path, _write_failure(e))
             return False
@@ -269,6 +278,21 @@ class RLCheckpointManager(CheckpointManager):
         if last_step and self._hf_dtype and self._link.is_leader and (path / MARKER).exists():
             self._save_in_hf(marker, path)
         return True
+
+    def _take_folder(self, usual: Path) -> Path:
+        """The folder to write to. Collective."""
+        if self._link.is_leader:
+            # The coordinator chose this group, so write even if a frozen group holds the lock.
+            with contextlib.suppress(OSError):  # the write reports it
+                self.write_lock.acquire(usual)
+        if self.fence is not None:
+            new = usual.with_name(f"{usual.name}-{secrets.token_hex(4)}")
+            return usual.with_name(
+                self._link.ask(lambda: (usual if self.write_lock.created == usual else new).name)
+            )
+        if self._link.is_leader:  # it must not look complete while it is overwritten
+            (usual / MARKER).unlink(missing_ok=True)
+        return usual
 
     def _save_in_hf(self, marker: Marker, path: Path) -> None:
         assert self.sd_adapter and self.sd_adapter.hf_assets_path
@@ -326,7 +350,9 @@ class RLCheckpointManager(CheckpointManager):
             self._remover.remove([Path(path) for path in removable])
 
     def _commit(self, save: _Save, files: Mapping[str, FileMark]) -> list[str]:
-        """Write the marker. Returns the reason if that fails."""
+        """Write the marker. Returns the reason if that fails. Raises what `Fence.confirm` does."""
+        if self.fence is not None:
+            self.fence.confirm()
         try:
             metadata = FileSystemReader(save.path).read_metadata()
             # A file that was removed before it was hashed would be missing from the marker too.

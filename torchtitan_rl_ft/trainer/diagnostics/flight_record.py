@@ -69,7 +69,7 @@ class FlightRecord:
     ) -> None:
         self._folder, self._prefix, self._quorum_id = folder, prefix, quorum_id
         self._rank, self._ranks = rank, range(world_size)
-        self._since_wall_s = time.time()
+        self._before = {path: _modified_ns(path) for path in folder.glob("quorum_*/*")}
         self._over = threading.Event()
         self._writing = threading.Lock()
 
@@ -112,11 +112,9 @@ class FlightRecord:
         return quorum / f"{self._prefix}{rank}"
 
     def _is_new(self, path: Path) -> bool:
-        """Whether the file is newer than this trainer. A manual start may find older ones."""
-        try:
-            return path.stat().st_mtime >= self._since_wall_s
-        except OSError:
-            return False
+        """Whether the file is newer than this trainer. A manual start may find older ones. A file
+        server has a clock of its own, so its times are compared only with each other."""
+        return _modified_ns(path) not in (None, self._before.get(path))
 
     def _watch(self) -> None:
         others = [r for r in self._ranks if r != self._rank]
@@ -132,3 +130,10 @@ class FlightRecord:
         paths = [self._path(self._quorum(), r) for r in self._ranks]
         while time.monotonic() < end_s and not all(self._is_new(path) for path in paths):
             time.sleep(POLL_S / 5)
+
+
+def _modified_ns(path: Path) -> int | None:
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:
+        return None

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import secrets
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -54,11 +55,15 @@ class StepProfiles:
 
     def _write(self, profiler: profile, step: int) -> None:
         path = self.path(step)
-        partial = path.with_name(f".{path.name}")  # the suffix makes the profiler compress it
+        # A replaced rank of the same name may be writing too. The suffix selects compression.
+        partial = path.with_name(f".{secrets.token_hex(4)}.{path.name}")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             profiler.export_chrome_trace(str(partial))
-            partial.replace(path)
+            if path.exists():
+                partial.unlink()
+            else:
+                partial.replace(path)
         except (OSError, RuntimeError) as e:
             with contextlib.suppress(OSError):
                 partial.unlink(missing_ok=True)

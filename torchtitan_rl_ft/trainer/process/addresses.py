@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import os
+import sys
+from http import HTTPStatus
+from typing import Any
+
+import httpx
 
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.rpc.client import RoleClient
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, LIGHTHOUSE_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunNotUp
@@ -51,7 +57,23 @@ def role_client(run: RunFolder, role: str, *, fail_with_job: bool = False) -> Ro
                 raise
         return _url_from_environment(role) or run.role_url(role)
 
-    return RoleClient(role, url, run.token())
+    return _ExitWhenReplaced(role, url, run.token())
+
+
+class _ExitWhenReplaced(RoleClient):
+    """Ends the process, from any thread, once its epoch is revoked. Nothing is saved or cleaned up:
+    what this process held now belongs to others."""
+
+    def _request(self, method: str, path: str, deadline_s: float, **kwargs: Any) -> httpx.Response:
+        try:
+            return super()._request(method, path, deadline_s, **kwargs)
+        except RoleRefused as e:
+            if e.status != HTTPStatus.FORBIDDEN:
+                raise
+            try:
+                print(f"torchtitan: trainer exits: {e}", file=sys.stderr, flush=True)
+            finally:
+                os._exit(ExitCode.FAILED)
 
 
 def raise_if_job_failed(run: RunFolder) -> None:

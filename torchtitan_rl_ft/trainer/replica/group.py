@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable
@@ -16,10 +17,11 @@ from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
-from torchtitan_rl_ft.trainer.errors import MinimumMismatch, NoQuorum
+from torchtitan_rl_ft.trainer.errors import HealFailed, MinimumMismatch, NoQuorum
 from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
 from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
@@ -39,6 +41,20 @@ REPLICA_PREFIX = "torchtitan_ft_"
 def replica_name(replica_id: int) -> str:
     """A group's name in torchft; it adds ":" and a random id of the process."""
     return f"{REPLICA_PREFIX}{replica_id:05d}"
+
+
+def _member_prefix(replica_id: int) -> str:
+    """On a cluster it includes the epoch. torchft reads the replica id from its last digits."""
+    name, epoch = replica_name(replica_id), os.environ.get(EPOCH_ENV)
+    return f"{name}:{epoch}:{replica_id}" if epoch else name
+
+
+def epochs_of(members: list[str]) -> list[str]:
+    return [member.split(":")[1] for member in members if member.count(":") > 1]
+
+
+def _replica_ids(members: list[str]) -> dict[str, int]:
+    return {member: extract_trailing_digits(member.split(":")[0]) for member in members}
 
 
 def trainer_name(member: str) -> str:
@@ -132,6 +148,9 @@ class ReplicaGroup(TorchFTManager):
         self.dead_groups: Callable[[], set[int]] = set
         """Asks the ledger for the ids of dead groups. Called from other threads."""
 
+        self.any_replaced: Callable[[list[str]], bool] = lambda members: False
+        """Whether the supervisor has replaced one of these members. Called on torchft's thread."""
+
     @property
     def enabled(self) -> bool:
         return self.config.enable
@@ -175,12 +194,14 @@ class ReplicaGroup(TorchFTManager):
             port_offset=c.replica_id * c.ranks_per_group + rank,
             own_state=own_state,
             on_progress=self._heal_barrier.report_progress,
+            # By then the other groups have stopped waiting for this one.
+            stall_s=2 * c.process_group_timeout_ms / 1000,
         )
         with loopback.manager_server():
             self._manager = self._build_manager(host, timeout)
         if self._leases is not None and rank == 0:
             self._renewal = self._take_lease(self._leases, self._manager)
-        self._client = RendezvousClient(self._manager._client, self.on_quorum)
+        self._client = RendezvousClient(self._manager._client, self.on_quorum, self.any_replaced)
         self._manager._client = self._client  # type: ignore[assignment]
 
         def load(value: Any) -> None:
@@ -203,13 +224,14 @@ class ReplicaGroup(TorchFTManager):
         c = self.config
         return Manager(
             while_waiting=self.while_waiting,
+            check_donor=self._check_donor,
             pg=self._process_group,
             min_replica_size=c.min_replica_size,
             load_state_dict=None,
             state_dict=None,
             use_async_quorum=False,
             # Replica ids sort as strings.
-            replica_id=replica_name(c.replica_id),
+            replica_id=_member_prefix(c.replica_id),
             timeout=timeout,
             quorum_timeout=timedelta(seconds=c.quorum_timeout_s),
             connect_timeout=timedelta(seconds=c.connect_timeout_s),
@@ -234,10 +256,17 @@ class ReplicaGroup(TorchFTManager):
         client = self._client
         if client is None or (latest := client.latest) is None:
             return []
-        members = {
-            member: extract_trailing_digits(member.split(":")[0]) for member in latest.replica_ids
-        }
+        members = _replica_ids(latest.replica_ids)
         return [f"trainer-{i}" for i in self._lost.among(members, self.replica_id, waited_s)]
+
+    def _check_donor(self) -> None:
+        """A donor whose host is lost closes no connection. Raises HealFailed."""
+        if self._client is None or (latest := self._client.latest) is None or not latest.heal:
+            return
+        donor = latest.replica_ids[latest.recover_src_replica_rank]
+        lost = LostMembers(self._leases, self.dead_groups)  # `_lost` has just asked the ledger
+        if lost.among(_replica_ids([donor]), self.replica_id, math.inf):
+            raise HealFailed(f"{trainer_name(donor)} ended while this group fetched its state")
 
     def set_step(self, step: int, batches_committed: int | None = None) -> None:
         """Tell torchft how many commits this state holds. Step 0 makes the next quorum heal it."""
@@ -252,7 +281,7 @@ class ReplicaGroup(TorchFTManager):
         process group goes to `errored` and refuses this attempt. After a failed heal, this group's
         state is undefined.
 
-        Raises NoQuorum, MinimumMismatch, or the error from loading a peer's state.
+        Raises NoQuorum, MinimumMismatch, HealFailed, or the error from loading a peer's state.
         """
         if self._manager is None:
             alone = [replica_name(self.config.replica_id)]

@@ -1,4 +1,4 @@
-"""torchft's manager, with a quorum wait that can be abandoned until a heal begins."""
+"""torchft's manager, with a quorum wait that can be abandoned."""
 
 from __future__ import annotations
 
@@ -9,14 +9,21 @@ from typing import Any
 
 import torchft
 
-CHECK_INTERVAL_S = 2.0
+CHECK_INTERVAL_S = 0.5
 
 
 class Manager(torchft.Manager):
-    def __init__(self, *, while_waiting: Callable[[], None], **kwargs: Any) -> None:
-        """`while_waiting` is called periodically until a quorum forms; it raises to give up."""
+    def __init__(
+        self,
+        *,
+        while_waiting: Callable[[], None],
+        check_donor: Callable[[], None] = lambda: None,
+        **kwargs: Any,
+    ) -> None:
+        """Both functions are called periodically, and raise to give up: `while_waiting` until a
+        heal writes to the state, and `check_donor` until the end."""
         super().__init__(**kwargs)
-        self._while_waiting = while_waiting
+        self._while_waiting, self._check_donor = while_waiting, check_donor
         self._lock = threading.Lock()
         self._overwriting = self._abandoned = False
 
@@ -31,6 +38,7 @@ class Manager(torchft.Manager):
     def wait_quorum(self) -> None:
         assert self._quorum_future is not None
         while concurrent.futures.wait([self._quorum_future], CHECK_INTERVAL_S).not_done:
+            self._check_donor()
             with self._lock:
                 if not self._overwriting:
                     self._abandoned = True  # stays set if the call raises

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.trainer.replica import nccl
 
 KEY = "fault_tolerance.process_group"
 POLL_S = 0.05
+RENDEZVOUS_MARGIN_S = 1.0  # gloo retries a peer that it cannot reach for several timeouts
 WAIT_OVERHEAD = 0.05  # a wait ends at most this share of its length late
 
 Lost = Callable[[float], list[str]]
@@ -61,12 +62,16 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
         on_nccl = self._backend == "nccl"
         group = (nccl.ProcessGroupNCCL if on_nccl else ProcessGroupGloo)(self._timeout)
         executor = ThreadPoolExecutor(1, "rendezvous", initializer=_keep_device())
-        started_s = time.monotonic()
+        started_s, limit_s = time.monotonic(), self._timeout.total_seconds() + RENDEZVOUS_MARGIN_S
         try:
             with nccl.survivable_errors() if on_nccl else contextlib.nullcontext():
                 rendezvous = executor.submit(group.configure, *args, **kwargs)
                 while not wait([rendezvous], POLL_S).done:
-                    self._require_members(time.monotonic() - started_s)
+                    self._require_members(waited_s := time.monotonic() - started_s)
+                    if not on_nccl and waited_s > limit_s:
+                        raise TimeoutError(
+                            f"the replica groups did not connect within {KEY}_timeout_ms"
+                        )
             rendezvous.result()
         except BaseException:
             executor.submit(group.abort, False)  # once the rendezvous has ended by itself

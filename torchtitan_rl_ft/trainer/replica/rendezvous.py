@@ -5,6 +5,9 @@ lighthouse restart ids start over, so a key can repeat and crash or stall surviv
 can change under an equal id. This wraps the manager's client: the id that torchft sees changes
 whenever the members or the lighthouse's id change, or this group has missed a quorum, and names
 members, id and step together.
+
+The lighthouse also admits a group that returns after it was replaced. Nobody may heal from that
+group or wait for it, so the wrapper skips such a quorum.
 """
 
 from __future__ import annotations
@@ -37,15 +40,24 @@ def rendezvous_id(replica_ids: list[str], quorum_id: int, max_step: int) -> int:
 class RendezvousClient:
     """Stands in for `torchft.ManagerClient` inside a Manager."""
 
-    def __init__(self, client: Any, on_quorum: Callable[[], None] = lambda: None) -> None:
-        self._client, self._on_quorum = client, on_quorum
+    def __init__(
+        self,
+        client: Any,
+        on_quorum: Callable[[], None] = lambda: None,
+        any_replaced: Callable[[list[str]], bool] = lambda members: False,
+    ) -> None:
+        """`any_replaced` is asked about each new set of members. All ranks must get one answer."""
+        self._client, self._on_quorum, self._any_replaced = client, on_quorum, any_replaced
         self._members: tuple[tuple[str, ...], int] | None = None
         self._id = -1
         self.latest: QuorumView | None = None
 
     def _quorum(self, **kwargs: Any) -> QuorumView:
-        result = self._client._quorum(**kwargs)
-        members = (tuple(result.replica_ids), result.quorum_id)
+        while True:
+            result = self._client._quorum(**kwargs)
+            members = (tuple(result.replica_ids), result.quorum_id)
+            if members == self._members or not self._any_replaced(result.replica_ids):
+                break
         # If the others committed without this group, they were in another quorum meanwhile and
         # will rendezvous again, even if a restarted lighthouse has reused the old id. At step 0
         # this group has only asked to be healed, and the others keep their process group.

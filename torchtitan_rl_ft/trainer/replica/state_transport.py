@@ -16,6 +16,7 @@ from __future__ import annotations
 import hmac
 import io
 import logging
+import math
 import struct
 import threading
 import time
@@ -66,7 +67,7 @@ class StateTransport(CheckpointTransport[Any]):
 
     `advertised` is the host or host:port at which other groups reach this server, if that differs
     from where it listens. `port_offset` is added to fixed ports, so that each rank has its own.
-    `timeout` limits a stall of a transfer.
+    `timeout` limits a stall of a transfer, and so does `stall_s` for a joiner.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class StateTransport(CheckpointTransport[Any]):
         port_offset: int = 0,
         own_state: Callable[[], Any] = dict,
         on_progress: Callable[[], None] = lambda: None,
+        stall_s: float = math.inf,
     ) -> None:
         """A fetched tensor overwrites the one with the same path, shape and dtype in `own_state()`,
         if there is one. `on_progress` is called whenever bytes arrive.
@@ -91,7 +93,7 @@ class StateTransport(CheckpointTransport[Any]):
         self._offer: _Offer | None = None
         self._attempts = 0  # the donor's finished attempts
         self._changed = threading.Condition()
-        self._timeout_s = timeout.total_seconds()
+        self._timeout_s, self._stall_s = timeout.total_seconds(), stall_s
         transport = self
         limit_s = max(1, int(timeout.total_seconds()))
 
@@ -222,7 +224,7 @@ class StateTransport(CheckpointTransport[Any]):
         )
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         _synchronize()
-        with opener.open(request, timeout=limit_s) as response:
+        with opener.open(request, timeout=min(limit_s, self._stall_s)) as response:
             body = _Body(response.fp, started_s + limit_s, self._on_progress)
             (length,) = _LENGTH.unpack(body.read(_LENGTH.size))
             structure = torch.load(io.BytesIO(body.read(length)), weights_only=True)
