@@ -61,7 +61,7 @@ class RayLauncher:
     ) -> None:
         """Places end with this process, unless `keep_s` is set: they then wait that long for
         another launcher of the same `owner`. `mirror` is for trainers."""
-        self._ray, self._resource, self._prefix = ray, plan.resource, f"{owner}/"
+        self._ray, self._plan, self._prefix = ray, plan, f"{owner}/"
         self._planned = dict(plan.nodes)  # for first starts; later ones spread by what runs
         self._timeout_s, self._keep_s, self._mirror = node_timeout_s, keep_s, mirror
         self._health = NodeHealth()
@@ -71,8 +71,9 @@ class RayLauncher:
         in_background(self._watch_nodes())
 
     async def reserve(self, needs: Needs) -> list[Place]:
-        resource, places = self._resource, []
+        resource, places = self._plan.resource, []
         nodes = [n for n in self._nodes if needs.on in (None, n.name)]
+        nodes = [n for n in nodes if self._plan.allows(needs.role, n.id)]
         nodes = [n for n in nodes if n.free.get(resource, 0) >= needs.devices]
         planned = self._planned.get(needs.role, [])
         try:
@@ -119,7 +120,7 @@ class RayLauncher:
         return await _remote(place).find(target, log)
 
     async def _create(self, node: Node, needs: Needs) -> RemotePlace:
-        id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._resource
+        id, resource = f"{self._prefix}{needs.role}/{secrets.token_hex(4)}", self._plan.resource
         env = {} if resource == "GPU" and needs.devices else {"CUDA_VISIBLE_DEVICES": ""}
         identity = Identity(needs.role, node.name, node.id, node.address)
         setup = PlaceSetup(identity, self._keep_s, env)
