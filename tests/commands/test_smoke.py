@@ -9,6 +9,7 @@ import pytest
 from job_run import COMMAND
 
 from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.commands.smoke import checks
 from torchtitan_rl_ft.commands.smoke.checks import CHECKS
 from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, MODEL, Layout
 from torchtitan_rl_ft.config.checks import check
@@ -71,6 +72,15 @@ def test_the_job_is_valid_and_fits_any_number_of_gpus(tmp_path, count):
         job = resolve_overrides([Override(*item) for item in keys.items()])
         assert check(job, starting=True).problems == []
     assert count == 0 or devices_needed(job.sections) == min(count, 6)
+
+
+def test_a_job_without_gpus_gets_the_cpu_layout_on_a_host_with_gpus(tmp_path, monkeypatch):
+    jobs = []
+    monkeypatch.setattr(checks, "_run_checks", lambda job: jobs.append(job) or ())
+    given = {"job.use_gpus": False, "job.dump_folder": str(tmp_path)}
+    with assume_gpus([Gpu("0")]):
+        list(checks.run_smoke_test([Override(*item) for item in given.items()]))
+    assert Layout.for_gpus(0).keys().items() - jobs[0].keys.items() == {("job.use_gpus", True)}
 
 
 def test_a_job_file_is_refused(capsys):

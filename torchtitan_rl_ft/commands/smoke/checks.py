@@ -39,7 +39,8 @@ def run_smoke_test(overrides: Sequence[Override]) -> Iterator[Finding]:
     except OSError as e:
         yield Finding("files", False, str(e), "name a writable folder with --job.dump_folder")
         return
-    keys = Layout.for_gpus(len(visible_gpus())).keys() | {"model.hf_assets_path": str(model)}
+    gpus = len(visible_gpus()) if given.get("job.use_gpus", True) else 0
+    keys = Layout.for_gpus(gpus).keys() | {"model.hf_assets_path": str(model)}
     job = SmokeJob(folder, keys | given)
     passed = True
     try:
