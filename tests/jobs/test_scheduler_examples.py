@@ -1,5 +1,6 @@
 """The schedulers' examples: they parse, and map exit codes as the product means them."""
 
+import contextlib
 import os
 import re
 import signal
@@ -7,10 +8,12 @@ import subprocess
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 import yaml
 
 from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.derived.cluster_placement import Host, single_points_of_failure, spread
 from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import resolve
@@ -18,6 +21,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SBATCH = EXAMPLES / "slurm" / "train.sbatch"
+RAY_SBATCH = EXAMPLES / "slurm" / "train_ray.sbatch"
 NOT_RESTARTED = {ExitCode.CONFIG, ExitCode.NUMERIC}
 
 
@@ -30,13 +34,33 @@ def checked(arguments):
     return resolved
 
 
+def wait_until(condition):
+    end = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.02)
+
+
+def assert_survives_any_node(job, gpus):
+    """`gpus` are those of each node, the head's first."""
+    hosts = [Host(f"node{n}", free, head=n == 0) for n, free in enumerate(gpus)]
+    found = spread(job.sections, hosts, {})
+    assert found.left_out == [] and not list(single_points_of_failure(job.sections, found.nodes))
+    assert spread(job.sections, hosts[:-1], {}).left_out == []
+
+
 # Slurm ----------------------------------------------------------------------------------
 
 
+@pytest.fixture(params=[SBATCH, RAY_SBATCH], ids=lambda path: path.stem)
+def script(request):
+    return request.param
+
+
 @pytest.fixture
-def slurm(tmp_path):
+def slurm(tmp_path, script):
     """The script among stand-ins for `torchtitan` (its first argument is its exit code; SIGTERM
-    ends it with 75) and `scontrol`."""
+    ends it with 75), `scontrol`, `srun` and `ray`."""
     stand_in = tmp_path / "torchtitan"
     stand_in.write_text(
         "#!/bin/bash\n"
@@ -45,13 +69,21 @@ def slurm(tmp_path):
         f'[ "$2" = forever ] || exit "$2"\ntouch {tmp_path}/up\n'
         "while :; do sleep 0.05; done\n"
     )
-    (tmp_path / "scontrol").write_text(f'#!/bin/bash\necho "$@" >> {tmp_path}/requeued\n')
-    for program in ("torchtitan", "scontrol"):
+    (tmp_path / "scontrol").write_text(
+        f'#!/bin/bash\n[ "$1" = show ] && echo a b c || echo "$@" >> {tmp_path}/requeued\n'
+    )
+    for program in ("ray", "srun"):
+        (tmp_path / program).write_text(
+            '#!/bin/bash\n[ "$1" = status ] && exit 0\n'
+            f'echo "$$ ${{#RAY_AUTH_TOKEN}} $RAY_AUTH_MODE $*" >> {tmp_path}/nodes\nexec sleep 30\n'
+        )
+    for program in ("torchtitan", "scontrol", "ray", "srun"):
         (tmp_path / program).chmod(0o755)
 
     def start(*arguments):
         env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
-        return subprocess.Popen([str(SBATCH), *arguments], env=env)
+        env |= {"SLURMD_NODENAME": "a", "SLURM_JOB_NODELIST": "[a-c]", "SLURM_JOB_NUM_NODES": "3"}
+        return subprocess.Popen([str(script), *arguments], env=env)
 
     return start
 
@@ -67,10 +99,7 @@ def test_slurm_requeues_at_one_code_only(slurm, tmp_path, code):
 
 def test_slurm_hands_the_signal_on_and_waits_for_the_save(slurm, tmp_path):
     script = slurm("forever", "--job.dump_folder", "x")
-    end = time.monotonic() + 20
-    while not (tmp_path / "up").exists():
-        assert time.monotonic() < end
-        time.sleep(0.02)
+    wait_until((tmp_path / "up").exists)
     script.send_signal(signal.SIGTERM)
     assert script.wait(timeout=20) == ExitCode.REQUEUE
     assert (tmp_path / "requeued").read_text() == "requeue 7\n"
@@ -80,13 +109,13 @@ def test_slurm_without_a_job_is_wrong_input(slurm):
     assert slurm().wait(timeout=20) == ExitCode.CONFIG
 
 
-def test_what_slurm_starts_is_a_job(slurm, tmp_path):
+def test_what_slurm_starts_is_a_job(slurm, script, tmp_path):
     slurm("0", "--x").wait(timeout=20)
     words = (tmp_path / "arguments").read_text().split()
     assert words[:2] == ["run", "0"]
     own = words[words.index("--x") + 1 :]
     checked(["--job.config_file=rl_ft.toml", *own])
-    text = SBATCH.read_text()
+    text = script.read_text()
     assert "#SBATCH --requeue" in text and "#SBATCH --signal=B:TERM@" in text
 
 
@@ -95,6 +124,35 @@ def test_slurm_asks_for_the_gpus_and_the_time_that_its_recipe_needs():
     job = resolve(["--job.config_file", re.search(r"train.sbatch (\S+\.toml)", text)[1]]).sections
     assert f"#SBATCH --gres=gpu:{devices_needed(job)}\n" in text and "#SBATCH --mem=0\n" in text
     assert int(re.search(r"TERM@(\d+)", text)[1]) <= job.recovery.batch_wait_timeout_s
+
+
+@pytest.mark.parametrize("script", [RAY_SBATCH])
+def test_slurm_runs_ray_on_each_node_with_a_token_and_ends_it(slurm, tmp_path):
+    running, nodes = slurm("forever"), tmp_path / "nodes"
+    wait_until(lambda: (tmp_path / "up").exists() and nodes.read_text().count("\n") == 3)
+    running.send_signal(signal.SIGTERM)
+    running.wait(timeout=20)
+    text = nodes.read_text()
+    assert text.count(" 64 token ") == text.count("start --block --disable-usage-stats") == 3
+    assert text.count("--head") == 1 and text.count("--address=a:6379") == 2
+    assert sorted(re.findall(r"--nodelist=(\w)", text)) == ["b", "c"]
+    pids = [int(line.split()[0]) for line in text.splitlines()]
+    wait_until(lambda: not any(map(is_running, pids)))
+
+
+def is_running(pid):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+def test_slurm_keeps_its_nodes_and_has_room_for_the_roles_of_a_lost_one():
+    text = RAY_SBATCH.read_text()
+    usage = re.search(r"train_ray.sbatch (.*)\\\n#(.*)", text)
+    job = resolve(["--job.config_file", *(usage[1] + usage[2]).split(), "--cluster.launcher=ray"])
+    assert check(job).problems == [] and "#SBATCH --no-kill\n" in text
+    nodes, each = (int(re.search(rf"#SBATCH --{o}(\d+)", text)[1]) for o in ("nodes=", "gres=gpu:"))
+    assert_survives_any_node(job, [each] * nodes)
 
 
 # Kubernetes -----------------------------------------------------------------------------
@@ -153,3 +211,24 @@ def test_kubernetes_keeps_each_role_up_by_itself():
     jobs = [checked([*c["command"][4:], *c["args"]]) for c in (*sidecars, *roles)]
     trainers = [j.sections.fault_tolerance for j in jobs[3:]]
     assert [t.replica_id for t in trainers] == list(range(trainers[0].replica_groups))
+
+
+def test_the_rayjob_resumes_on_shared_storage_and_has_room_for_its_recipe():
+    rayjob = yaml.safe_load((EXAMPLES / "kubernetes" / "rayjob.yaml").read_text())
+    assert (rayjob["apiVersion"], rayjob["kind"]) == ("ray.io/v1", "RayJob")
+    spec, cluster = rayjob["spec"], rayjob["spec"]["rayClusterSpec"]
+    assert spec["backoffLimit"] > 0 and cluster["authOptions"] == {"mode": "token"}
+    assert (
+        f"ray[default]=={cluster['rayVersion']}" in (EXAMPLES.parent / "pyproject.toml").read_text()
+    )
+    job = checked(["--job.config_file", *spec["entrypoint"].split()[2:]])
+    (group,) = cluster["workerGroupSpecs"]
+    head, worker = (each["template"]["spec"] for each in (cluster["headGroupSpec"], group))
+    for pod in (head, worker):
+        assert {"name": "runs", "mountPath": "/runs"} in pod["containers"][0]["volumeMounts"]
+        assert pod["volumes"][0]["persistentVolumeClaim"] == {"claimName": "runs"}
+    assert job.run_folder.path.is_relative_to("/runs")
+    assert job.sections.cluster.expected_nodes == 1 + group["replicas"]
+    assert_survives_any_node(job, [0] + [gpus(worker["containers"][0])] * group["replicas"])
+    shm = int(worker["volumes"][1]["emptyDir"]["sizeLimit"].removesuffix("Gi")) << 30
+    assert shm > shared_memory_bytes(job, 8.2e9, on_cpu=False)

@@ -1,0 +1,29 @@
+#!/bin/bash
+# Runs one node of a Ray cluster until it gets SIGTERM or Ctrl-C, with token authentication and
+# without usage statistics.
+#
+#   (umask 077; openssl rand -hex 32 > /shared/ray_token)       once
+#   export RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH=/shared/ray_token     in every shell
+#   examples/ray/start_node.sh head                             on the head
+#   examples/ray/start_node.sh HEAD_ADDRESS                     on every other host
+#   torchtitan run FILE --cluster.launcher ray --job.dump_folder /shared/run-1     on the head
+#
+# Further arguments go to `ray start`, such as --node-ip-address for a host with several networks.
+# This has run on hosts made of Linux namespaces, without GPUs.
+
+set -eu
+if [ $# -lt 1 ] || [ ! -s "${RAY_AUTH_TOKEN_PATH:-}" ]; then
+    echo "usage: RAY_AUTH_TOKEN_PATH=FILE start_node.sh head|HEAD_ADDRESS [OPTION ...]" >&2
+    exit 2
+fi
+
+export RAY_AUTH_MODE=token
+export RAY_USAGE_STATS_ENABLED=0
+export RAY_USAGE_STATS_REPORT_URL=disabled  # Ray posts one report even if statistics are off
+
+if [ "$1" = head ]; then
+    role=(--head --port=6379 --include-dashboard=false)
+else
+    role=(--address="$1:6379")
+fi
+exec ray start --block --disable-usage-stats "${role[@]}" "${@:2}"

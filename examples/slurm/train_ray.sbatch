@@ -1,0 +1,71 @@
+#!/bin/bash
+# A job on several nodes, which outlives the loss of a node and is requeued until it is done.
+#
+#   sbatch examples/slurm/train_ray.sbatch qwen3_8b_math.toml --job.dump_folder /shared/run-1 \
+#       --fault_tolerance.replica_groups 4 --rollout.engines 12
+#
+# That job takes 24 of the 32 GPUs, so the roles of any lost node have room. Options of sbatch win:
+# --nodes=8, --gres=gpu:4.
+#
+# This has not run on Slurm. The tests run it among stand-ins for Slurm and Ray.
+#SBATCH --job-name=torchtitan-rl-ft
+#SBATCH --nodes=4
+#SBATCH --ntasks-per-node=1
+#SBATCH --gres=gpu:8
+#SBATCH --exclusive
+#SBATCH --mem=0
+#SBATCH --time=08:00:00
+# Keep the allocation if a node fails. If that is the first node, Slurm requeues the job.
+#SBATCH --no-kill
+#SBATCH --requeue
+#SBATCH --signal=B:TERM@900
+#SBATCH --open-mode=append
+#SBATCH --output=%x-%j.log
+
+set -u
+if [ $# -lt 1 ]; then
+    echo "usage: sbatch train_ray.sbatch FILE [--section.key VALUE ...]" >&2
+    exit 2
+fi
+
+# srun hands these to the other nodes.
+RAY_AUTH_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
+export RAY_AUTH_TOKEN RAY_AUTH_MODE=token
+export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled
+
+# `ray start --block` stops its own processes on SIGTERM. `ray stop` would kill by name.
+ray_pids=()
+trap 'kill -TERM "${ray_pids[@]}" 2>/dev/null' EXIT
+
+head=$SLURMD_NODENAME
+ray start --block --disable-usage-stats --head --port=6379 --include-dashboard=false &
+ray_pids+=($!)
+until ray status --address=auto >/dev/null 2>&1; do
+    if ! kill -0 "${ray_pids[0]}" 2>/dev/null || [ "$SECONDS" -gt 300 ]; then
+        echo "Ray's head did not start on $head" >&2
+        exit 1
+    fi
+    sleep 1
+done
+
+# One step for each node, so that a node's failure ends no other.
+for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do
+    [ "$node" = "$head" ] && continue
+    srun --nodes=1 --ntasks=1 --nodelist="$node" --cpu-bind=none \
+        ray start --block --disable-usage-stats --address="$head:6379" &
+    ray_pids+=($!)
+done
+
+torchtitan run "$@" --cluster.launcher ray --cluster.address auto \
+    --cluster.expected_nodes "$SLURM_JOB_NUM_NODES" --cluster.join_timeout_s 300 \
+    --recovery.exit_signal_handler --recovery.auto_continue_train --rollout.retain_ttl 0 &
+job=$!
+trap 'kill -TERM "$job" 2>/dev/null' TERM
+
+# A signal interrupts `wait`; keep waiting until the job has saved and exited.
+while wait "$job"; code=$?; kill -0 "$job" 2>/dev/null; do :; done
+
+if [ "$code" -eq 75 ]; then
+    scontrol requeue "$SLURM_JOB_ID"  # the next start resumes from the same run folder
+fi
+exit "$code"
