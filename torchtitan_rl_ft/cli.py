@@ -115,9 +115,17 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import check
     from torchtitan_rl_ft.config import listing
 
-    machine = args.gpus, args.gpu_memory_gb
+    if args.nodes is not None:
+        overrides = [*overrides, Override("cluster.launcher", "ray")]
+    machine, this_host = (args.gpus, args.gpu_memory_gb), args.gpus is None and args.nodes is None
     with check.machine(*machine):
         resolved = _resolve(args.file, None, overrides, command="check")
+        survey = None
+        if resolved.sections.cluster.on_ray and not checks.check(resolved).problems:
+            from torchtitan_rl_ft.commands import cluster_check
+
+            survey = cluster_check.survey(resolved, args.nodes, live=this_host)
+            resolved = survey.require().resolved
     with check.machine(*machine if resolved.sections.job.use_gpus else (0, None)):
         with ignore_broken_pipe():
             listing.show(resolved)
@@ -126,9 +134,14 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
         _quick_checks(resolved, starting=False)
         require_gpus(resolved.sections, None)
         size = None if args.quick else _check_model(resolved)
-        check.show_plan(resolved, size, _say, this_host=args.gpus is None)
+        if survey is None:
+            check.show_plan(resolved, size, _say, this_host=this_host)
+        else:
+            from torchtitan_rl_ft.commands import cluster_check
+
+            cluster_check.show_plan(survey, size, _say)
     if not args.quick and _generates(resolved):
-        check.try_data(resolved, _say, this_host=args.gpus is None)
+        check.try_data(resolved, _say, this_host=this_host)
     _say("the configuration is valid")
     return ExitCode.DONE
 
@@ -254,7 +267,10 @@ def _doctor(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.smoke and any(o.path == "job.config_file" for o in overrides):
         raise ConfigError("--smoke runs its own job: leave out the file, or pass --section.key")
     resolved = resolve_overrides(overrides)
-    if problems := checks.check_weights(resolved):
+    on_ray = resolved.sections.cluster.on_ray
+    if args.smoke and on_ray:
+        raise ConfigError("--smoke tests one host: run it on a node, without cluster.launcher")
+    if problems := checks.check(resolved).problems if on_ray else checks.check_weights(resolved):
         raise ConfigError(problems)
     findings = doctor.examine(resolved)
     if args.smoke:
@@ -373,7 +389,8 @@ def _quick_checks(resolved: Resolved, *, starting: bool) -> None:
     """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
     report = checks.check(resolved, starting=starting)
     if ATTEMPT_ENV not in os.environ:
-        notes = [] if resolved.sections.cluster.on_ray else resolved.notes  # nodes may change them
+        # On Ray the nodes may still change these values, so roles/cluster.py prints them.
+        notes = [] if starting and resolved.sections.cluster.on_ray else resolved.notes
         for line in [*notes, *(f"warning: {w}" for w in report.warnings)]:
             _say(line)
     problems = [*report.problems, *_chaos_problems(resolved)]

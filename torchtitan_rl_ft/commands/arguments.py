@@ -127,6 +127,9 @@ def _setup_commands(commands: Any) -> None:
     check.add_argument("--quick", action="store_true", help="check only the values")
     check.add_argument("--gpus", type=int, metavar="N", help="plan for another host with N GPUs")
     check.add_argument(
+        "--nodes", type=int, metavar="N", help="plan for a Ray cluster of N such hosts"
+    )
+    check.add_argument(
         "--gpu-memory-gb", type=float, metavar="GB", help="plan for GPUs with this much memory each"
     )
 
@@ -135,7 +138,8 @@ def _setup_commands(commands: Any) -> None:
         "doctor",
         "check this machine, and say how to fix what does not work",
         "Check this machine's libraries, weight transports, networks, ports, memory and "
-        "permissions. Exits with 1 if something needs fixing.",
+        "permissions. For a job on Ray, check its cluster too. Exits with 1 if something "
+        "needs fixing.",
     )
     _add_file(doctor)
     _add_json(doctor)

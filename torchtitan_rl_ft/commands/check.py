@@ -53,11 +53,11 @@ def show_plan(
     say("\n    ".join([title, *(plan.render(roles) if gpus or model else [])]))
     warnings = [*plan.shortfalls(job, roles)]
     if this_host:
-        warnings += plan.host_shortfalls(roles, psutil.virtual_memory().total)
+        warnings += plan.host_shortfalls(roles, psutil.virtual_memory().total, "this host")
         if model is not None and (small := small_memory_warning(job, model.parameters)):
             warnings.append(small)
     if model is not None and not all(gpu.memory_bytes for gpu in gpus):
-        warnings.append("the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits")
+        warnings.append(plan.UNKNOWN_MEMORY)
     for warning in warnings:
         say(f"warning: {warning}")
 

@@ -1,5 +1,5 @@
 """`torchtitan doctor`: checks what works on this machine, and says how to fix the rest. It starts
-only two weight servers, for a trial transfer."""
+only two weight servers, for a trial transfer. For a job on Ray it checks the cluster."""
 
 from __future__ import annotations
 
@@ -62,6 +62,11 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     yield system()
     yield from libraries()
     yield devices()
+    if resolved.sections.cluster.on_ray:  # weights travel between the nodes, not on this host
+        from torchtitan_rl_ft.commands import cluster_check
+
+        yield from cluster_check.findings(resolved)
+        return
     tried = probe(weights)
     yield from transports(resolved, tried)
     yield address(weights)

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.derived import memory
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import slot_groups, takes_versions
 from torchtitan_rl_ft.config.derived.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
-from torchtitan_rl_ft.config.derived.placement import devices_needed, place
+from torchtitan_rl_ft.config.derived.placement import devices_needed, place, trainer_names
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
@@ -19,9 +19,11 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
 
-OTHER_ROLES_BYTES = 384 << 20
+OTHER_ROLES = Memory(host={"processes": 384 << 20})
 """The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""
 
+SIZES = ("per GPU", "host", "shared", "")
+UNKNOWN_MEMORY = "the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits"
 TRAINER_REMEDY = (
     'lower training.local_batch_size, set activation_checkpoint.mode = "full", or raise '
     "fault_tolerance.ranks_per_group"
@@ -42,19 +44,21 @@ def plan(job: Resolved, gpus: Sequence[Gpu], model: ModelSize | None) -> list[Ro
     """Without `gpus`, the plan for the CPU. Raises ConfigError if there are too few."""
     sections, on_gpu = job.sections, bool(gpus)
     placement = place(sections, gpus or [Gpu("")] * devices_needed(sections))
-    roles = []
-    groups = slot_groups(sections.rollout)
-    for (name, own), group in zip(placement.engines.items(), groups, strict=False):
-        size = _served_model(group, model) if model else None
-        needs = memory.engine(job, group, size, on_gpu=on_gpu) if size else None
-        roles.append(RolePlan(name, own if on_gpu else (), needs))
-    for name, own in placement.trainers.items():
-        needs = _replica_group(job, model, on_gpu) if model else None
-        roles.append(RolePlan(name, own if on_gpu else (), needs))
+    devices, needs = placement.engines | placement.trainers, estimates(job, model, on_gpu=on_gpu)
+    roles = [RolePlan(name, own if on_gpu else (), needs[name]) for name, own in devices.items()]
     if model is not None:
-        others = Memory(host={"processes": OTHER_ROLES_BYTES})
-        roles.append(RolePlan("other roles", (), others, _shared_bytes(job, model, on_gpu)))
+        roles.append(RolePlan("other roles", (), OTHER_ROLES, shared_bytes(job, model, on_gpu)))
     return roles
+
+
+def estimates(job: Resolved, model: ModelSize | None, *, on_gpu: bool) -> dict[str, Memory | None]:
+    """The memory of each engine, replica group and standby."""
+    group = _replica_group(job, model, on_gpu) if model else None
+    found = dict.fromkeys(trainer_names(job.sections), group)
+    for slot, engines in enumerate(slot_groups(job.sections.rollout)):
+        size = _served_model(engines, model) if model else None
+        found[f"engine-{slot}"] = memory.engine(job, engines, size, on_gpu=on_gpu) if size else None
+    return found
 
 
 def _replica_group(job: Resolved, model: ModelSize, on_gpu: bool) -> Memory:
@@ -71,7 +75,7 @@ def _served_model(group: EngineGroup, policy: ModelSize) -> ModelSize | None:
     return None
 
 
-def _shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
+def shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
     """The versions that the weight servers hold."""
     rollout = job.sections.rollout
     on_disk = rollout.weight_transport == "disk" or rollout.external_urls
@@ -81,15 +85,20 @@ def _shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
 
 
 def render(roles: Sequence[RolePlan]) -> list[str]:
-    rows: list[tuple[str, ...]] = [("role", "GPUs", "per GPU", "host", "shared", "")]
+    rows: list[tuple[str, ...]] = [("role", "GPUs", *SIZES)]
     for role in roles:
-        needs = role.memory or Memory()
-        sizes = (needs.device_bytes, needs.host_bytes, role.shared_bytes)
-        where = ",".join(gpu.id[:12] for gpu in role.gpus) or "-"
-        rows.append((role.name, where, *map(_gib, sizes), _details(role)))
+        rows.append((role.name, ",".join(gpu.id[:12] for gpu in role.gpus) or "-", *sizes(role)))
     rows.append(("total", "", "", _gib(_host(roles)), _gib(_shared(roles)), ""))
-    if not any(role.memory for role in roles):
-        rows = [row[:2] for row in rows[:-1]]
+    return table(rows if any(role.memory for role in roles) else [row[:2] for row in rows[:-1]])
+
+
+def sizes(role: RolePlan) -> tuple[str, ...]:
+    """The cells under `SIZES`."""
+    needs = role.memory or Memory()
+    return *map(_gib, (needs.device_bytes, needs.host_bytes, role.shared_bytes)), _details(role)
+
+
+def table(rows: Sequence[Sequence[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
@@ -129,12 +138,12 @@ def shortfalls(job: Resolved, roles: Sequence[RolePlan]) -> Iterator[str]:
             )
 
 
-def host_shortfalls(roles: Sequence[RolePlan], host_bytes: int) -> Iterator[str]:
+def host_shortfalls(roles: Sequence[RolePlan], host_bytes: int, host: str) -> Iterator[str]:
     """The same for a host with this much main memory."""
     if (needed := _host(roles) + _shared(roles)) > host_bytes:
         yield (
             f"the job does not fit: it needs about {_gib(needed)} of host memory, shared memory "
-            f"included, and this host has {_gib(host_bytes)}; use fewer replica groups or engines"
+            f"included, and {host} has {_gib(host_bytes)}; use fewer replica groups or engines"
         )
 
 

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.config.loading.data_defaults import (
     ROW_MULTIPLE,
     TINY_MODEL_LIMITS,
 )
-from torchtitan_rl_ft.config.loading.file_paths import anchor_paths, folder_of
+from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import TomlFile, read_toml
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
@@ -212,7 +212,9 @@ def resolve_overrides(
     anchor_paths(draft.values, Path.cwd())
     if draft.values["data"]["path"]:
         draft.put_data_defaults()
-    if draft.values["cluster"]["launcher"] == "local":
+    if draft.values["cluster"]["launcher"] == "ray":
+        anchor_models(draft.values, Path.cwd())
+    else:  # on Ray, `Resolved.on_nodes` does this
         draft.put_gpu_defaults()
     return draft.finish()
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.roles.preflight.survey import Survey, Surveyor
 from torchtitan_rl_ft.roles.session import Session
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.roles.preflight.survey import Survey
 
 
 def prepare(resolved: Resolved, session: Session) -> Resolved:
@@ -39,6 +42,8 @@ def prepare(resolved: Resolved, session: Session) -> Resolved:
 
 def survey(resolved: Resolved, session: Session, wait_s: float = 0.0) -> Survey:
     """Raises ConfigError if the cluster cannot be joined."""
+    from torchtitan_rl_ft.roles.preflight.survey import Surveyor  # a local job does not need it
+
     cluster = connect(resolved.sections.cluster.address)
     require_extra("scipy")
     # The run has no log yet, so Python would print Ray's tracebacks beside the one error.

@@ -6,7 +6,8 @@ GPUs are allowances, not measurements.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Self
 
 from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
@@ -57,6 +58,10 @@ class Memory:
     @property
     def host_bytes(self) -> int:
         return sum(self.host.values())
+
+    def part(self, nodes: int) -> Self:
+        """What one of a role's `nodes` holds."""
+        return replace(self, host={name: size // nodes for name, size in self.host.items()})
 
 
 def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:

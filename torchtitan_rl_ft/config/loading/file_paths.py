@@ -10,6 +10,8 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 
+MODEL_KEYS = ("model.hf_assets_path", "rl.kl_reference", "checkpoint.initial_load_path")
+
 
 def folder_of(config_file: str) -> Path:
     """The folder of a config file that has been read."""
@@ -26,6 +28,18 @@ def anchor_paths(values: Values, folder: Path) -> None:
     if "reward" in rl:
         specs = [_anchored_plugin(spec, folder) for spec in reward_specs(rl["reward"])]
         rl["reward"] = specs[0] if len(specs) == 1 else specs
+
+
+def anchor_models(values: Values, folder: Path) -> None:
+    """The same for what trainers and engines read. On other nodes they work in another folder."""
+    for section, _, key in (path.partition(".") for path in MODEL_KEYS):
+        values[section][key] = _anchored(values[section][key], folder)
+    rollout = values["rollout"]
+    for group in rollout["groups"]:
+        if "model" in group:
+            group["model"] = _anchored(group["model"], folder)
+    if os.sep in rollout["engine_python"]:
+        rollout["engine_python"] = _anchored(rollout["engine_python"], folder)
 
 
 def _anchored(path: str, folder: Path) -> str:

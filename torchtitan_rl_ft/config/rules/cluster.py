@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.groups import engine_groups, slot_groups
 from torchtitan_rl_ft.config.derived.placement import engine_arguments
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.host.ports import has_port
@@ -45,6 +46,11 @@ def on_ray(job: Job) -> Iterator[str]:
     if sections.fault_tolerance.ranks_per_group % max(1, cluster.nodes_per_group):
         rule = "ranks_per_group must be a multiple of nodes_per_group"
         yield job.broken(rule, "fault_tolerance.ranks_per_group", "cluster.nodes_per_group")
+    if problem := spanning_problem(job.resolved, cluster.nodes_per_group):
+        yield problem
+    if sections.fault_tolerance.heal_address:
+        rule = "on Ray each replica group uses the address of its node; remove heal_address"
+        yield job.broken(rule, "fault_tolerance.heal_address", LAUNCHER)
     if rollout.placement == "colocated":
         rule = 'colocation is not supported on Ray; use "separate"'
         yield job.broken(rule, "rollout.placement", LAUNCHER)
@@ -56,6 +62,16 @@ def on_ray(job: Job) -> Iterator[str]:
         yield job.broken(f'{rule}; use "own"', "rollout.router", "rollout.external_urls")
     for rule in dict.fromkeys(_engine_arguments(rollout)):
         yield job.broken(rule, LAUNCHER)
+
+
+def spanning_problem(resolved: Resolved, nodes_per_group: int) -> str | None:
+    """Also for the number that was derived from the cluster."""
+    if nodes_per_group < 2 or not resolved.sections.recovery.inprocess_restart:
+        return None
+    return (
+        f"a replica group spans {nodes_per_group} nodes, and such ranks cannot restart in process; "
+        f"turn that off: {resolved.where('recovery.inprocess_restart')}"
+    )
 
 
 def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:

@@ -7,7 +7,7 @@ import ipaddress
 import os
 import platform
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
 
@@ -37,15 +37,15 @@ class Member:
     """A node and its answers."""
 
     node: Node
-    versions: dict[str, str]
-    gpus: tuple[Gpu, ...]
+    gpus: tuple[Gpu, ...] = ()
     """Those that exist. Ray's number of GPUs is whatever `ray start` was told."""
 
-    memory_bytes: int
-    machine: str
+    versions: dict[str, str] = field(default_factory=dict)
+    memory_bytes: int = 0
+    machine: str = ""
     """Equal where pids mean the same."""
 
-    authenticates: bool
+    authenticates: bool = True
 
     @classmethod
     def here(cls, node: Node) -> Member:
@@ -53,8 +53,8 @@ class Member:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return cls(
             node,
-            installed_versions(),
             visible_gpus(),
+            installed_versions(),
             psutil.virtual_memory().total,
             f"{boot_id} {os.readlink('/proc/self/ns/pid')}",
             os.environ.get("RAY_AUTH_MODE", "").lower() == "token",
@@ -116,14 +116,14 @@ def name_problem(members: Sequence[Member]) -> str | None:
     return None
 
 
-def address_problem(members: Sequence[Member]) -> str | None:
-    if len({member.machine for member in members}) < 2:
+def address_problem(nodes: Sequence[Node]) -> str | None:
+    if all(_is_loopback(node.address) for node in nodes):  # they are on one machine
         return None
     problem = (
         "Ray has a loopback address, which other nodes cannot reach: pass the address in the "
         "cluster's network to `ray start --node-ip-address`"
     )
-    return first_problem((m.node.name, problem) for m in members if _is_loopback(m.node.address))
+    return first_problem((node.name, problem) for node in nodes if _is_loopback(node.address))
 
 
 def _is_loopback(address: str) -> bool:

@@ -17,8 +17,12 @@ from torchtitan_rl_ft.supervisor.launchers.place_actor import Identity, PlaceSet
 CLOSE_TIMEOUT_S = 2.0
 
 
-class Silent(Exception):
-    """A node did not answer in time. The message is for the user."""
+class Failed(Exception):
+    """A call on a node has failed. The message is for the user."""
+
+
+class Silent(Failed):
+    """The node did not answer in time."""
 
 
 class Probe:
@@ -29,7 +33,7 @@ class Probe:
         self._actor = cluster.create_actor(f"preflight/{secrets.token_hex(8)}", "CPU", 0, setup)
 
     async def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Like `Place.call`. Raises Silent, PlaceLost, and what `function` raises."""
+        """Like `Place.call`. Raises Failed."""
         self._answers = False
         try:
             result = await asyncio.wait_for(
@@ -41,8 +45,8 @@ class Probe:
                 f"{self._limit_s:g} s: check the host and its storage, open Ray's worker ports "
                 "between it and the head, or remove it from the cluster"
             ) from None
-        except PlaceLost as e:
-            raise PlaceLost(f"node {self.node.name} failed during the checks: {e}") from None
+        except Exception as e:  # anything can happen in another version of this package
+            raise Failed(f"node {self.node.name} failed during the checks: {e}") from e
         self._answers = True
         return result
 

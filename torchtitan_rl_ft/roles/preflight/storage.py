@@ -9,10 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.loading.file_paths import MODEL_KEYS
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.roles.preflight.probes import Probe, ask_all
-
-_MODEL_KEYS = ("model.hf_assets_path", "rl.kl_reference", "checkpoint.initial_load_path")
 
 
 async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
@@ -53,7 +52,7 @@ def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
 
 async def model_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
     """A copy on each node will do. Hub models and the tiny model are put into the run folder."""
-    named = [(key, resolved.get(key)) for key in _MODEL_KEYS]
+    named = [(key, resolved.get(key)) for key in MODEL_KEYS]
     named += [("rollout.groups", g.model) for g in engine_groups(resolved.sections.rollout)]
     for key, name in named:
         if name and os.path.isdir(name):

@@ -6,20 +6,23 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from torchtitan_rl_ft.config.derived import cluster_placement
-from torchtitan_rl_ft.config.derived.cluster_placement import Host, Nodes, Spread
+from torchtitan_rl_ft.config.derived.cluster_placement import Nodes
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.errors import ConfigError, listed
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage
+from torchtitan_rl_ft.roles.preflight.layout import Layout
 from torchtitan_rl_ft.roles.preflight.node_facts import Member
-from torchtitan_rl_ft.roles.preflight.probes import Probe, Silent, first_problem
+from torchtitan_rl_ft.roles.preflight.probes import Failed, Probe, Silent, ask_all, first_problem
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S
@@ -29,72 +32,11 @@ from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_probl
 
 POLL_S = 1.0
 
-MORE_ROOM = (
-    "add nodes, raise cluster.join_timeout_s if they are still starting, or lower rollout.engines, "
-    "fault_tolerance.replica_groups or fault_tolerance.ranks_per_group"
-)
-
-
-@dataclass(frozen=True)
-class Layout:
-    """A job on the nodes that it can use."""
-
-    resolved: Resolved
-    """With `job.use_gpus` decided."""
-
-    resource: str
-    members: list[Member]
-    """The head comes first."""
-
-    kept: Nodes
-    spread: Spread | None
-    shortage: str | None
-    """Set if some role has no room."""
-
-    @classmethod
-    def of(cls, resolved: Resolved, members: Sequence[Member], kept: Nodes) -> Layout:
-        real = any(member.gpus and member.logical_gpus for member in members)
-        logical = any(member.logical_gpus for member in members)
-        wanted = resolved.sections.job.use_gpus
-        # A job on the CPU leaves real GPUs to others. Logical ones exist only to be counted.
-        resource = "GPU" if (logical and (wanted or not real)) or _needs_gpus(resolved) else "CPU"
-        if wanted:
-            resolved = resolved.on_nodes(with_gpus=real)
-        members = [members[0], *(m for m in members[1:] if m.node.total.get(resource))]
-        hosts = [
-            Host(m.node.name, 0 if m.node.draining else int(m.node.free.get(resource, 0)), n == 0)
-            for n, m in enumerate(members)
-        ]
-        spread, shortage = cluster_placement.spread(resolved.sections, hosts, kept), None
-        if spread is None or spread.left_out:
-            shortage = cluster_placement.shortage(resolved.sections, hosts, kept, resource)
-        return cls(resolved, resource, members, kept, spread, shortage)
-
-    def room_problem(self, *, resuming: bool = False) -> str | None:
-        """A run that has started before resumes with fewer roles, down to its minimums."""
-        if self.shortage is None or (resuming and self.spread is not None):
-            return None
-        return f"{self.shortage}: {MORE_ROOM}"
-
-    def warnings(self) -> Iterator[str]:
-        if self.spread is None:
-            return
-        if self.shortage is not None:
-            yield f"{self.shortage}: {listed(self.spread.left_out)} will start when a node joins"
-        sections = self.resolved.sections
-        yield from cluster_placement.single_points_of_failure(sections, self.spread.nodes)
-
-
-def _needs_gpus(resolved: Resolved) -> bool:
-    """Such a job waits for nodes with GPUs instead of starting on the head's CPUs."""
-    key = "fault_tolerance.process_group"
-    return resolved.sections.job.use_gpus and resolved.given(key) and resolved.get(key) == "nccl"
-
 
 @dataclass
 class Survey:
     layout: Layout | None = None
-    """None if the head does not answer."""
+    """None if the head does not answer, or if no node was asked."""
 
     problems: dict[str, str | None] = field(default_factory=dict)
     """The result of each check that ran. The causes of others come first."""
@@ -117,7 +59,7 @@ class Surveyor:
         self._resuming = resolved.run_folder.resolved_config.exists()
         self._versions = node_facts.installed_versions()
         self._probes: dict[str, Probe] = {}
-        self._answers: dict[str, Member | Exception] = {}
+        self._answers: dict[str, Member | Failed] = {}
 
     async def run(self, wait_s: float, say: Callable[[str], None]) -> Survey:
         """Waits up to `wait_s` while nodes or devices are missing."""
@@ -139,11 +81,11 @@ class Surveyor:
             survey, expected = self._judge(nodes, kept), self._settings.expected_nodes
             if survey.layout is None or any(survey.problems.values()):
                 return survey
-            absent = f"{len(nodes)} of {expected} nodes have joined" * (len(nodes) < expected)
-            if not (missing := absent or survey.layout.shortage):
-                return survey
-            if time.monotonic() >= end_s:
-                survey.warnings += [f"only {absent} (cluster.expected_nodes)"] * bool(absent)
+            missing = survey.layout.shortage
+            if len(nodes) < expected:
+                missing = f"only {len(nodes)} of {expected} have joined (cluster.expected_nodes)"
+                survey.warnings.append(f"nodes are missing: {missing}")
+            if missing is None or time.monotonic() >= end_s:
                 return survey
             if not said:
                 say(f"waiting up to {wait_s:g} s for nodes (cluster.join_timeout_s): {missing}")
@@ -164,27 +106,30 @@ class Surveyor:
         return {role: sorted(nodes) for role, nodes in found.items()}
 
     async def _meet_nodes(self) -> list[Node]:
-        """The living nodes, head first. Each has answered or failed to."""
+        """The living nodes, head first. Each has answered or failed to, if it could be asked."""
 
         async def meet(node: Node) -> None:
             limit_s = ACTOR_START_S + self._settings.node_timeout_s
             probe = self._probes[node.id] = Probe(self._cluster, node, limit_s)
             try:
                 self._answers[node.id] = await probe.call(Member.here, node)
-            except Exception as e:  # anything can happen in another version of this package
+            except Failed as e:
                 self._answers[node.id] = e
 
         head = self._cluster.own_node_id()
         while True:
             nodes = await asyncio.to_thread(self._cluster.nodes)
-            if not (new := [node for node in nodes if node.id not in self._answers]):
+            new = [node for node in nodes if node.id not in self._answers]
+            if not new or node_facts.address_problem(nodes):  # calls would only time out
                 return sorted(nodes, key=lambda node: (node.id != head, node.name, node.address))
             await asyncio.gather(*map(meet, new))
 
     def _judge(self, nodes: Sequence[Node], kept: Nodes) -> Survey:
+        if problem := node_facts.address_problem(nodes):
+            return Survey(problems={"addresses": problem})
         survey, answers = Survey(), [(node, self._answers[node.id]) for node in nodes]
         members = [replace(m, node=node) for node, m in answers if isinstance(m, Member)]
-        failed = [(node, e) for node, e in answers if isinstance(e, Exception)]
+        failed = [(node, e) for node, e in answers if isinstance(e, Failed)]
         if members and members[0].node is nodes[0]:
             layout = survey.layout = Layout.of(self._resolved, members, kept)
             members, names = layout.members, {member.node.name for member in members}
@@ -196,6 +141,7 @@ class Surveyor:
             survey.warnings, silent = silent, []
         broken = first_problem((n.name, _import_problem(e)) for n, e in failed)
         survey.problems = {
+            "addresses": None,
             "nodes": next(iter(silent), None),
             "versions": broken or node_facts.version_problem(members, self._versions),
         }
@@ -211,13 +157,17 @@ class Surveyor:
             survey.problems["connections"] = await reachability.problem(resolved.sections, probes)
             if not any(survey.problems.values()):
                 survey.problems["node setup"] = await self._role_problem(layout, probes)
-        except (Silent, PlaceLost) as e:
+        except Failed as e:
             survey.problems["nodes"] = str(e)
 
     async def _role_problem(self, layout: Layout, probes: Sequence[Probe]) -> str | None:
-        """Whether weight servers can run on the nodes that have devices."""
-        resolved = layout.resolved
+        """Whether engines and weight servers can run on the nodes that have devices."""
+        resolved, rollout = layout.resolved, layout.resolved.sections.rollout
         probes = [probe for probe in probes if probe.node.total.get(layout.resource)]
+        has_engines = slot_groups(rollout) and debug_mode(rollout) is not DebugMode.TRAIN_ONLY
+        needs_tools = has_engines and (resolved.sections.job.use_gpus or rollout.engine_python)
+        if needs_tools and (problem := await ask_all(probes, host_problem, rollout.engine_python)):
+            return problem
         parameters = stored_parameters(model_folder(resolved))
         if (check := NodeCheck.of(resolved, parameters, identify(resolved).id)) is None:
             return None
@@ -226,10 +176,7 @@ class Surveyor:
 
 
 def _setup_problems(sections: Sections, members: Sequence[Member]) -> dict[str, str | None]:
-    found = {
-        "host names": node_facts.name_problem(members),
-        "addresses": node_facts.address_problem(members),
-    }
+    found = {"host names": node_facts.name_problem(members)}
     if not sections.cluster.allow_unauthenticated:
         found["Ray token"] = node_facts.authentication_problem(members)
     if sections.job.use_gpus:
@@ -237,12 +184,11 @@ def _setup_problems(sections: Sections, members: Sequence[Member]) -> dict[str, 
     return found
 
 
-def _import_problem(error: Exception) -> str | None:
+def _import_problem(error: Failed) -> str | None:
     """For a node that lives, and has failed to answer the first call."""
     if isinstance(error, Silent):
         return None
-    reason = str(error).strip().rpartition("\n")[2]
     return (
-        f"Ray cannot run torchtitan_rl_ft, which may be missing or of another version ({reason}): "
-        f"{node_facts.SAME_INSTALL}"
+        "Ray cannot run torchtitan_rl_ft, which may be missing or of another version "
+        f"({error.__cause__}): {node_facts.SAME_INSTALL}"
     )

@@ -1,0 +1,84 @@
+"""Decides which devices of a cluster a job takes, and plans it on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from torchtitan_rl_ft.config.derived import cluster_placement
+from torchtitan_rl_ft.config.derived.cluster_placement import Host, Nodes, Spread
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.rules.cluster import spanning_problem
+from torchtitan_rl_ft.roles.preflight.node_facts import Member
+
+MORE_ROOM = (
+    "add nodes or wait longer for them (cluster.join_timeout_s), or lower rollout.engines, "
+    "fault_tolerance.replica_groups or fault_tolerance.ranks_per_group"
+)
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A job on the nodes that it can use."""
+
+    resolved: Resolved
+    """With `job.use_gpus` decided."""
+
+    resource: str
+    members: list[Member]
+    """The head comes first."""
+
+    spread: Spread | None
+    shortage: str | None
+    """Set if some role has no room."""
+
+    @classmethod
+    def of(cls, resolved: Resolved, members: Sequence[Member], kept: Nodes) -> Layout:
+        real = any(member.gpus and member.logical_gpus for member in members)
+        logical = any(member.logical_gpus for member in members)
+        wanted = resolved.sections.job.use_gpus
+        # A job on the CPU leaves real GPUs to others. Logical ones exist only to be counted.
+        resource = "GPU" if (logical and (wanted or not real)) or _needs_gpus(resolved) else "CPU"
+        if wanted:
+            resolved = resolved.on_nodes(with_gpus=real)
+        members = [members[0], *(m for m in members[1:] if m.node.total.get(resource))]
+        hosts = [
+            Host(m.node.name, 0 if m.node.draining else int(m.node.free.get(resource, 0)), n == 0)
+            for n, m in enumerate(members)
+        ]
+        spread, shortage = cluster_placement.spread(resolved.sections, hosts, kept), None
+        if spread is None or spread.left_out:
+            shortage = cluster_placement.shortage(resolved.sections, hosts, kept, resource)
+            total = sum(member.node.total.get(resource, 0) for member in members)
+            if not kept and total > sum(host.free for host in hosts):
+                shortage += "; the rest is draining, or held by other jobs or sessions"
+        return cls(resolved, resource, members, spread, shortage)
+
+    def room_problem(self, *, resuming: bool = False) -> str | None:
+        """A run that has started before resumes with fewer roles, down to its minimums."""
+        if self.spread is None or (self.shortage and not resuming):
+            return f"{self.shortage}: {MORE_ROOM}"
+        return spanning_problem(self.resolved, self.spread.nodes_per_group)
+
+    def warnings(self) -> Iterator[str]:
+        if self.spread is None:
+            return
+        if self.shortage is not None:
+            yield f"{self.shortage}: {listed(self.spread.left_out)} will start when a node joins"
+        sections = self.resolved.sections
+        yield from cluster_placement.single_points_of_failure(sections, self.spread.nodes)
+
+
+def _needs_gpus(resolved: Resolved) -> bool:
+    """Such a job waits for nodes with GPUs instead of starting on the head's CPUs."""
+    key = "fault_tolerance.process_group"
+    try:
+        had_gpus = ClusterPlan.read(resolved.run_folder).resource == "GPU"
+    except (OSError, msgspec.DecodeError):
+        had_gpus = False
+    nccl = resolved.given(key) and resolved.get(key) == "nccl"
+    return resolved.sections.job.use_gpus and (nccl or had_gpus)
