@@ -235,7 +235,7 @@ def test_the_clock_offset_comes_from_the_fastest_round_trip():
 
 async def test_a_kept_place_waits_for_its_owner_and_then_removes_its_files(tmp_path):
     async with PretendRay({"a": 1}) as ray:
-        launcher = ray.launcher("session", timeout_s=0.5, keep_s=1.0)
+        launcher = ray.launcher("session", timeout_s=0.5, keep_s=2.0)
         (place,) = await launcher.reserve(Needs("engine-0", devices=1))
         (tmp_path / "memory").mkdir()
         spec = ProcessSpec(IDLE, {}, tmp_path / "log", leaves=[tmp_path / "memory"])
@@ -243,5 +243,8 @@ async def test_a_kept_place_waits_for_its_owner_and_then_removes_its_files(tmp_p
         assert await ray.launcher("another").kept() == []
         assert [p.role for p in await launcher.kept()] == ["engine-0"]
         ray.silence("a")
+        await until(lambda: place.lost)
+        await launcher.release([place])
+        assert await launcher.kept() == [] and process.id.alive()
         await until(lambda: not ray.living("a"))
         assert not process.id.alive() and not (tmp_path / "memory").exists()

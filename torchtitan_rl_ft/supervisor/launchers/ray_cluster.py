@@ -36,11 +36,17 @@ def connect(address: str) -> None:
     the second time. Raises ConnectionError."""
     if ray.is_initialized():
         return
+    ray._private.worker.print_to_stdstream = _log  # type: ignore[assignment]
     handler = signal.getsignal(signal.SIGTERM)
     try:
         ray.init(address, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
     finally:
         signal.signal(signal.SIGTERM, handler)
+
+
+def _log(data: dict[str, Any], ignore_prefix: bool) -> None:
+    """Ray would print its reports of dead nodes and actors among the job's progress."""
+    logger.warning("Ray: %s", "\n".join(data["lines"]))
 
 
 def nodes() -> list[Node]:

@@ -66,6 +66,7 @@ class RayLauncher:
         self._timeout_s, self._keep_s, self._mirror = node_timeout_s, keep_s, mirror
         self._health = NodeHealth()
         self._places: dict[str, RemotePlace] = {}
+        self._met: set[str] = set()  # also the actors that were released or lost
         self._holding: dict[str, str] = {}  # the node id of each actor that holds devices
         self._nodes = ray.nodes()
         in_background(self._watch_nodes())
@@ -97,7 +98,7 @@ class RayLauncher:
             with contextlib.suppress(PlaceLost):
                 self._holding[actor.id] = (await self._open(actor, "", self._timeout_s)).node_id
 
-        await asyncio.gather(*(adopt(a) for a in actors if a.id not in self._places))
+        await asyncio.gather(*(adopt(a) for a in actors if a.id not in self._met))
         return list(self._places.values())
 
     async def release(self, places: Iterable[Place]) -> None:
@@ -135,6 +136,7 @@ class RayLauncher:
 
     async def _open(self, actor: Actor, node_id: str, limit_s: float) -> RemotePlace:
         """Raises PlaceLost."""
+        self._met.add(actor.id)
         try:
             identity: Identity = await asyncio.wait_for(actor.call("identify"), limit_s)
         except TimeoutError:

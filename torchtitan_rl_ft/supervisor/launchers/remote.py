@@ -200,8 +200,10 @@ class RemotePlace:
 async def discard(actor: Actor, node_id: str, health: NodeHealth) -> None:
     """End a silent actor as soon as it answers again, and start nothing on its node until then.
     Ray takes a silent node for alive for about a minute."""
-    with contextlib.suppress(PlaceLost), health.silent(node_id):
-        await actor.call("close")
+    try:
+        with contextlib.suppress(PlaceLost), health.silent(node_id):
+            await actor.call("close")
+    finally:  # also when this process ends first
         actor.kill()
 
 
