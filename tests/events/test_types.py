@@ -20,7 +20,7 @@ PACKAGE = Path(torchtitan_rl_ft.__file__).parent
 
 OPTIONAL = {
     Kind.RUN: {"ranks", "exit_code"},
-    Kind.PARK: {"delay_s"},
+    Kind.PARK: {"delay_s", "waits_for_node"},
     Kind.PROMOTE: {"standby", "replaces"},
     Kind.FAULT: {"limit_s"},
     Kind.WARN: {"shared"},

@@ -8,7 +8,7 @@ from itertools import chain
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.metric_rows import Row, read_row
 from torchtitan_rl_ft.events.model import RunModel
-from torchtitan_rl_ft.events.order import in_order, last_segment_offset
+from torchtitan_rl_ft.events.order import DISORDER_S, in_order, last_segment_offset
 from torchtitan_rl_ft.events.types import TypedEvent, decode_line
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -20,8 +20,9 @@ class RunFollower:
     that is written late, after a poll has read a younger one, is applied out of order.
     """
 
-    def __init__(self, folder: RunFolder, model: RunModel) -> None:
-        self.folder, self.model = folder, model
+    def __init__(self, folder: RunFolder, model: RunModel, late_s: float = 0.0) -> None:
+        """`late_s` is how long an event may take to arrive from another node."""
+        self.folder, self.model, self._disorder_s = folder, model, DISORDER_S + late_s
         self._events = JsonlTail(folder.events, parse=decode_line)
         self._metrics = JsonlTail(folder.metrics, parse=read_row)
         self._listeners: list[tuple[Callable[[TypedEvent], None], Callable[[Row], None]]] = []
@@ -56,7 +57,7 @@ class RunFollower:
             yield
 
     def _read_events(self, until: int) -> Iterator[None]:
-        for event in in_order(chain.from_iterable(self._events.blocks(until))):
+        for event in in_order(chain.from_iterable(self._events.blocks(until)), self._disorder_s):
             self.model.add(event)
             for on_event, _ in self._listeners:
                 on_event(event)

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
+from torchtitan_rl_ft.events.processes import role_of
 
 WALL_JUMP_S = 1.0
 """If the wall clock and the monotonic clock drift apart by more, the wall clock was set."""
@@ -42,9 +44,11 @@ class Segment:
         self.evaluations: list[ev.Eval] = []
         self.transport: str | None = None
         self.drops = 0
-        self.incidents: Counter[str] = Counter()  # faults, injections and refusals, by description
         self.recoveries: list[Recovery] = []
         self.wall_jumps_s: list[float] = []
+        self._incidents: Counter[str] = Counter()
+        self._incident_of: dict[str, str] = {}  # by process name, since its start
+        self._nodes = Nodes()
         self._clock_offset_s = start_wall_s - start_s
         self._crashes: list[ev.Exit] = []
         self._stop_s = math.inf
@@ -53,13 +57,21 @@ class Segment:
         self._phase: dict[str, ev.Phase] = {}  # by process name
         self._fault_s: dict[str, float] = {}  # by process name, since its last phase
         self._exit_s: dict[str, tuple[float, float]] = {}  # by process name: fault and exit
-        self._quorum_s: dict[int, float] = {}  # by pid
-        self._healing: dict[int, list[tuple[ev.Heal, float, float, float]]] = defaultdict(list)
+        self._quorum_s: dict[ev.ProcessKey, float] = {}
+        self._healing = defaultdict[ev.ProcessKey, list[tuple[ev.Heal, float, float, float]]](list)
+
+    @property
+    def incidents(self) -> Counter[str]:
+        """Lost nodes, faults, injections and refusals, by description."""
+        return Counter(loss.line() for loss in self._nodes.losses) + self._incidents
 
     @property
     def crashes(self) -> list[str]:
-        """The processes that exited unexpectedly while the job was not stopping."""
-        return [e.subject for e in self._crashes if e.mono_s < self._stop_s - SIGNAL_S]
+        """The processes that exited unexpectedly while the job was not stopping. A lost node
+        counts once, as a trainer if it had one."""
+        found = [e.subject for e in self._crashes if e.mono_s < self._stop_s - SIGNAL_S]
+        lost = (loss.processes for loss in self._nodes.losses)
+        return found + [max(names, key=lambda n: role_of(n) == "trainer") for names in lost]
 
     @property
     def save_costs_s(self) -> list[float]:
@@ -72,8 +84,7 @@ class Segment:
         if abs(jump_s := event.wall_s - at_s - self._clock_offset_s) > WALL_JUMP_S:
             self.wall_jumps_s.append(jump_s)
             self._clock_offset_s += jump_s
-        if new_fault:
-            self.incidents[f"{event.subject}: {first_line(event.cause)}"] += 1
+        self._count_fault(event, new_fault)
         match event:
             case ev.Phase():
                 self._enter(event)
@@ -92,33 +103,46 @@ class Segment:
             case ev.Drop():
                 self.drops += 1
             case ev.Refuse():
-                self.incidents["refused commits"] += 1
+                self._incidents["refused commits"] += 1
             case ev.Stop(replica_id=None):
                 self._stop_s = min(self._stop_s, at_s)
             case ev.Chaos() | ev.Fault():
                 self._fault_s[event.subject] = at_s
                 if event.phase == "inject":
-                    self.incidents[f"injected: {event.cause}"] += 1
+                    self._incidents[f"injected: {event.cause}"] += 1
             case ev.Exit():
-                self._exit_s[event.subject] = self._fault_s.get(event.subject, at_s), at_s
-                if event.phase == "fault":
+                fault_s = self._fault_s.get(event.subject, at_s - event.silent_s)
+                self._exit_s[event.subject] = fault_s, at_s
+                if event.phase == "fault" and event.lost_node is None:
                     self._crashes.append(event)
             case ev.Heal():
-                quorum_s = self._quorum_s.get(event.writer_pid, at_s)
+                quorum_s = self._quorum_s.get(event.writer, at_s)
                 fault_s, exit_s = self._exit_s.pop(event.name, (quorum_s, quorum_s))
-                self._healing[event.writer_pid].append((event, fault_s, exit_s, quorum_s))
+                self._healing[event.writer].append((event, fault_s, exit_s, quorum_s))
+
+    def _count_fault(self, event: ev.TypedEvent, new_fault: bool) -> None:
+        self._nodes.add(event)
+        if isinstance(event, ev.Exit) and event.lost_node is not None:
+            if symptom := self._incident_of.pop(event.subject, None):  # such as a failed probe
+                self._incidents[symptom] -= 1
+        elif new_fault:
+            text = f"{event.subject}{on_nodes(event.nodes)}: {first_line(event.cause)}"
+            self._incidents[text] += 1
+            self._incident_of[event.subject] = text
+        elif isinstance(event, ev.Spawn | ev.Install):
+            self._incident_of.pop(event.subject, None)
 
     def _enter(self, event: ev.Phase) -> None:
-        at_s, pid, last = event.mono_s, event.writer_pid, self._phase.get(event.name)
+        at_s, writer, last = event.mono_s, event.writer, self._phase.get(event.name)
         self._phase[event.name] = event
         self._fault_s.pop(event.name, None)
-        if last is not None and last.phase == "checkpoint" and last.step and last.writer_pid == pid:
+        if last is not None and last.phase == "checkpoint" and last.step and last.writer == writer:
             # A phase carries the next step. Groups that do not save leave it at once.
             self._save_s[last.step - 1] = max(self._save_s[last.step - 1], at_s - last.mono_s)
         if event.phase == "quorum":
-            self._quorum_s[pid] = at_s
+            self._quorum_s[writer] = at_s
         elif event.phase == "report":
-            for heal, fault_s, exit_s, quorum_s in self._healing.pop(pid, []):
+            for heal, fault_s, exit_s, quorum_s in self._healing.pop(writer, []):
                 phase_s = {
                     "detection": exit_s - fault_s,
                     "start": quorum_s - exit_s,

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.events.bounded import Curve, StepSet
 from torchtitan_rl_ft.events.history import Segment
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
+from torchtitan_rl_ft.events.nodes import Nodes
 from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.events.processes import UPDATING, Processes, role_of
@@ -85,7 +86,7 @@ class RunModel:
     def __init__(self, job: Job, *, detail_s: float | None = None, whole_run: bool = False) -> None:
         self.job, self._detail_s, self._whole_run = job, detail_s, whole_run
         self.measures_ettr = job.groups > 0  # read at the start of each run segment
-        self.processes = Processes()
+        self.processes, self.nodes = Processes(), Nodes()
         self.outages = Outages(MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
         self._accounts: Accounts | None = None
@@ -127,6 +128,7 @@ class RunModel:
         self._count(event)
         self._remember(event)
         self.processes.add(event)
+        self.nodes.add(event)
         self.outages.add(event)
         if self.segments:
             self.segments[-1].add(event, new_fault=self.processes.faults > faults)
@@ -158,7 +160,8 @@ class RunModel:
 
     def _count(self, event: ev.TypedEvent) -> None:
         self.totals[event.kind] += 1
-        self.last_mono_s = event.mono_s
+        if event.node is None or event.mono_s > self.last_mono_s:  # a node's event may come late
+            self.last_mono_s = event.mono_s
         if isinstance(event, _PROGRESS):
             self.progress_mono_s = event.mono_s
         match event:
@@ -245,6 +248,19 @@ class RunModel:
     @property
     def engines_serving(self) -> int:
         return sum(engine.serving for engine in self.processes.engines.values())
+
+    def node_table(self) -> dict[str, tuple[str, list[str]]]:
+        """The state and the processes of each node. A node that still has processes is up, or
+        draining."""
+        names: dict[str, list[str]] = {node: [] for node in sorted(self.nodes.states)}
+        for process in (*self.processes.roles.values(), *self.processes.engines.values()):
+            for node in process.nodes:
+                names.setdefault(node, []).append(process.name)
+        table = {}
+        for node, found in names.items():
+            state = self.nodes.states.get(node, "up")
+            table[node] = ("draining" if state == "drained" else "up") if found else state, found
+        return table
 
     @property
     def buffered_batches(self) -> int:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.events.tracks import Interval
 
 PHASES = ("detect", "restart", "reconnect", "redo")
@@ -21,7 +22,7 @@ class Outage:
     role: str
     name: str
     cause: str
-    began_s: float  # the injection if that is known, else the detection
+    began_s: float  # the injection or a lost node's last answer if known, else the detection
     detected_s: float | None = None
     retired_s: float | None = None  # the process is gone or out of use
     replaced_s: float | None = None  # the new process is up
@@ -34,6 +35,7 @@ class Outage:
     samples_lost: int = 0  # dropped for good
     samples_replayed: int = 0  # trained or generated again
     injected: str | None = None  # the kind of an injected fault
+    nodes: tuple[str, ...] = ()  # on a cluster, where the process ran
 
     @property
     def closed(self) -> bool:
@@ -65,7 +67,11 @@ class Outage:
     def line(self) -> str:
         phases = ", ".join(f"{p} {s:.2f}" for p, s in self.phase_s.items() if s >= 0.005)
         end = ", then failed again" if self.overtaken else "" if self.closed else ", not recovered"
-        return f"{self.name}: {first_line(self.cause)}: {self.total_s:.2f} s ({phases}){end}"
+        name = self.name + on_nodes(self.nodes)
+        return f"{name}: {first_line(self.cause)}: {self.total_s:.2f} s ({phases}){end}"
 
     def to_json(self) -> dict[str, Any]:
-        return {**vars(self), "phase_s": self.phase_s}
+        found = {**vars(self), "phase_s": self.phase_s}
+        if not self.nodes:
+            del found["nodes"]
+        return found

@@ -45,7 +45,7 @@ def _stops_work(name: str) -> bool:
 class _Subject:
     """The recovery state of one process."""
 
-    pid: int | None = None  # in the events that it writes itself
+    writer: ev.ProcessKey | None = None  # of the events that it writes itself
     last_s: float = 0.0  # the last of those events
     version: int | None = None
     computing_step: int | None = None
@@ -53,6 +53,8 @@ class _Subject:
     lifted_s: float | None = None  # when an injected fault was lifted
     retired_s: float | None = None
     relieved: Outage | None = None  # a standby engine took over before the exit was reported
+    nodes: tuple[str, ...] = ()
+    drained: ev.Exit | None = None  # it has left its node, and may be started elsewhere
 
 
 class Outages:
@@ -100,7 +102,8 @@ class Outages:
             self._run(event)
         elif isinstance(event, ev.Publish | ev.Install) and event.version is not None:
             self._version = event.version
-        self._last_s = event.mono_s
+        if event.node is None or event.mono_s > (self._last_s or 0.0):  # a node's may come late
+            self._last_s = event.mono_s
         self._costs.add(event, self._open)
         if _stops_work(event.subject):
             self._about(event.subject, self._subjects[event.subject], event)
@@ -138,7 +141,7 @@ class Outages:
             del self._open[name]
         outage = self._open[name] = Outage(role_of(name), name, cause, began_s, until_s=began_s)
         outage.version_before = self._version if subject.version is None else subject.version
-        subject.respawned, subject.lifted_s = False, None
+        subject.respawned, subject.lifted_s, outage.nodes = False, None, subject.nodes
         self._costs.begin(outage, subject.computing_step)
         self._current.append(outage)
         if self._limit is not None and len(self._current) > self._limit + len(self._open):
@@ -169,6 +172,9 @@ class Outages:
     # Events about a process -------------------------------------------------------------
 
     def _about(self, name: str, subject: _Subject, event: ev.TypedEvent) -> None:
+        if subject.drained is not None and isinstance(event, ev.Restart | ev.Park | ev.Spawn):
+            self._move(subject, subject.drained)
+        subject.nodes = event.nodes or subject.nodes
         at_s, role, outage = event.mono_s, role_of(name), self._open.get(name)
         match event:
             case ev.Chaos(phase="lift"):
@@ -183,9 +189,13 @@ class Outages:
                 self._detect(event, at_s, at_s - max(0.0, event.limit_s))
             case ev.Exit(phase="fault") if outage is None and subject.relieved is not None:
                 subject.relieved.retired_s = at_s
+                _blame_node(subject.relieved, event)
+            case ev.Exit(drained_node=str()):
+                subject.drained = event
             case ev.Exit(phase="fault"):
                 gone_s = at_s if subject.retired_s is None else min(subject.retired_s, at_s)
-                outage = self._detect(event, gone_s)
+                outage = self._detect(event, gone_s, min(gone_s, at_s - event.silent_s))
+                _blame_node(outage, event)
                 outage.retired_s, subject.retired_s = at_s, None
                 # A broken connection is often noticed before the signal that broke it.
                 ended_by = _SIGNAL_NAMES.get(event.signal or 0, "")
@@ -214,6 +224,12 @@ class Outages:
             case ev.Transition() if role == "engine":
                 self._transition(name, subject, event)
 
+    def _move(self, subject: _Subject, left: ev.Exit) -> None:
+        """Leaving a drained node is no fault, but the time until it works again is lost."""
+        outage = self._begin(left.subject, f"node {left.drained_node} was drained", left.mono_s)
+        _mark_detected(outage, "", left.mono_s)
+        outage.retired_s, subject.drained = left.mono_s, None
+
     def _transition(self, name: str, subject: _Subject, event: ev.Transition) -> None:
         if event.version is not None:
             subject.version = event.version
@@ -240,22 +256,34 @@ class Outages:
 
     def _written_by(self, name: str, subject: _Subject, event: ev.TypedEvent) -> None:
         at_s = event.mono_s
-        if subject.pid not in (None, event.writer_pid):  # a successor, even if no exit was reported
+        if subject.writer not in (None, event.writer):  # a successor, even if no exit was reported
             cause = "replaced by another process"
             outage = self._open.get(name) or self._begin(name, cause, subject.last_s)
             _mark_detected(outage, cause, at_s)
             subject.respawned = True
             if outage.replaced_s is None:
                 outage.replaced_s = at_s
-        subject.pid, subject.last_s = event.writer_pid, at_s
+        subject.writer, subject.last_s = event.writer, at_s
         if isinstance(event, ev.Phase):
             subject.computing_step = event.step if event.phase in COMPUTES else None
-        if (outage := self._open.get(name)) is not None:
+        if (outage := self._open.get(name)) is not None and not _overtaken(event, outage):
             works = _rollout_works if name == "rollout" else _trainer_works
             if works(subject, outage, event):
                 self._close(name, at_s)
         if isinstance(event, ev.Commit):
             self._close("supervisor", at_s)
+
+
+def _overtaken(event: ev.TypedEvent, outage: Outage) -> bool:
+    """Whether the event was still on its way from a node when the outage was noticed."""
+    return event.node is not None and event.mono_s < (outage.detected_s or outage.began_s)
+
+
+def _blame_node(outage: Outage, event: ev.Exit) -> None:
+    """If a node was lost, the outage began with its last answer, whatever was noticed first."""
+    if event.lost_node is not None and outage.injected is None:
+        outage.began_s = min(outage.began_s, event.mono_s - event.silent_s)
+        outage.cause = first_line(event.lost_why)
 
 
 def _trainer_works(subject: _Subject, outage: Outage, event: ev.TypedEvent) -> bool:

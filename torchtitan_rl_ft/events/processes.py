@@ -13,6 +13,8 @@ from torchtitan_rl_ft.events.log import first_line
 UPDATING = frozenset({"serving", "stale", "installing", "paused"})
 """The states that a healthy engine passes through for each new version."""
 
+GONE = frozenset({"ended", "restarting", "parked"})
+
 MAX_REASON_CHARS = 300
 
 
@@ -37,6 +39,7 @@ class Process:
 
     since_mono_s: float = 0.0  # when the state or phase last changed
     pid: int | None = None
+    nodes: tuple[str, ...] = ()  # on a cluster, while it runs; `pid` is that of the first
     parent: str | None = None  # the role that supervises it
     phase: str | None = None
     step: int | None = None
@@ -44,6 +47,7 @@ class Process:
     reason: str = ""  # for its last exit, fault or restart
     version: int | None = None
     serving: bool = False  # an engine that serves, or is between two versions that it serves
+    waits_for_node: bool = False  # why it is parked
 
     @property
     def alive(self) -> bool:
@@ -52,8 +56,11 @@ class Process:
     def enter(self, state: str, event: ev.TypedEvent) -> None:
         self.state, self.since_mono_s = state, event.mono_s
         self.serving = state == "serving" or (self.serving and state in UPDATING)
+        self.waits_for_node = isinstance(event, ev.Park) and event.waits_for_node
+        if self.waits_for_node:
+            self.reason = reason_of(event)
         if state == "ended":
-            self.pid = None
+            self.pid, self.nodes = None, ()
 
 
 class Processes:
@@ -76,6 +83,8 @@ class Processes:
         match event:
             case ev.Phase():
                 role = self._process(event.name, event)
+                if event.node is not None and role.state in GONE:
+                    return  # it was delayed on its way from the node
                 role.enter("up", event)
                 role.phase, role.step = event.phase, event.step
                 if role.name == event.name:
@@ -149,8 +158,11 @@ class Processes:
         self._condemned.discard(event.subject)
         promoted = event.phase == "promoted"
         process = self._restarted(event) if promoted else self._process(event.subject, event)
-        process.enter("starting", event)
         process.pid, process.phase, process.step, process.version = event.pid, None, None, None
+        process.nodes = event.nodes
+        if process.waits_for_node:
+            process.reason = ""
+        process.enter("starting", event)
 
     def _restarted(self, event: ev.TypedEvent) -> Process:
         self._condemned.discard(event.subject)

@@ -55,7 +55,7 @@ class Slot:
     phases: list[Interval] = field(default_factory=list)  # for an engine, its states
     attempts: list[Attempt] = field(default_factory=list)
     current: tuple[str, float] | None = None  # the current phase, and its start
-    pid: int | None = None
+    writer: ev.ProcessKey | None = None
     last_s: float = 0.0
 
     def enter(self, phase: str | None, at_s: float) -> None:
@@ -124,11 +124,12 @@ class Slots:
                 slot.come_back(at_s)
             case ev.Scale() | ev.Lend() if slot.away_s is None:
                 slot.away_s = at_s
+            case ev.Exit() if slot.role == "trainer":
+                slot.stop(at_s - event.silent_s)
+                slot.until_s = None if event.phase == "fault" else at_s
             case ev.Exit():
                 slot.stop(at_s)
-                if slot.role == "trainer":
-                    slot.until_s = None if event.phase == "fault" else at_s
-            case ev.Spawn():
+            case ev.Spawn() | ev.Restart():
                 slot.until_s = None
             case ev.Transition():
                 slot.enter(event.new, at_s)
@@ -146,9 +147,9 @@ class Slots:
 
     def _add_from_rank(self, slot: Slot, event: ev.TypedEvent) -> None:
         at_s = event.mono_s
-        if slot.current is not None and event.writer_pid != slot.pid:
+        if slot.current is not None and event.writer != slot.writer:
             slot.stop(slot.last_s)  # no exit was reported
-        slot.pid, slot.last_s, slot.until_s = event.writer_pid, at_s, None
+        slot.writer, slot.last_s, slot.until_s = event.writer, at_s, None
         last = slot.attempts[-1] if slot.attempts else None
         if isinstance(event, ev.Refuse) and last is not None:
             last.voted = False

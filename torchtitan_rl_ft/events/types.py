@@ -16,6 +16,9 @@ import msgspec
 from torchtitan_rl_ft.events.log import Event, Kind, parse_event
 from torchtitan_rl_ft.events.released_logs import upgrade
 
+ProcessKey = tuple[str | None, int | None]
+"""A node and a pid. Processes on different nodes can have the same pid."""
+
 
 class TypedEvent(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that all kinds share."""
@@ -33,6 +36,12 @@ class TypedEvent(msgspec.Struct, frozen=True, kw_only=True):
     step: int | None = None
     version: int | None = None
     late: bool = False  # written by a restarted rollout role on behalf of its predecessor
+    node: str | None = None  # of the writer, if it ran in a place on a cluster
+    nodes: tuple[str, ...] = ()  # of the subject; a pid in the data is that of the first
+
+    @property
+    def writer(self) -> ProcessKey:
+        return self.node, self.writer_pid
 
 
 # The job and its processes ------------------------------------------------------------------
@@ -68,6 +77,10 @@ class Exit(TypedEvent, frozen=True):
     uptime_s: float | None = None
     log: str | None = None
     last_lines: list[str] = []
+    lost_node: str | None = None  # it counts as ended because this node was lost
+    lost_why: str = ""
+    silent_s: float = 0.0  # since the lost node last answered
+    drained_node: str | None = None  # it has left this node, which is being drained
 
 
 class Restart(TypedEvent, frozen=True):
@@ -81,9 +94,10 @@ class Escalate(TypedEvent, frozen=True):
 
 
 class Park(TypedEvent, frozen=True):
-    """A process exceeded its restart budget. Phase: parked, recovered, removed."""
+    """A process exceeded its restart budget, or has no node. Phase: parked, recovered, removed."""
 
     delay_s: float | None = None  # until the next retry; None if only a user can retry it
+    waits_for_node: bool = False  # no node has room for it; it has not failed
 
 
 class Scale(TypedEvent, frozen=True):

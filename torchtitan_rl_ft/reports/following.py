@@ -21,4 +21,5 @@ def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollowe
         ettr_window_s=sections.observability.ettr_window_s,
         ettr_sample_s=sections.observability.ettr_sample_s,
     )
-    return RunFollower(resolved.run_folder, RunModel(job, detail_s=detail_s))
+    late_s = sections.cluster.node_timeout_s if sections.cluster.on_ray else 0.0
+    return RunFollower(resolved.run_folder, RunModel(job, detail_s=detail_s), late_s)

@@ -14,9 +14,13 @@ def activity(model: RunModel) -> str:
     """What the run waits for before its first step, and afterwards what it does."""
     if model.outcome is not None:
         return model.outcome
+    waiting = _waiting_for_nodes(model)
     if model.under_way:
         work, parked = "training" if model.groups else "rolling out", model.processes.parked
-        return f"{work}, degraded ({', '.join(parked)} parked)" if parked else work
+        work += f", degraded ({', '.join(parked)} parked)" if parked else ""
+        return f"{work}: {waiting}" if waiting else work
+    if waiting:
+        return waiting
     if model.engines and not model.engines_serving:
         states = {engine.state for engine in model.processes.engines.values()} - {"unknown"}
         if not states and model.first_event is not None and model.first_event.phase == "reattach":
@@ -28,6 +32,12 @@ def activity(model: RunModel) -> str:
     if not model.batches_sealed or not model.groups:
         return "rolling out the first batch" if model.engines else "loading the first dump"
     return "first step" if model.training_began else "first batch sealed, trainers starting"
+
+
+def _waiting_for_nodes(model: RunModel) -> str:
+    processes = (*model.processes.roles.values(), *model.processes.engines.values())
+    names = [p.name for p in processes if p.waits_for_node]
+    return f"{', '.join(names)} waiting for a node" if names else ""
 
 
 @dataclass(frozen=True)

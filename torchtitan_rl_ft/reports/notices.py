@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
 
 LAST_LINES = 2
 LAST_CHARS = 300
@@ -15,7 +16,16 @@ LAST_CHARS = 300
 
 def notice(event: ev.TypedEvent) -> str | None:
     subject, cause = event.subject, first_line(event.cause)
+    where = on_nodes(event.nodes)
     match event:
+        case ev.Exit(lost_node=str(node)):
+            return f"{subject} was lost with node {first_line(node)}"
+        case ev.Exit(drained_node=str(node)):
+            return f"{subject} has left node {first_line(node)}, which is being drained"
+        case ev.Spawn(phase=None) if where:
+            return f"{subject} starts{where}"
+        case ev.Park(waits_for_node=True):
+            return f"{subject} {cause}"
         case ev.Exit(phase="fault"):
             return _exit_line(event, cause)
         case ev.Restart():
@@ -40,16 +50,16 @@ def notice(event: ev.TypedEvent) -> str | None:
             prompts = f"{event.prompts} held-out prompts{unscored}"
             return f"evaluation at step {event.step}: reward {reward:.3f} on {prompts}"
         case ev.Chaos():
-            return f"chaos: {event.phase}: {cause} ({subject})"
+            return f"chaos: {event.phase}: {cause} ({subject}{where})"
         case ev.Refuse():
             lost = f" after losing {', '.join(event.failing)}" if event.failing else ""
             return f"step {event.step} refused by {event.name}{lost}: {cause}"
         case ev.Quorum() if event.left:
             return f"step {event.step} continues without {', '.join(event.left)}"
         case ev.Fault():
-            return f"fault: {subject}: {cause}"
+            return f"fault: {subject}{where}: {cause}"
         case ev.Warn():
-            return f"warning: {subject}: {cause}"
+            return f"warning: {subject}{where or on_nodes([event.node])}: {cause}"
     return None
 
 
@@ -66,7 +76,7 @@ def _exit_line(event: ev.Exit, cause: str) -> str:
     if len(output) > LAST_CHARS:
         output = f"...{output[-LAST_CHARS:]}"
     tail = f"; last output: {output}" if output else ""
-    return f"{event.subject} ended: {cause} ({', '.join(about)}){tail}"
+    return f"{event.subject}{on_nodes(event.nodes)} ended: {cause} ({', '.join(about)}){tail}"
 
 
 @dataclass
@@ -82,9 +92,14 @@ class Notices:
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], _Printed] = {}
+        self._nodes = Nodes()
 
     def of(self, event: ev.TypedEvent) -> list[str]:
         """The lines to print for the next event."""
+        loss = [self._nodes.losses[-1].cause] if self._nodes.add(event) else []
+        return [*loss, *self._about_subject(event)]
+
+    def _about_subject(self, event: ev.TypedEvent) -> list[str]:
         if isinstance(event, ev.Commit):
             return self._flush([topic for topic in self._last if topic[0] == "step"])
         if (text := notice(event)) is None:

@@ -76,6 +76,17 @@ def _counters(model: RunModel) -> Iterator[Spec]:
     yield "restarts role", "Process restarts", {role: processes.restarts[role] for role in roles}
     yield "outages role", "Outages that have ended", {r: t["closed"] for r, t in outages.items()}
     yield "outage_seconds role cause", "Duration of outages that have ended", outage_s
+    if model.nodes.states:
+        yield "node_losses", "Nodes lost", model.nodes.total_losses
+
+
+def _node_gauges(model: RunModel) -> Iterator[Spec]:
+    if not (table := model.node_table()):
+        return
+    up = {node: state in ("up", "draining") for node, (state, _) in table.items()}
+    placed = {(node, name): 1 for node, (_, names) in table.items() for name in names}
+    yield "node_up node", "0 if the node was lost or drained", up
+    yield "node_role_info node role", "The processes on each node", placed
 
 
 def _ettr_gauges(measured: Measured) -> Iterator[Spec]:
@@ -115,7 +126,7 @@ def exposition(
     scrape = _Scrape()
     scrape.add(GaugeMetricFamily, ("run_info run", "Name of the run folder", {run: 1}))
     scrape.add(GaugeMetricFamily, ("healthy", "1 while the job starts or progresses", healthy))
-    for spec in (*_gauges(model, now_mono_s), *_ettr_gauges(measured)):
+    for spec in (*_gauges(model, now_mono_s), *_node_gauges(model), *_ettr_gauges(measured)):
         scrape.add(GaugeMetricFamily, spec)
     for spec in _counters(model):
         scrape.add(CounterMetricFamily, spec)

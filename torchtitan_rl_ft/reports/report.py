@@ -18,20 +18,16 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.following import follower_of
+from torchtitan_rl_ft.reports.liveness import SUPERVISOR as SUPERVISOR
+from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
 
-SUPERVISOR = "supervisor"
 TRACE_FILE = "trace.json.gz"
 
 DETAIL_S = 2 * 3600.0
 """ETTR details older than this are summed up while reading, because a run can last for weeks."""
-
-
-def is_running(folder: RunFolder) -> bool:
-    supervisor = folder.role(SUPERVISOR)
-    return supervisor is not None and bool(supervisor.alive())
 
 
 def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:

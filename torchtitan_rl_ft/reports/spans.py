@@ -133,7 +133,7 @@ class RecoverySpans:
     def read(self) -> Iterator[Span]:
         for event in in_order(self._tail.read()):
             self._model.add(event)
-        closed = {(o.name, o.began_s): o for o in self._model.outages.current() if o.closed}
+        closed = {(o.name, o.until_s): o for o in self._model.outages.current() if o.closed}
         exported, self._exported = self._exported, set(closed)
         for key, outage in closed.items():
             if key not in exported:
@@ -150,6 +150,7 @@ class RecoverySpans:
             "version_after",
         )
         about = {"of": outage.name} | {key: getattr(outage, key) for key in keys}
+        about["nodes"] = ", ".join(outage.nodes) or None
         about |= {f"{phase}_s": round(s, 3) for phase, s in outage.phase_s.items()}
         began_s, ended_s = outage.began_s + to_wall_s, outage.until_s + to_wall_s
         yield Span("recovery", trace_id, began_s, ended_s, about, None, span_id, outage.cause)

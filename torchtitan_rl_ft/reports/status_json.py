@@ -24,7 +24,9 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
     def listed(processes: Mapping[str, Process]) -> list[dict[str, Any]]:
         keys = ("name", "state", "pid", "phase", "step", "restarts", "reason", "version")
         return [
-            {key: getattr(p, key) for key in keys} | {"age_s": age_s(p.since_mono_s)}
+            {key: getattr(p, key) for key in keys}
+            | {"age_s": age_s(p.since_mono_s)}
+            | ({"nodes": p.nodes} if p.nodes else {})
             for p in sorted(processes.values(), key=_start_order)
         ]
 
@@ -61,6 +63,7 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         },
         "roles": listed(processes.roles),
         "engines": listed(processes.engines),
+        **_nodes_json(model),
         "buffered_batches": model.buffered_batches,
         "faults": processes.faults,
         "restarts": dict(processes.restarts),
@@ -74,6 +77,12 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         "last_event": model.last_number,
         "measured": _measured_json(model, measured),
     }
+
+
+def _nodes_json(model: RunModel) -> dict[str, Any]:
+    table = model.node_table().items()
+    nodes = [{"name": name, "state": state, "roles": roles} for name, (state, roles) in table]
+    return {"nodes": nodes, "node_losses": model.nodes.total_losses} if nodes else {}
 
 
 def _measured_json(model: RunModel, measured: Measured) -> dict[str, Any]:
@@ -115,6 +124,7 @@ def _event_json(n: int, event: ev.TypedEvent) -> dict[str, Any]:
         "wall_s": event.wall_s,
         "kind": event.kind,
         "name": event.subject,
+        "nodes": event.nodes or (event.node and [event.node]),
         "phase": event.phase,
         "cause": reason_of(event) or None,
         "step": event.step,

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.events.model import Measured
 from torchtitan_rl_ft.reports.ettr_metrics import REST
 from torchtitan_rl_ft.reports.eval_samples import eval_samples
 from torchtitan_rl_ft.reports.health import Health, HealthLimits, health
-from torchtitan_rl_ft.reports.report import SUPERVISOR
+from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.reports.status_json import events_json, status_json
 from torchtitan_rl_ft.rpc import server
 

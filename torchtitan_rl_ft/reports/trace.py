@@ -18,6 +18,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import StepSet
 from torchtitan_rl_ft.events.log import Kind, first_line
 from torchtitan_rl_ft.events.metric_rows import Row
+from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.events.order import in_order
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.reports.sample_trace import SampleTrace
@@ -38,7 +39,7 @@ COUNTERS = {
 @dataclass
 class _Incarnation:
     track: Track
-    pid: int
+    key: ev.ProcessKey
     phase: str | None = None  # of the innermost open slice
     ended: bool = False
 
@@ -147,7 +148,7 @@ class _RunTrace:
         match event:
             case ev.Phase():
                 args = {"attempt": event.raw.attempt}
-                writer = self._incarnation(event.name, event.writer_pid, at_us, args)
+                writer = self._incarnation(event.name, event.writer, at_us, args)
                 if writer.ended:
                     writer.track.begin(at_us, "after its exit was reported")
                     writer.ended = False
@@ -155,7 +156,7 @@ class _RunTrace:
             case ev.Run():
                 self._run(event, at_us)
             case ev.Spawn():
-                spawned = self._incarnation(event.subject, event.pid, at_us, data)
+                spawned = self._incarnation(event.subject, _subject_key(event), at_us, data)
                 if spawned.phase is None and event.phase is None and not spawned.ended:
                     spawned.enter(at_us, "starting")
             case ev.Ready():
@@ -205,31 +206,31 @@ class _RunTrace:
             self._roles[name] = _Role(self._file.process(name))
         return self._roles[name]
 
-    def _incarnation(self, name: str, pid: int | None, at_us: int, args: Args) -> _Incarnation:
+    def _incarnation(self, name: str, key: ev.ProcessKey, at_us: int, args: Args) -> _Incarnation:
         """The incarnation with this pid, or without a pid the last. A new one ends the last."""
-        role = self._role(name)
+        role, (node, pid) = self._role(name), key
         for each in reversed(role.incarnations):
-            if pid in (None, each.pid):
+            if pid is None or key == each.key:
                 return each
         for last in role.incarnations[-1:]:
             last.end(at_us)
         label = f"incarnation {len(role.incarnations) + 1}"
-        track = role.process.track(f"{name}, {label}, process {pid}")
+        track = role.process.track(f"{name}, {label}, process {pid}{on_nodes([node])}")
         track.begin(at_us, label, args)
-        role.incarnations.append(_Incarnation(track, pid or 0))
+        role.incarnations.append(_Incarnation(track, (node, pid or 0)))
         return role.incarnations[-1]
 
     def _exit(self, event: ev.Exit, at_us: int) -> None:
         args = {"end": event.cause, **event.raw.data}
         for each in self._role(event.subject).incarnations:
-            if each.pid == event.pid:
+            if each.key == _subject_key(event):
                 each.end(at_us, args)
         self._serving.discard(event.subject)
         if event.phase == "fault":
             self._mark(event, at_us, f"ended: {first_line(event.cause)}", args)
 
     def _transition(self, event: ev.Transition, at_us: int) -> None:
-        engine = self._incarnation(event.subject, None, at_us, {})
+        engine = self._incarnation(event.subject, (None, None), at_us, {})
         if engine.ended:
             return
         engine.enter(at_us, event.new, _known({"cause": event.cause, "version": event.version}))
@@ -278,6 +279,10 @@ class _RunTrace:
         for counter, keys in COUNTERS.items():
             if values := _known({key: row.get(key) for key in keys}):
                 self._job.counter(at_us, counter, values)
+
+
+def _subject_key(event: ev.Spawn | ev.Exit) -> ev.ProcessKey:
+    return next(iter(event.nodes), None), event.pid
 
 
 def _without_timing(event: ev.TypedEvent) -> ev.TypedEvent:
