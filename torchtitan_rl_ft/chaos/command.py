@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import sys
 import time
 from collections.abc import Sequence
@@ -20,8 +21,10 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind, read_event
+from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.stop_signal import stop_event
+from torchtitan_rl_ft.reports.liveness import require_head
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 FILES = "chaos-command-*.json"
@@ -45,8 +48,8 @@ class _Printer:
             print(f"torchtitan: error: chaos: {cause}", file=sys.stderr, flush=True)
         elif fields.get("phase") == "inject":
             print(
-                f"injected: {cause}: {fields['subject']} (pid {fields['pid']}), "
-                f"{fields['late_s']:.3f} s after it was due",
+                f"injected: {cause}: {fields['subject']}{on_nodes(fields.get('nodes', []))} "
+                f"(pid {fields['pid']}), {fields['late_s']:.3f} s after it was due",
                 flush=True,
             )
         elif fields.get("phase") == "lift":
@@ -105,8 +108,10 @@ def main_record(path: str, file: str) -> int:
 
 
 def is_up(folder: RunFolder) -> bool:
-    """Whether a role of the job is alive. Serving does not count, since it can outlive a job."""
-    return any(r.alive() for r in folder.roles() if r.name != "serving")
+    """Whether a role of the job is alive on this host. Serving does not count, since it can outlive
+    a job."""
+    here = (r for r in folder.roles() if r.host == socket.gethostname())
+    return any(r.alive() for r in here if r.name != "serving")
 
 
 def _job(path: str) -> Resolved:
@@ -114,6 +119,7 @@ def _job(path: str) -> Resolved:
     folder = RunFolder(path)
     if not folder.resolved_config.exists():
         raise ConfigError(f"{path} is not the run folder of a job")
+    require_head(folder, "chaos")
     if not is_up(folder):
         raise ConfigError(f"no job runs in {folder.path}: it has ended, or never started")
     return Resolved.read(folder.path)

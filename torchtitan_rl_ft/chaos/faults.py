@@ -60,9 +60,9 @@ def slow(
     whole_tree: bool = True,
     period_s: float = DUTY_PERIOD_S,
     ended: threading.Event | None = None,
-) -> None:
+) -> bool:
     """Stop the process for `share` (0 to 1) of each period. Blocks until `duration_s` has passed,
-    `ended` is set or the process is gone, and leaves it running."""
+    `ended` is set or the process is gone, and leaves it running. Returns whether it is alive."""
     over = ended or threading.Event()
     end = time.monotonic() + duration_s
     members, listed_mono_s = [victim], float("-inf")
@@ -76,6 +76,7 @@ def slow(
         finally:
             resume(members)
         over.wait(min((1 - share) * period_s, max(0.0, end - time.monotonic())))
+    return victim.alive()
 
 
 @contextlib.contextmanager

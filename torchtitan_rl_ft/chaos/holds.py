@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.chaos import disk, engine_wrapper, failing_reduce, faults
 from torchtitan_rl_ft.chaos.injection_log import from_json, to_json
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
-from torchtitan_rl_ft.chaos.proxy import ProxyThread
+from torchtitan_rl_ft.chaos.proxy import HOST, ProxyThread
 from torchtitan_rl_ft.chaos.targets import Victim
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
+from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
+from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
+from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
+
+SLOW_SLICE_S = 1.0
+"""A process on another node is slowed for this long by each call."""
 
 Poll = Callable[[], bool]
 """Called periodically while a fault lasts. Returns True if the fault has ended early."""
@@ -34,10 +42,17 @@ def _never_ends() -> bool:
 
 
 class Holds:
-    """`disks` maps a process name to the folder that `fill` fills; the default is the run
-    folder."""
+    """`disks` maps a process name to the folder that `fill` fills; the default is the run folder.
+    `proxy_host` is an address of this host that all of the job's processes reach."""
 
-    def __init__(self, folder: RunFolder, disks: Callable[[str], Path] | None = None) -> None:
+    def __init__(
+        self,
+        folder: RunFolder,
+        disks: Callable[[str], Path] | None = None,
+        nodes: NodeCalls | None = None,
+        proxy_host: str = HOST,
+    ) -> None:
+        self._call, self._proxy_host = (nodes or NodeCalls()).call, proxy_host
         self._folder, self._disks = folder, disks or (lambda name: folder.path)
         self.writable = threading.Event()
         """Cleared while a fault fills the disk of the run folder."""
@@ -48,6 +63,8 @@ class Holds:
         match fault.kind:
             case FaultKind.STOP:
                 return self._stopped(victim, note)
+            case FaultKind.SLOW if victim.node:
+                return self._slowed_on_node(victim, fault, note)
             case FaultKind.SLOW:
                 return self._slowed(victim, fault.share, note)
             case FaultKind.FAIL:
@@ -60,7 +77,7 @@ class Holds:
 
     def undo(self, held: Mapping[str, Any]) -> None:
         """Undo a fault from the notes of an injector that was killed."""
-        faults.resume(from_json(held.get("stopped", [])))
+        self._resume(held.get("node", ""), from_json(held.get("stopped", [])))
         for victim in from_json(held.get("dark", [])):
             if victim.alive() and engine_wrapper.is_wrapper(victim.pid):
                 process.kill(victim, engine_wrapper.LIFT)
@@ -73,16 +90,43 @@ class Holds:
 
     @contextlib.contextmanager
     def _stopped(self, victim: Victim, note: Note) -> Iterator[Poll]:
-        note(stopped=to_json(faults.tree(victim.id)))  # first, in case the injector is killed
-        with faults.stopped(victim.id, whole_tree=victim.whole_tree) as stopped:
-            note(stopped=to_json(stopped))  # includes children that started in between
+        self._note_tree(victim, note)  # first, in case the injector is killed
+        stop = partial(faults.stop, victim.id, whole_tree=victim.whole_tree)
+        stopped = self._call(victim.node, stop)
+        try:
+            note(stopped=to_json(stopped), node=victim.node)  # with children that started meanwhile
             yield _never_ends
+        finally:
+            self._resume(victim.node, stopped)
 
     @contextlib.contextmanager
     def _slowed(self, victim: Victim, share: float, note: Note) -> Iterator[Poll]:
-        note(stopped=to_json(faults.tree(victim.id)))
+        self._note_tree(victim, note)
         with faults.slowed(victim.id, share, whole_tree=victim.whole_tree):
             yield lambda: not victim.id.alive()
+
+    @contextlib.contextmanager
+    def _slowed_on_node(self, victim: Victim, fault: Fault, note: Note) -> Iterator[Poll]:
+        """Each poll slows the process for one slice, and leaves it running."""
+        self._note_tree(victim, note)
+        end_s = time.monotonic() + (fault.duration_s or math.inf)
+        slow = partial(faults.slow, victim.id, fault.share, whole_tree=victim.whole_tree)
+
+        def poll() -> bool:
+            slice_s = min(SLOW_SLICE_S, end_s - time.monotonic())
+            try:
+                return not self._call(victim.node, slow, slice_s)
+            except PlaceLost:
+                return True
+
+        yield poll
+
+    def _note_tree(self, victim: Victim, note: Note) -> None:
+        note(stopped=to_json(self._call(victim.node, faults.tree, victim.id)), node=victim.node)
+
+    def _resume(self, node: str, stopped: list[ProcessId]) -> None:
+        with contextlib.suppress(PlaceLost):  # the supervisor replaces what ran there
+            self._call(node, faults.resume, stopped)
 
     # The network ------------------------------------------------------------------------
 
@@ -112,7 +156,7 @@ class Holds:
     @contextlib.contextmanager
     def _role_black_hole(self, address: RoleAddress, note: Note) -> Iterator[Poll]:
         """Register a black hole as the role's address. Existing connections are not affected."""
-        with ProxyThread(address.url) as proxy:
+        with ProxyThread(address.url, host=self._proxy_host) as proxy:
             proxy.blackhole()
             note(aside=proxy.url, url=address.url)
             self._folder.announce(dataclasses.replace(address, url=proxy.url))

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.chaos.targets import Targets, Victim
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, Kind, read_event
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 
 POLL_S = 0.02
 """The interval between reads of events.jsonl, which bounds how late a fault is injected."""
@@ -47,7 +48,7 @@ class Injector:
     ) -> None:
         self._folder, self._schedule, self._targets = folder, schedule, targets
         self._log, self._events, self._clock = log, events, clock
-        self._holds = holds or Holds(folder)
+        self._holds = holds or Holds(folder, nodes=targets.nodes)
         self._tail = JsonlTail(folder.events, parse=read_event)
         self._ended = threading.Event()
         self._holding: list[threading.Thread] = []
@@ -111,6 +112,7 @@ class Injector:
             return
         with self._writing:
             self._log.add(due.key, target=victim.name, pid=victim.id.pid)
+        where: dict[str, Any] = {"nodes": [victim.node]} if victim.node else {}
         # Emit first: the fault may kill this process, and its effects must follow it in the log.
         self._events.emit(
             Kind.CHAOS,
@@ -123,8 +125,12 @@ class Injector:
             listed=victim.listed,
             planned_mono_s=due.planned_mono_s,
             late_s=round(self._clock() - due.planned_mono_s, 3),
+            **where,
         )
-        inject()
+        try:
+            inject()
+        except PlaceLost as e:
+            self._events.emit(Kind.WARN, cause=f"not injected: {due.fault.line}: {e}")
 
     def _skip(self, due: Due, why: str) -> None:
         with self._writing:
@@ -134,7 +140,8 @@ class Injector:
     def _prepare(self, key: str, fault: Fault, victim: Victim) -> Callable[[], object]:
         """A function that injects the fault. Raises NotPossible."""
         if fault.kind is FaultKind.KILL:
-            return lambda: faults.kill(victim.id, whole_tree=victim.whole_tree)
+            kill = partial(faults.kill, victim.id, whole_tree=victim.whole_tree)
+            return lambda: self._targets.nodes.call(victim.node, kill)
         held = self._holds.make(fault, victim, partial(self._note_held, key, victim.name))
         return lambda: self._hold(key, victim, fault, held)
 

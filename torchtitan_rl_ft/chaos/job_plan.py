@@ -101,6 +101,8 @@ def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
     mode = debug_mode(resolved.sections.rollout)
     if kind in LEFT_OUT.get(mode, ()):
         return f"rollout.debug_mode {mode} runs no {fault.target}"
+    if resolved.sections.cluster.on_ray and (what := _needs_wrapper(fault)) is not None:
+        return f'{what} works only on one host, not with cluster.launcher = "ray"'
     if (problem := _absent(kind, fault.target, resolved)) is not None:
         return problem
     if fault.moment.when in (When.STEP, When.ROLLOUT) and fault.moment.number > steps:
@@ -108,6 +110,14 @@ def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
     if fault.kind is FaultKind.FAIL and not resolved.sections.fault_tolerance.enable:
         return "this job has no all-reduce across groups (fault_tolerance.enable = false)"
     return disk.too_large(disk.of(fault.target, resolved)) if fault.kind is FaultKind.FILL else None
+
+
+def _needs_wrapper(fault: Fault) -> str | None:
+    """The name of the fault, if its victim must be started in a wrapper."""
+    if fault.kind is FaultKind.FAIL:
+        return "a failing all-reduce"
+    engine = fault.kind is FaultKind.BLACKHOLE and kind_of(fault.target) == "engine"
+    return "a blackhole of an engine" if engine else None
 
 
 def numbered(resolved: Resolved) -> list[str]:
@@ -122,12 +132,15 @@ def _sizes(resolved: Resolved) -> dict[str, int]:
     sections = resolved.sections
     rollout, recovery = sections.rollout, sections.recovery
     engines = sum(g.engines for g in rollout.groups) or rollout.engines
-    return {
+    sizes = {
         "engine": engines + rollout.standby_engines + len(rollout.external_urls),
         "trainer": sections.fault_tolerance.replica_groups,
         "standby": {"none": 0, "spare": recovery.standby_groups}.get(recovery.standby, 1),
         "relay": 0 if rollout.weight_transport == "disk" else sections.weights.holders,
     }
+    if sections.cluster.on_ray:  # each node that needs one gets the next number
+        del sizes["relay"]
+    return sizes
 
 
 def _absent(kind: str, target: str, resolved: Resolved) -> str | None:
@@ -143,7 +156,7 @@ def _absent(kind: str, target: str, resolved: Resolved) -> str | None:
     number = target.partition(".")[0].partition("-")[2]
     if kind == "standby" and not sizes[kind]:
         return 'this job has no standby trainer (recovery.standby = "none")'
-    if number and int(number) >= sizes[kind]:
+    if number and kind in sizes and int(number) >= sizes[kind]:
         return f"there is no {kind}-{number} in this job, which has {sizes[kind]} (from {kind}-0)"
     if kind == "lighthouse" and not resolved.sections.fault_tolerance.enable:
         return "this job has no lighthouse (fault_tolerance.enable = false)"

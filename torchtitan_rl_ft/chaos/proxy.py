@@ -34,16 +34,16 @@ class TcpProxy:
         self._open.set()
         self._connections: set[asyncio.Task[None]] = set()
         self.accepted = 0
-        self.port = 0
+        self.host, self.port = HOST, 0
 
-    async def start(self, port: int = 0) -> None:
+    async def start(self, port: int = 0, host: str = HOST) -> None:
         """Raises OSError when the port is taken."""
-        self._server = await asyncio.start_server(self._accept, HOST, port)
-        self.port = self._server.sockets[0].getsockname()[1]
+        self._server = await asyncio.start_server(self._accept, host, port)
+        self.host, self.port = host, self._server.sockets[0].getsockname()[1]
 
     @property
     def url(self) -> str:
-        return f"http://{HOST}:{self.port}"
+        return f"http://{self.host}:{self.port}"
 
     def blackhole(self) -> None:
         self._open.clear()
@@ -111,7 +111,7 @@ class ProxyThread:
 
     proxy_class = TcpProxy
 
-    def __init__(self, upstream_url: str, port: int = 0) -> None:
+    def __init__(self, upstream_url: str, port: int = 0, host: str = HOST) -> None:
         """Forwards to `http://host:port`. Raises OSError when `port` is taken."""
         parts = urlsplit(upstream_url)
         if parts.hostname is None or parts.port is None:
@@ -121,7 +121,7 @@ class ProxyThread:
         self._thread.start()
         self._proxy = self.proxy_class(parts.hostname, parts.port)
         try:
-            self._call(self._proxy.start(port))
+            self._call(self._proxy.start(port, host))
         except OSError:
             self._end_loop()
             raise

@@ -17,13 +17,16 @@ from torchtitan_rl_ft.chaos.injector import Injector
 from torchtitan_rl_ft.chaos.job_plan import JobPlan, numbered
 from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
+from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 
 NAME = "chaos"
 STATUS_TIMEOUT_S = 1.0
@@ -55,7 +58,8 @@ def job_injector(
     resolved: Resolved, schedule: Schedule, log: InjectionLog, events: EventSink, seed: int
 ) -> Iterator[Injector]:
     """An injector for the processes of a job. `seed` chooses the victims of "any ..." targets."""
-    folder = resolved.run_folder
+    folder, cluster = resolved.run_folder, resolved.sections.cluster
+    nodes = NodeCalls.of(cluster)
     try:
         serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
     except FileNotFoundError:  # another user's or host's job: find engines by their events alone
@@ -67,8 +71,10 @@ def job_injector(
         except (RoleUnreachable, RoleRefused):  # serving may be a victim itself
             return None
 
-    targets = Targets(folder, numbered(resolved), status, seed=seed)
-    holds = Holds(folder, lambda name: disk.of(name, resolved))
+    ranks = resolved.sections.fault_tolerance.ranks_per_group
+    targets = Targets(folder, numbered(resolved), status, seed, nodes, ranks)
+    address = ClusterPlan.read(folder).head_address if cluster.on_ray else HOST
+    holds = Holds(folder, lambda name: disk.of(name, resolved), nodes, address)
     try:
         yield Injector(folder, schedule, targets, log, events, holds)
     finally:
