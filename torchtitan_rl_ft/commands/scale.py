@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.reports.liveness import is_running, require_head
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -13,12 +14,12 @@ TIMEOUT_S = 30.0
 
 def scale(folder: RunFolder, replica_groups: int | None, engines: int | None) -> list[str]:
     """Returns what was accepted, as lines. Raises ConfigError, RoleUnreachable."""
+    require_head(folder, "scale")
     try:
-        supervisor = folder.role("supervisor")
         url, token = folder.control.read_text(), folder.token()
     except OSError:
-        supervisor, url, token = None, "", ""
-    if supervisor is None or not supervisor.alive():
+        url = token = ""
+    if not url or not is_running(folder):
         raise ConfigError(
             f"no job is running in {folder.path}: name the job.dump_folder of a `torchtitan run` "
             "that you started on this host"
@@ -32,4 +33,6 @@ def scale(folder: RunFolder, replica_groups: int | None, engines: int | None) ->
     changes = answer["changes"].items()
     lines = [f"{what.replace('_', ' ')}: {old} -> {new}" for what, (old, new) in changes]
     lines += [f"retrying {name}" for name in answer["retried"]]
+    for what, count in answer.get("without_room", {}).items():
+        lines.append(f"{what.replace('_', ' ')} without room, which wait for a node: {count}")
     return lines or ["no role is waiting for a retry; any parked engines are retried now"]

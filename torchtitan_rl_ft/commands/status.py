@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections import deque
 from dataclasses import dataclass
@@ -12,10 +13,12 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.json_text import text_of
+from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.events.model import Measured, RunModel
+from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.reports.following import follower_of
-from torchtitan_rl_ft.reports.report import SUPERVISOR, is_running
+from torchtitan_rl_ft.reports.liveness import SUPERVISOR, is_running, other_head
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.status_text import process_text, run_rows
 from torchtitan_rl_ft.roles.session import client_of
@@ -44,10 +47,16 @@ def status(target: Target, run: Run | None = None) -> dict[str, Any]:
         "run_folder": str(folder.path) if folder is not None else None,
         "roles": _roles(folder) if folder is not None else [],
         "last_step": _last_step(folder) if folder is not None else None,
-        "note": target.note,
+        "note": target.note or _elsewhere(folder),
         "run": None if run is None else status_json(run.model, run.measured, run.now_mono_s),
         **(_session(target.session, record) if record is not None else {"state": "none"}),
     }
+
+
+def _elsewhere(folder: RunFolder | None) -> str | None:
+    if folder is None or (host := other_head(folder)) is None:
+        return None
+    return f"the job runs on host {host}; times are those of its last event"
 
 
 def folder_of(target: Target) -> RunFolder | None:
@@ -64,7 +73,7 @@ class Run:
 
     model: RunModel
     measured: Measured
-    now_mono_s: float  # for a run that has ended, its last event
+    now_mono_s: float  # for a run that has ended or has another host's clock, its last event
 
     @classmethod
     def of(cls, folder: RunFolder | None) -> Run | None:
@@ -78,7 +87,8 @@ class Run:
         follower = follower_of(resolved)
         follower.poll()
         model = follower.model
-        now_s = time.monotonic() if is_running(folder) else model.last_mono_s
+        here = is_running(folder) and other_head(folder) is None
+        now_s = time.monotonic() if here else model.last_mono_s
         return cls(model, model.measure(), now_s)
 
     def doing(self, name: str) -> str:
@@ -87,11 +97,22 @@ class Run:
         found = self.model.processes.roles.get(group) if rank in ("", "0") else None
         return "" if found is None else f"  {process_text(found, self.now_mono_s)}"
 
+    def on_cluster(self) -> dict[str, str]:
+        """A line for each role that runs on a node or waits for one, by name."""
+        lines = {}
+        for name, role in self.model.processes.roles.items():
+            if role.nodes or role.waits_for_node:
+                process = f"  process {role.pid}{on_nodes(role.nodes)}" if role.nodes else ""
+                lines[name] = f"{name}{process}{self.doing(name)}"
+        return lines
+
 
 def _session(folder: SessionFolder, record: SessionRecord) -> dict[str, Any]:
     answer = _ask(folder, record)
     owner, left_s = record.owner, None
-    if owner is None and record.unowned_since_boot_s is not None:
+    if record.serving.alive() is None:  # another host's clock
+        left_s = None if answer is None else answer.get("ttl_left_s")
+    elif owner is None and record.unowned_since_boot_s is not None:
         left_s = round(record.unowned_since_boot_s + record.retain_ttl_s - boot_s(), 1)
     return {
         "state": state_of(record, answers=answer is not None),
@@ -129,7 +150,8 @@ def _process(of: HostProcess) -> dict[str, Any]:
 
 def _ask(folder: SessionFolder, record: SessionRecord) -> dict[str, Any] | None:
     """The serving role's status, or None if it does not answer."""
-    if not record.serving.alive():
+    alive = record.serving.alive()
+    if alive is False or (alive is None and folder.cluster() is None):  # it listens on loopback
         return None
     client = client_of(folder, record.serving)
     try:
@@ -144,11 +166,12 @@ def _recorded(folder: SessionFolder) -> list[dict[str, Any]]:
     return [
         {
             "slot": r.slot,
-            "state": "alive" if r.alive else "dead",
+            "state": "unknown" if r.node else "alive" if r.alive else "dead",
             "pid": r.main.pid,
             "start_time": r.main.start_time,
             "url": r.url,
         }
+        | ({"node": r.node} if r.node else {})
         for r in EngineRecords(folder.engines).read()
     ]
 
@@ -156,6 +179,7 @@ def _recorded(folder: SessionFolder) -> list[dict[str, Any]]:
 def _roles(folder: RunFolder) -> list[dict[str, Any]]:
     return [
         {"name": r.name, "pid": r.pid, "alive": r.alive(), "attempt": r.attempt, "url": r.url}
+        | ({} if r.host == socket.gethostname() else {"host": r.host})
         for r in folder.roles()
     ]
 
@@ -179,18 +203,24 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
     if "serving" in found:
         lines += _session_lines(found)
     doing = run.doing if run is not None else lambda name: ""
+    on_cluster = run.on_cluster() if run is not None else {}
     lines += [
         _line(
             "role",
-            f"{r['name']}  process {r['pid']}, attempt {r['attempt']}{_dead(r)}{doing(r['name'])}"
-            f"{_at(r)}",
+            f"{r['name']}  process {r['pid']}{on_nodes([r.get('host')])}, attempt {r['attempt']}"
+            f"{_dead(r)}{doing(r['name'])}{_at(r)}",
         )
         for r in found["roles"]
+        if r["name"] not in on_cluster
     ]
     lines += [
         _line("role", f"{t['name']}  process {t['pid']}{_dead(t)}{doing(t['name'])}")
         for t in found.get("trainers", [])
     ]
+    listed = {relay["name"] for relay in found.get("relays", [])}
+    lines += [_line("role", text) for name, text in on_cluster.items() if name not in listed]
+    for node, (state, roles) in (run.model.node_table() if run is not None else {}).items():
+        lines.append(_line("node", f"{first_line(node)}  {state}  {', '.join(roles)}".rstrip()))
     if found["note"] is not None:
         lines.append(_line("note", found["note"]))
     return lines
@@ -226,15 +256,19 @@ def _session_lines(found: dict[str, Any]) -> list[str]:
         parts = [f"engine-{e['slot']}", e.get("group") if several else None]
         parts += [e.get("duty"), e["state"]]
         parts += [f"version {e['version']}" if e.get("version") is not None else None]
-        parts += [f"process {e['pid']}" if e["pid"] is not None else None]
+        parts += [_process_on_nodes(e) if e["pid"] is not None else None]
         parts += [f"restarts {e['restarts']}" if e.get("restarts") else None, e.get("reason")]
         lines.append(_line("engine", "  ".join(str(t) for t in parts if t)))
     return lines
 
 
+def _process_on_nodes(entry: dict[str, Any]) -> str:
+    return f"process {entry['pid']}{on_nodes(entry.get('nodes') or [entry.get('node')])}"
+
+
 def _relay_text(relay: dict[str, Any]) -> str:
     parts = [relay["name"]]
-    parts.append("down" if relay["pid"] is None else f"process {relay['pid']}")
+    parts.append("down" if relay["pid"] is None else _process_on_nodes(relay))
     held = ", ".join(map(str, relay["holds"]))
     parts.append(f"holds step {held}" if held else "holds no version")
     parts.append(f"restarts {relay['restarts']}" if relay["restarts"] else "")

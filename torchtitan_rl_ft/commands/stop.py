@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
+from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.commands.target import Target
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.reports.report import SUPERVISOR
-from torchtitan_rl_ft.roles.session import end_session
-from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, require_head
+from torchtitan_rl_ft.roles.session import SERVING, end_if_abandoned, end_session
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.serving.session.ending import is_listening
 from torchtitan_rl_ft.session_folder import (
     HostProcess,
     SessionUnreadable,
@@ -22,8 +25,14 @@ HURRY_S = 10.0
 
 def main_stop(target: Target) -> int:
     """`torchtitan stop`: end a running job like Ctrl-C, then the rest of its session. Running it
-    twice is harmless. Raises SessionUnreadable."""
+    twice is harmless. Raises ConfigError, SessionUnreadable."""
+    if target.run_folder is not None:
+        require_head(target.run_folder, "stop")
+        _require_servings_host(target.run_folder)
     held = target.session.read() is not None
+    if held and asyncio.run(end_if_abandoned(target.session, target.cleanup_timeout_s)):
+        print(f"session {target.session.id}: removed, because its head is gone")
+        return ExitCode.DONE
     done, left = _stop_job(target)
     if done and held and target.session.read() is None:
         done.append(f"session {target.session.id}: ended by its job")
@@ -42,6 +51,15 @@ def main_stop(target: Target) -> int:
         print("still alive: " + ", ".join(f"process {p.pid}" for p in left))
         return ExitCode.FAILED
     return ExitCode.DONE
+
+
+def _require_servings_host(folder: RunFolder) -> None:
+    """The record of a kept session may be in a home folder that this host cannot see."""
+    host, url = host_on_cluster(folder, SERVING), folder.role_url(SERVING) or ""
+    if host is not None and asyncio.run(is_listening(urlsplit(url).netloc)):
+        raise ConfigError(
+            f"the serving session of {folder.path} runs on host {host}: run `torchtitan stop` there"
+        )
 
 
 def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:

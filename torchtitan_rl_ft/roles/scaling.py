@@ -21,10 +21,12 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.roles.job import trainer_spec
+from torchtitan_rl_ft.roles.room import without_room
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
+from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role import Role
 from torchtitan_rl_ft.supervisor.role_spec import replica_id
@@ -90,7 +92,7 @@ class Scaler:
         more = max(0, (groups or 0) - len(self._groups()))
         if groups is not None and (why := why_refused(self._job, groups) or self._no_room(more)):
             raise server.RequestError(400, f"cannot scale to {groups} replica groups: {why}")
-        changes, gpus = {}, self._engine_gpus(more)
+        changes, gpus, nodes = {}, self._engine_gpus(more), await self._nodes()
         if engines is not None:
             changes["engines"] = [await self._scale_engines(engines, gpus), engines]
         elif more and gpus is not None:  # serving refuses if an engine is on the new groups' GPUs
@@ -101,7 +103,19 @@ class Scaler:
         retried = self._supervisor.retry_parked()
         if engines is None:
             self._supervisor.start_task(self._try("serving", "/v1/scale", {"engines": None}))
-        return web.json_response({"changes": changes, "retried": retried})
+        answer: dict[str, Any] = {"changes": changes, "retried": retried}
+        if nodes is not None:
+            added = {what: new - old for what, (old, new) in changes.items()}
+            answer["without_room"] = without_room(self._job, nodes, added)
+        return web.json_response(answer)
+
+    async def _nodes(self) -> list[Node] | None:
+        """None if the job runs on this host."""
+        if not self._job.sections.cluster.on_ray:
+            return None
+        from torchtitan_rl_ft.supervisor.launchers import ray_cluster
+
+        return await asyncio.to_thread(ray_cluster.nodes)
 
     def _no_room(self, more: int) -> str | None:
         if not self._devices.gpus or more <= (room := len(self._devices.free)):

@@ -113,17 +113,19 @@ class Session:
             raise ConfigError(str(e)) from None
         if record is None or address is None:
             return
+        if record.serving.alive() is None:
+            asyncio.run(end_if_abandoned(folder, self._resolved.sections.rollout.cleanup_timeout))
+            return
         if record.owner is not None and record.owner.alive():
             return  # `take_over` refuses it
-        here, moved = record.serving.alive() is not None, address != cluster.address()
-        if here and moved and asyncio.run(is_listening(address)):
+        if (moved := address != cluster.address()) and asyncio.run(is_listening(address)):
             raise ConfigError(
                 f"session {folder.id} runs on the Ray cluster at {address}, but this job on the "
                 f"one at {cluster.address()}: change cluster.address, or end the session with "
                 f"`torchtitan stop {folder.id}`"
             )
-        if moved or not here or not (record.serving.alive() or self.kept_places(cluster)):
-            self.forget_dead()  # which leaves the session of a living head alone
+        if moved or not (record.serving.alive() or self.kept_places(cluster)):
+            self.forget_dead()
 
     def kept_places(self, cluster: Cluster) -> list[Actor]:
         return cluster.actors(f"{self.folder.places_owner}/")
@@ -272,17 +274,19 @@ class Session:
         ]
 
 
-async def _end_if_abandoned(folder: SessionFolder, deadline_mono_s: float) -> None:
+async def end_if_abandoned(folder: SessionFolder, limit_s: float) -> bool:
     """End the session of another head if that head is dead: neither serving nor the reaper holds
     its lock, and serving's port is closed. Locks alone would not do, because some network file
-    systems keep them per host."""
+    systems keep them per host. Raises SessionUnreadable."""
     record = folder.read()
     if record is None or record.serving.alive() is not None or folder.cluster() is None:
-        return
+        return False
     with contextlib.suppress(SessionBusy), folder.serving_lock(), folder.reaper_lock():
         if not await is_listening(urlsplit(record.serving.url).netloc):
-            await end_engines(folder, deadline_mono_s)
+            await end_engines(folder, time.monotonic() + limit_s)
             folder.remove()
+            return True
+    return False
 
 
 def living_processes(folder: SessionFolder) -> set[ProcessId]:
@@ -326,10 +330,9 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
     """Stop serving, the engines and the reaper, and remove their files and the session.
 
     Idempotent. Signals only processes whose pid *and* start time match the records. Raises
-    SessionUnreadable, also for a session on another host that may be alive.
+    SessionUnreadable, also for a session on another host.
     """
     end = time.monotonic() + limit_s
-    await _end_if_abandoned(folder, end)
     record, on_cluster = _of_this_host(folder), folder.cluster() is not None
     serving = record is not None and bool(record.serving.alive())
     engines = 0

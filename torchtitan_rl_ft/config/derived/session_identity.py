@@ -85,7 +85,11 @@ MUTABLE_KEYS = frozenset(
         "fault_tolerance.manager_timeout_s",
         "fault_tolerance.max_commit_retries",
         "cluster.nodes_per_group",
-        "cluster.address",  # one cluster has several spellings, so roles/session.py compares it
+        # How a job joins its cluster. roles/session.py checks that it is the session's.
+        "cluster.address",
+        "cluster.allow_unauthenticated",
+        "cluster.expected_nodes",
+        "cluster.join_timeout_s",
         "rl.eval_interval",
         "rl.isolate_rewards",
         "rl.max_reward_failures",

@@ -246,14 +246,9 @@ class Ownership:
         """Raises NotOwner when its job does not own the session."""
         async with self._lock:
             self.check_publisher(trainer.attempt)
-            if trainer not in self.record.trainers:
-                others = [t for t in self.record.trainers if self._still_runs(t, trainer)]
-                await self._put(replace(self.record, trainers=(*others, trainer)))
-
-    def _still_runs(self, trainer: Trainer, newcomer: Trainer) -> bool:
-        """A trainer on another host is taken for alive until its successor registers."""
-        alive = self._alive(trainer)
-        return trainer.name != newcomer.name if alive is None else alive
+            living = [t for t in self.record.trainers if self._alive(t) is not False]
+            if trainer not in living:
+                await self._put(replace(self.record, trainers=(*living, trainer)))
 
     async def _end(self, orphans: Iterable[Trainer]) -> None:
         """End trainers that their job has left behind on this host."""

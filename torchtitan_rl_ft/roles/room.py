@@ -1,0 +1,36 @@
+"""Tells `torchtitan scale` how many of the new replica groups and engines a cluster cannot hold."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.supervisor.launchers.node_health import Node
+
+
+def without_room(job: Resolved, nodes: Iterable[Node], added: Mapping[str, int]) -> dict[str, int]:
+    """The keys are "engines" and "replica_groups". Room is given in the order of `added`."""
+    plan = ClusterPlan.read(job.run_folder)
+    free = [node.free.get(plan.resource, 0) for node in nodes if not node.draining]
+    waiting: dict[str, int] = {}
+    for what, count in added.items():
+        for _ in range(count):
+            span, ranks = _shape(job, plan, what)
+            free.sort(reverse=True)
+            if len(free) >= span and free[span - 1] >= ranks // span:
+                free[:span] = [devices - ranks // span for devices in free[:span]]
+            else:
+                waiting[what] = waiting.get(what, 0) + 1
+    return waiting
+
+
+def _shape(job: Resolved, plan: ClusterPlan, what: str) -> tuple[int, int]:
+    """The nodes and the ranks of one replica group or engine."""
+    if what == "replica_groups":
+        return plan.nodes_per_group, job.sections.fault_tolerance.ranks_per_group
+    rollout = job.sections.rollout
+    group = next(filter(takes_versions, engine_groups(rollout)))
+    return group.nodes_per_engine, engine_ranks(engine_arguments(rollout, group))
