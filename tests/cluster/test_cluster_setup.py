@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 import shutil
+import signal
 import time
 
 from cluster_job import ON_RAY
@@ -177,16 +178,19 @@ def test_the_example_script_starts_a_cluster_that_passes_the_checks(tmp_path):
             wrapper = shlex.join([*RAY_NODE, "start", host.address])
             plant(host, "/tmp/bin/ray", f'#!/bin/sh\nshift\nexec {wrapper} "$@"\n')
             env = {"PATH": f"/tmp/bin:{host.env['PATH']}", "RAY_AUTH_MODE": None}
-            host.spawn(str(CHECKOUT / "examples/ray/start_node.sh"), role, *options, env=env)
-            wait_until(lambda: host.processes("raylet/raylet"))
+            script, log = CHECKOUT / "examples/ray/start_node.sh", tmp_path / f"{host.name}.log"
+            with log.open("wb") as file:
+                host.spawn(str(script), role, *options, env=env, stdout=file, stderr=file)
+            wait_until(lambda: "Ray runtime started" in log.read_text())
 
         start(first, "head")
         start(second, first.address)
         code, found = doctor(first)
-        assert code == ExitCode.DONE and found["cluster"]["text"] == "2 nodes: node1 and node2"
+        assert code == ExitCode.DONE, found
+        assert found["cluster"]["text"] == "2 nodes: node1 and node2"
         assert found["Ray token"]["ok"] and "placement" not in found
         (script,) = second.processes("ray_node.py")
-        second.signal(script.pid, 15)
+        second.signal(script.pid, signal.SIGTERM)
         wait_until(lambda: not second.processes("raylet/raylet"))
 
 

@@ -17,7 +17,6 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage
 from torchtitan_rl_ft.roles.preflight.layout import Layout
@@ -127,27 +126,31 @@ class Surveyor:
     def _judge(self, nodes: Sequence[Node], kept: Nodes) -> Survey:
         if problem := node_facts.address_problem(nodes):
             return Survey(problems={"addresses": problem})
-        survey, answers = Survey(), [(node, self._answers[node.id]) for node in nodes]
+        if isinstance(error := self._answers[nodes[0].id], Failed):
+            return Survey(problems={"nodes": _head_problem(error)})
+        answers = [(node, self._answers[node.id]) for node in nodes]
         members = [replace(m, node=node) for node, m in answers if isinstance(m, Member)]
-        failed = [(node, e) for node, e in answers if isinstance(e, Failed)]
-        if members and members[0].node is nodes[0]:
-            layout = survey.layout = Layout.of(self._resolved, members, kept)
-            members, names = layout.members, {member.node.name for member in members}
-            # Ray lists a node that has rebooted twice, until it notices that the first is dead.
-            failed = [(node, e) for node, e in failed if node.name not in names]
-            failed = [(node, e) for node, e in failed if {"GPU", layout.resource} & {*node.total}]
-        silent = [str(e) for _, e in failed if isinstance(e, Silent)]
-        if self._resuming and survey.layout is not None:
-            survey.warnings, silent = silent, []
-        broken = first_problem((n.name, _import_problem(e)) for n, e in failed)
-        survey.problems = {
+        layout = Layout.of(self._resolved, members, kept)
+        # Ray lists a node that has rebooted twice, until it notices that the first is dead.
+        names, resources = {member.node.name for member in members}, {"GPU", layout.resource}
+        failed = [
+            (node, error)
+            for node, error in answers
+            if isinstance(error, Failed) and node.name not in names and resources & {*node.total}
+        ]
+        silent = [str(error) for _, error in failed if isinstance(error, Silent)]
+        broken = first_problem((node.name, _import_problem(error)) for node, error in failed)
+        problems = {
             "addresses": None,
-            "nodes": next(iter(silent), None),
-            "versions": broken or node_facts.version_problem(members, self._versions),
+            "nodes": silent[0] if silent and not self._resuming else None,
+            "versions": broken or node_facts.version_problem(layout.members, self._versions),
+            "host names": node_facts.name_problem(layout.members),
         }
-        if survey.layout is not None:
-            survey.problems |= _setup_problems(survey.layout.resolved.sections, members)
-        return survey
+        if not self._settings.allow_unauthenticated:
+            problems["Ray token"] = node_facts.authentication_problem(layout.members)
+        if layout.resolved.sections.job.use_gpus:
+            problems["node GPUs"] = node_facts.gpu_problem(layout.members)
+        return Survey(layout, problems, silent if self._resuming else [])
 
     async def _try_nodes(self, survey: Survey, layout: Layout) -> None:
         resolved, probes = layout.resolved, [self._probes[m.node.id] for m in layout.members]
@@ -175,13 +178,14 @@ class Surveyor:
         return first_problem(zip((probe.node.name for probe in probes), found, strict=True))
 
 
-def _setup_problems(sections: Sections, members: Sequence[Member]) -> dict[str, str | None]:
-    found = {"host names": node_facts.name_problem(members)}
-    if not sections.cluster.allow_unauthenticated:
-        found["Ray token"] = node_facts.authentication_problem(members)
-    if sections.job.use_gpus:
-        found["node GPUs"] = node_facts.gpu_problem(members)
-    return found
+def _head_problem(error: Failed) -> str:
+    """Workers without a token cannot reach a driver that has one, so their actors die too."""
+    if isinstance(error, Silent):
+        return str(error)
+    return (
+        f"{error}: start Ray from the Python environment of this command, and with token "
+        "authentication (RAY_AUTH_MODE=token) if this command has a token"
+    )
 
 
 def _import_problem(error: Failed) -> str | None:
