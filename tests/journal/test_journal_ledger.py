@@ -194,6 +194,23 @@ def test_a_holder_that_waits_is_offered_its_own_duty_again(run: Run) -> None:
     assert run.ledger.next_now(0, "a") == Offer((PUBLISH,))
 
 
+def test_a_failed_publish_goes_to_another_group_first(run: Run) -> None:
+    """The holder's own node may be unable to take the weights."""
+    run.ledger.attach(A), run.ledger.attach(B)
+    assert run.ledger.duty(A, PUBLISH, START)[0]
+    for failed, other in ((A, B), (B, A)):
+        assert run.ledger.next_now(0, failed.uuid) is None
+        assert run.ledger.next_now(0, failed.uuid) is None
+        run.ledger.live(failed, START, "waiting_for_batch")
+        assert run.ledger.next_now(0, other.uuid) == Offer((PUBLISH,))
+        assert run.ledger.duty(other, PUBLISH, START)[0]
+        run.now += 5
+    assert run.ledger.next_now(0, "a") is None
+    run.now += 5  # the other group does not come for it
+    run.ledger.live(B, START, "checkpoint")
+    assert run.ledger.next_now(0, "a") == Offer((PUBLISH,))
+
+
 def test_a_lease_ends_without_beats_and_lives_with_them(run: Run) -> None:
     run.ledger.attach(A), run.ledger.attach(B)
     assert run.ledger.duty(A, PUBLISH, START)[0]

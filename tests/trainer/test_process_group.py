@@ -19,7 +19,7 @@ from torch._C._distributed_c10d import ErrorType
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.trainer.errors import BackendUnavailable
-from torchtitan_rl_ft.trainer.replica import lost_members, nccl
+from torchtitan_rl_ft.trainer.replica import lost_members, nccl, process_group
 from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
 from torchtitan_rl_ft.trainer.replica.process_group import InterruptibleGroup, MemberEnded
@@ -55,6 +55,19 @@ def connect(address):
     yield connect
     for group in made:
         group.shutdown()
+
+
+def test_the_rendezvous_has_a_deadline_of_its_own(address, monkeypatch):
+    """gloo goes on for several timeouts when packets to a peer are dropped."""
+    released = threading.Event()
+    monkeypatch.setattr(process_group, "RENDEZVOUS_MARGIN_S", 0.0)
+    monkeypatch.setattr(process_group.ProcessGroupGloo, "configure", lambda *_: released.wait())
+    group = InterruptibleGroup("gloo", timedelta(seconds=0.1), lambda _: [])
+    try:
+        with pytest.raises(TimeoutError, match="did not connect"):
+            group.configure(address, "0", 0, 2)
+    finally:
+        released.set()
 
 
 def test_sums_arrive_and_a_finished_one_never_times_out(connect):

@@ -1,6 +1,7 @@
 """Healing state, its transport and the rendezvous ids, without a lighthouse."""
 
 import copy
+import socket
 import threading
 import time
 from concurrent.futures import Future
@@ -297,6 +298,16 @@ class Lighthouse:
 
     def _quorum(self, **kwargs):
         return SimpleNamespace(**vars(self.result))
+
+
+def test_a_joiner_gives_up_on_a_silent_donor_before_the_timeout():
+    joiner = StateTransport("127.0.0.1", TOKEN, timedelta(seconds=600), stall_s=0.1)
+    try:
+        with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(TimeoutError):
+            url = f"http://127.0.0.1:{silent.getsockname()[1]}/state/"
+            joiner.recv_checkpoint(0, url, 1, timedelta(seconds=600))
+    finally:
+        joiner.shutdown()
 
 
 def test_the_id_is_stable_while_members_and_lighthouse_are():

@@ -67,6 +67,12 @@ class Duties:
         if (duty := self.view(kind, state)) is not None and duty.done:
             self._journal.reopen_duty(*self._key(kind, state))
 
+    def expire(self, kind: str, state: Version) -> bool:
+        """End the lease now, so that no heartbeat renews it. False if that was done before."""
+        key, ended = self._key(kind, state), Lease("", float("-inf"))
+        before, self._leases[key] = self._leases.get(key), ended
+        return before != ended
+
     def renew(self, uuid: str) -> None:
         """Extend all leases of a member."""
         until = self._mono_s() + self._lease_s

@@ -315,8 +315,15 @@ class Ledger:
         tip = view.tip
         if not self._publishes or step != tip.step or uuid not in self._members:
             return False
-        due = protocol.publish_due(view, tip, uuid, self._duties.view(PUBLISH, tip))
-        return due and self._duties.offer(uuid, tip)
+        duty = self._duties.view(PUBLISH, tip)
+        if not protocol.publish_due(view, tip, uuid, duty):
+            return False
+        offered = self._duties.offer(uuid, tip)
+        # A holder that waits has failed to publish, and the cause may be its node. Others go first.
+        failed = duty is not None and duty.holder == uuid
+        if failed and any(m.state == tip for m in view.others(uuid)):
+            return not self._duties.expire(PUBLISH, tip) and offered
+        return offered
 
     def begin(
         self,
