@@ -8,6 +8,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -86,6 +87,17 @@ def test_an_exclusive_journal_is_read_while_it_lives_and_after_a_crash(tmp_path,
     for exclusive in (True, False):
         with Journal.open(folder, events=EventList(), exclusive=exclusive) as journal:
             assert len(journal.plan) == 3
+
+
+def test_an_exclusive_owner_waits_for_a_reader_that_came_first(tmp_path):
+    with Journal.open(tmp_path, events=EventList(), exclusive=True) as journal:
+        seal(journal)
+    with ThreadPoolExecutor(1) as thread:
+        with snapshot.snapshot(tmp_path):
+            opening = thread.submit(Journal.open, tmp_path, events=EventList(), exclusive=True)
+            assert wait([opening], 0.2).not_done
+        with opening.result() as journal:
+            assert len(journal.plan) == 1
 
 
 def test_a_copy_is_made_again_if_the_log_restarts_meanwhile(tmp_path, owner, monkeypatch):

@@ -52,8 +52,8 @@ def test_files_of_an_earlier_process_are_overwritten(ranks, tmp_path, monkeypatc
     old = tmp_path / "traces" / "quorum_0" / "rank_0"
     old.parent.mkdir(parents=True)
     old.write_bytes(b"old")
-    os.utime(old, (1, 1))
-    fail(ranks[0])
+    os.utime(old, (2**32, 2**32))  # the file server's clock is ahead
+    fail(FlightRecord(tmp_path / "traces", "rank_", 0, 2))
     assert old.read_bytes() == b"record"
 
 
