@@ -187,6 +187,8 @@ class SGLangCommands:
                 env[name] = env[name].replace(
                     "expandable_segments:True", "expandable_segments:False"
                 )
+        if self._rollout.router == "smg":
+            env[sglang_server.GATEWAY_ENV] = "1"
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")

@@ -249,7 +249,7 @@ class Slot(SupervisedProcess):
 
     def launch_failed(self, error: OSError) -> None:
         super().launch_failed(error)
-        for place in self.places:
+        for place in [p for p in self.places if p.lost] or self.places:
             place.blame()
 
     async def watch(self, process: Process) -> str:

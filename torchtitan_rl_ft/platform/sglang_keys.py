@@ -24,11 +24,12 @@ def require_admin_key(key: str) -> None:
     add_api_key_middleware(http_server.app, api_key=None, admin_api_key=key)
 
 
-def require_key(api_key: str, admin_key: str) -> None:
+def require_key(api_key: str, admin_key: str, *, for_gateway: bool) -> None:
     """Make every request carry one of the two keys."""
     from sglang.srt.entrypoints import http_server
 
-    http_server.app.add_middleware(KeyCheck, keys=[k for k in (api_key, admin_key) if k])
+    keys = [key for key in (api_key, admin_key) if key]
+    http_server.app.add_middleware(KeyCheck, keys=keys, for_gateway=for_gateway)
     _give_key_to_warm_up(http_server, api_key)
 
 
@@ -50,9 +51,14 @@ def unguarded_server(args: Any) -> str | None:
 
 
 class KeyCheck:
-    """ASGI middleware that refuses every request and WebSocket without one of `keys`."""
+    """ASGI middleware that refuses every request and WebSocket without one of `keys`.
 
-    def __init__(self, app: Any, keys: Sequence[str]) -> None:
+    The gateway lists an engine only after `/health` has succeeded, and sends no key with that one
+    request. So `for_gateway` changes the status of this refusal to 200. SGLang never sees it.
+    """
+
+    def __init__(self, app: Any, keys: Sequence[str], for_gateway: bool = False) -> None:
+        self._for_gateway = for_gateway
         self._app, self._accepted = app, [f"Bearer {key}".encode() for key in keys]
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
@@ -65,7 +71,8 @@ class KeyCheck:
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close"})  # the handshake gets status 403
         else:
-            await JSONResponse({"error": "Unauthorized"}, 401)(scope, receive, send)
+            status = 200 if self._for_gateway and scope["path"] == "/health" else 401
+            await JSONResponse({"error": "Unauthorized"}, status)(scope, receive, send)
 
 
 class _WithKey:
