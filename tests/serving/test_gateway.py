@@ -36,7 +36,7 @@ def fake_program(port: int, metrics_port: int) -> list[str]:
 
 def engine(url: str) -> Any:
     """What the gateway looks at."""
-    return SimpleNamespace(client=SimpleNamespace(url=url))
+    return SimpleNamespace(client=SimpleNamespace(url=url), process=SimpleNamespace(nodes=[]))
 
 
 @dataclass
