@@ -152,6 +152,40 @@ async def test_a_burst_waits_briefly_for_an_installing_engine(peer_installs, exp
     assert [len(e.asked) for e in engines] == expected
 
 
+async def test_a_change_wakes_only_the_first_waiting_request() -> None:
+    changes, serving, scans = Changes(), [], []
+    pool: Any = SimpleNamespace(servers=lambda group: scans.append(group) or serving)
+    router = Router(pool, changes, EventList(), 60, 4, {"policy": {EOS}})
+    request = GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], 60.0)
+    waiting = asyncio.gather(*(router.generate(request) for _ in range(20)))
+    for _ in range(5):
+        await asyncio.sleep(0)
+        changes.notify()
+    await asyncio.sleep(0)
+    assert len(scans) == 6
+    serving.append(ScriptedEngine(0, answers))
+    changes.notify()
+    assert len(await waiting) == 20
+
+
+async def test_a_request_with_little_time_leaves_the_line(monkeypatch) -> None:
+    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.router.INSTALL_GRACE_S", 60)
+    busy = ScriptedEngine(0, answers, in_flight=1)
+    pool: Any = SimpleNamespace(servers=lambda group: [busy])
+    router = Router(
+        pool, Changes(), EventList(), 60, 4, {"policy": {EOS}}, installing=lambda _: True
+    )
+    patient, hurried = (
+        asyncio.create_task(
+            router.generate(GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], timeout_s))
+        )
+        for timeout_s in (600.0, 2.0)
+    )
+    assert len(await hurried) == 1
+    assert not patient.done()
+    patient.cancel()
+
+
 # Continued ------------------------------------------------------------------------------------
 
 

@@ -186,13 +186,12 @@ class EnginePool:
         """The engines and pairs that can answer a request for group `name` now. Raises
         GroupUnknown."""
         names = {g.name for g in chosen(engine_groups(self._shared.rollout), name)}
-        ready = []
-        for engine in self.engines:
-            target = self._shared.target_for(engine.plan)
-            if target is None or engine.group.name not in names:
-                continue
-            if engine.serves(target.release.version):
-                ready.append(engine)
+        wanted = {n: t.release.version for n, t in self._shared.targets.items() if n in names}
+        ready = [
+            e
+            for e in self.engines
+            if e.version == wanted.get(e.group.name, -1) and e.state is EngineState.SERVING
+        ]
         whole = [e for e in ready if e.group.role in ("regular", "frozen")]
         return [*whole, *pairs(ready)]
 

@@ -112,8 +112,12 @@ class BatchBuilder:
         context.starvation.sealed(bool(batch.arrays["advantages"].any()))
 
     def _choose(self) -> schedule.Choice:
-        waiting = [schedule.Waiting(i, group.min_version) for i, group in self.accepted.items()]
-        return schedule.choose(self.rules, waiting, self._training_version())
+        version, groups = self._training_version(), self.accepted.values()
+        if len(groups) < self.rules.groups_per_step:  # only drops are possible, so skip the rest
+            oldest = version - self.rules.max_age
+            groups = [group for group in groups if group.min_version < oldest]
+        waiting = [schedule.Waiting(group.group_id, group.min_version) for group in groups]
+        return schedule.choose(self.rules, waiting, version)
 
     def _training_version(self) -> int:
         """The policy version that will train the next batch."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 
 from aiohttp import web
@@ -21,6 +22,7 @@ class GenerateRoute:
     def __init__(self, sampler: Sampler, admission: Admission, version: Callable[[], int]) -> None:
         self._sampler, self._admission, self._version = sampler, admission, version
         self._generations: dict[str, Generation] = {}
+        self._finished: deque[tuple[str, Generation]] = deque()
 
     async def handle(self, http_request: web.Request) -> web.StreamResponse:
         """Answer a `GenerateRequest` with `{"samples": [Sample, ...]}`, in the order of its seeds.
@@ -40,15 +42,16 @@ class GenerateRoute:
             progress = Progress(request)
             task = asyncio.create_task(self._sampler.generate(request, progress))
             generation = self._generations[request.request_id] = Generation(request, progress, task)
-            self._evict_finished()
+            task.add_done_callback(lambda _: self._cache(request.request_id, generation))
         view = None
         if request.partial_interval_tokens:
             view = CallerView(generation.progress, request, self._sampler.stream_interval_tokens)
         return await Responder(http_request, generation, view).respond()
 
-    def _evict_finished(self) -> None:
-        for request_id, generation in list(self._generations.items()):
-            if len(self._generations) <= CACHED_GENERATIONS:
-                return
-            if generation.task.done():
+    def _cache(self, request_id: str, generation: Generation) -> None:
+        """Keep a finished generation in place of the oldest one."""
+        self._finished.append((request_id, generation))
+        if len(self._finished) > CACHED_GENERATIONS:
+            request_id, oldest = self._finished.popleft()
+            if self._generations.get(request_id) is oldest:
                 del self._generations[request_id]

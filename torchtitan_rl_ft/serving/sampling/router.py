@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -109,6 +111,7 @@ class Router:
         self._engine_timeout_s, self._interval_tokens = engine_timeout_s, interval_tokens
         self._stops, self._gateway, self._clock = stops, gateway, clock
         self._installing, self._newest_version, self._grace_end = installing, 0, 0.0
+        self._lines: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.drawn_tokens = 0
         """Received from engines."""
         self.wasted_tokens = 0
@@ -216,30 +219,48 @@ class Router:
             # The gateway may choose the same engine again until it learns that it is gone.
             delay_s = GATEWAY_RETRY_S * 2.0 ** (work.failures - 1)
             await asyncio.sleep(max(0.0, min(delay_s, end - self._clock())))
-        await self._await_engines(serving, group, end)
+        async with self._turn(group, (end - self._clock()) / 2):
+            found = await self._await_engines(serving, group, end)
         if self._clock() >= end:
             return None
         if gateway is not None and not gateway.policy.parked:
             return gateway.route(through())
-        return choose(serving(), work.avoid)
+        return choose(found, work.avoid)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, group: str, timeout_s: float) -> AsyncGenerator[None]:
+        """Requests wait for engines in line, so that a change wakes only the first of them. After
+        `timeout_s` a request stops waiting for its turn: those before it may have more time."""
+        async with contextlib.AsyncExitStack() as stack:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await stack.enter_async_context(self._lines[group])
+            yield
 
     async def _await_engines(
         self, serving: Callable[[], Sequence[Server]], group: str, end: float
-    ) -> None:
+    ) -> Sequence[Server]:
         """Wait until an engine serves, and briefly for its peers if it is busy. In sync mode all
         requests of a step arrive when the first engine has the new version; it would get them all.
         """
+        found: Sequence[Server] = ()
 
-        def ready() -> bool:
-            return not self._installing(group) or any(not e.in_flight for e in serving())
+        def any_serves() -> bool:
+            nonlocal found
+            return bool(found := serving())
 
-        await self._changes.wait_until(lambda: bool(serving()), end - self._clock())
-        now, version = self._clock(), max((e.version or 0 for e in serving()), default=0)
+        def would_spread() -> bool:
+            return any(not e.in_flight for e in found) or not self._installing(group)
+
+        await self._changes.wait_until(any_serves, end - self._clock())
+        now, version = self._clock(), max((e.version or 0 for e in found), default=0)
         if version > self._newest_version:
             self._newest_version, self._grace_end = version, now + INSTALL_GRACE_S
-        if now < self._grace_end:
-            await self._changes.wait_until(ready, min(self._grace_end - now, (end - now) / 2))
-            await self._changes.wait_until(lambda: bool(serving()), end - self._clock())
+        if now < self._grace_end and not would_spread():
+            grace_s = min(self._grace_end - now, (end - now) / 2)
+            if not await self._changes.wait_until(lambda: any_serves() and would_spread(), grace_s):
+                await self._changes.wait_until(any_serves, end - self._clock())
+        return found
 
     async def _ask(
         self,
