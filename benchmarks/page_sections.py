@@ -91,6 +91,61 @@ def replica_loss(r: Result) -> list[str]:
     ]
 
 
+def host_loss_headline(r: Result) -> str:
+    f = r.figures
+    ours, theirs = ((x["stall_s"] for x in f[arm]["losses"]) for arm in ("recovery", "restart"))
+    return f"""training stalls for {_span(ours, ".0f")} s, against {_span(theirs, ".0f")} s with a
+        job restart: at most {r.value("stall_ratio"):.2f} times as long
+        ({r.verdict("stall_ratio")})."""
+
+
+def host_loss(r: Result) -> list[str]:
+    f = r.figures
+    recovery, restart = f["recovery"], f["restart"]
+    rows = [
+        [", ".join(ours["roles"]), f"{ours['stall_s']:.1f}", f"{theirs['stall_s']:.1f}", f"{x:.2f}"]
+        for ours, theirs, x in zip(recovery["losses"], restart["losses"], f["ratios"], strict=True)
+    ]
+    head = ["roles on the lost host", "stall with recovery, s", "with a restart, s", "ratio"]
+    settings = ", ".join(f"`{key} = {value}`" for key, value in f["settings"].items())
+    return [
+        f"""Hosts of a Ray cluster, which are namespaces of one machine, lose power one after the
+        other. The job is `rl_ft.toml` with {settings}. It either replaces the lost roles, or ends
+        and resumes on a new cluster. A restart is charged {f["detection_s"]:g} s for the detection
+        (`cluster.node_timeout_s`), and nothing for a queue or for starting Ray. The stall is the
+        longest gap between commits, less the usual step of {recovery["step_s"]:.1f} s.""",
+        "\n".join(markdown_table(head, rows)),
+        f"""Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
+        accepted samples. The restarts keep the journal, and lost {restart["samples"]["lost"]:,}.
+        All hosts share the machine's cores, which slows down a restart, and the survivors while a
+        replacement starts.""",
+    ]
+
+
+def control_plane(r: Result) -> list[str]:
+    roles = ("serving", "rollout", "supervisor", "total")
+    head = ["engines", "samples per step", *(f"{role}, ms" for role in roles), "per engine, ms"]
+    rows = [
+        [
+            row["engines"],
+            f"{row['samples']:,}",
+            *(f"{row['cpu_ms'][role]:,.0f}" for role in roles),
+            f"{row['cpu_ms']['total'] / row['engines']:.1f}",
+        ]
+        for row in r.figures["rows"]
+    ]
+    return [
+        f"""The CPU time of the head's roles for one step, as the mean of {r.figures["steps"]} steps
+        of {_span((row["step_s"] for row in r.figures["rows"]), ".0f")} s. Every engine installs a
+        version, is probed and streams its share of the samples. Every 8 engines have a weight
+        server. The aim is that the time per engine does not grow.""",
+        "\n".join(markdown_table(head, rows)),
+        """The roles are the real ones, including the polling of every place. Engines, weight
+        servers and the trainer are scripted, and Ray is replaced by calls over a socket. Ray's own
+        CPU time and the lighthouse's are therefore not included.""",
+    ]
+
+
 REPLACEMENTS = {
     "spare": "with a warm standby",
     "from_rollout": "with a standby in an engine's slot",
@@ -401,6 +456,7 @@ def simulator(r: Result) -> list[str]:
 
 HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     "replica_loss": ("A killed trainer group", replica_loss_headline),
+    "host_loss": ("A lost host", host_loss_headline),
     "soak": ("Random faults", soak_headline),
     "ettr_live": ("Effective training time", ettr_live_headline),
     "weight_sync": ("Weight transfer", weight_sync_headline),
@@ -412,10 +468,10 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
 SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section
     for section in (
-        *(replica_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
+        *(replica_loss, host_loss, trainer_recovery, engine_recovery, detection, ettr_live, soak),
         *(train_throughput, overhead, weight_sync, weight_handover, packed_rows, semi_sync),
         *(loss_memory, memory_estimate, publish_latency, heal_speed),
-        *(partials, data_loading, run_trace, simulator),
+        *(control_plane, partials, data_loading, run_trace, simulator),
     )
 }
 """By result file, in the order of the page."""

@@ -1,0 +1,1 @@
+"""The CPU time of the control plane, by the number of engines."""

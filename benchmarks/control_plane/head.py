@@ -1,0 +1,45 @@
+"""`torchtitan` with the stand-in for Ray, and with the scripted trainer in place of real ones."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from unittest.mock import patch
+
+from benchmarks.control_plane import stand_in_ray
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.roles import cluster, job
+from torchtitan_rl_ft.roles.job import role_specs
+from torchtitan_rl_ft.roles.preflight import connection
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
+
+
+def write_plan(resolved: Resolved, *_: object) -> Resolved:
+    """The trainer has the first node, and the engines fill the others."""
+    nodes = {"trainer-0": [stand_in_ray.node_name(0)]}
+    for slot in range(resolved.sections.rollout.engines):
+        nodes[f"engine-{slot}"] = [stand_in_ray.node_name(1 + slot // stand_in_ray.GPUS_PER_NODE)]
+    ClusterPlan(head_address="127.0.0.1", resource="GPU", nodes=nodes).write(resolved.run_folder)
+    return resolved
+
+
+def scripted_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
+    modules = {"serving": f"{__package__}.head", "trainer-0": f"{__package__}.trainer"}
+    return [
+        replace(s, argv=(sys.executable, "-m", modules.get(s.name, s.argv[2]), *s.argv[3:]))
+        for s in role_specs(sections, folder)
+    ]
+
+
+if __name__ == "__main__":
+    sys.modules["torchtitan_rl_ft.supervisor.launchers.ray_cluster"] = stand_in_ray
+    with (
+        patch.object(connection, "connect"),
+        patch.object(cluster, "prepare", write_plan),
+        patch.object(job, "role_specs", scripted_specs),
+    ):
+        sys.exit(cli.main())

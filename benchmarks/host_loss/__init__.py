@@ -1,0 +1,1 @@
+"""What the loss of a host costs a real job on Ray."""
