@@ -19,6 +19,7 @@ from torchtitan_rl_ft.journal.audit import snapshot
 ON_HEAD = ("lighthouse", "serving", "rollout")
 TRAINERS = ("trainer-0", "trainer-1")
 ENGINES = ("engine-0", "engine-1")
+ACTOR = "ray::_PlaceActor"
 IN_SERVICE = ("stale", "installing", "serving")
 ENDLESS = (
     *("--training.steps", "100000"),
@@ -86,15 +87,15 @@ class EndlessJob(ClusterJob):
         self.hosts.assert_no_foreign_address()
 
     def wait_for_no_orphans(self) -> None:
-        """Until every process on a worker is Ray's own, or runs below one of Ray's actors."""
+        """Until every process on a worker is Ray's own, or runs below one of Ray's actors, and no
+        actor holds devices without running anything."""
 
-        def orphans() -> list[str]:
-            return [
-                f"{host}: {process.command}"
-                for host in self.hosts.workers
-                for process in job_processes(host)
-                if not _below_an_actor(process)
-            ]
+        def orphans() -> list[tuple[Host, HostProcess]]:
+            found = []
+            for host in self.hosts.workers:
+                found += [(host, p) for p in job_processes(host) if not _below_an_actor(p)]
+                found += [(host, p) for p in host.processes(ACTOR) if not _has_children(p)]
+            return found
 
         eventually_empty(orphans)
 
@@ -104,7 +105,7 @@ class EndlessJob(ClusterJob):
         def left() -> list[object]:
             found: list[object] = []
             for host in (self.hosts.head, *self.hosts.workers):
-                found += job_processes(host) + host.processes("ray::_PlaceActor")
+                found += job_processes(host) + host.processes(ACTOR)
                 found += [f for f in host.path("/dev/shm").rglob("*") if f.is_file()]
                 found += host.path("/tmp").glob("rl_ft-*")
             return found
@@ -133,7 +134,8 @@ class Fault:
         return spawned & {*ON_HEAD, *self.job.on_workers}
 
     def wait_for_restart(self, names: set[str]) -> None:
-        self.job.wait_for(lambda: names <= self.restarted(), f"a restart of {sorted(names)}")
+        what = f"a restart of {sorted(names)}"
+        self.job.wait_for(lambda: names <= self.restarted(), what, timeout_s=90)
 
     def check_recovery(self, lost: set[str] | None) -> None:
         """The job becomes whole by restarting exactly `lost`, or any roles if that is None."""
@@ -186,6 +188,12 @@ def _tree(process: HostProcess) -> Iterable[psutil.Process]:
 def _lives(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+def _has_children(process: HostProcess) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return bool(psutil.Process(process.outer_pid).children())
     return False
 
 
