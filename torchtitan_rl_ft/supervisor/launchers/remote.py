@@ -33,6 +33,7 @@ MIRROR_INTERVAL_S = 0.2
 """Well below the disorder that readers of the event log allow for."""
 
 POLLS_PER_TIMEOUT = 5
+PROBE_INTERVAL_S = 2.0
 CLOCK_SAMPLES = 64
 
 
@@ -202,9 +203,18 @@ async def discard(actor: Actor, node_id: str, health: NodeHealth) -> None:
     Ray takes a silent node for alive for about a minute."""
     try:
         with contextlib.suppress(PlaceLost), health.silent(node_id):
-            await actor.call("close")
+            await race(actor.call("close"), _probe(actor))
     finally:  # also when this process ends first
         actor.kill()
+
+
+async def _probe(actor: Actor) -> None:
+    """A partition can leave the connection half open. Only a new request reveals that, and Ray
+    then repeats the pending ones."""
+    while True:
+        await asyncio.sleep(PROBE_INTERVAL_S)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(actor.call("identify"), PROBE_INTERVAL_S)
 
 
 @contextlib.contextmanager
