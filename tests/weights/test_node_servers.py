@@ -173,7 +173,7 @@ async def test_a_server_outlives_its_process_and_leaves_a_drained_node_last(tmp_
         (place,) = next(s for s in pool.service.weight_servers.all if s.name == name).places
         await place.draining.wait()
         cluster.signal("t", signal.SIGKILL)
-        assert (await cluster.announce(body))["installed"] == [0], "the upload kept it there"
+        assert (await cluster.announce(body))["installed"] == [0], "it waits for one more version"
         await cluster.until(lambda: "t" not in cluster.servers)
         exits = [(e["phase"], e["cause"]) for e in pool.seen("exit")]
         assert exits == [("fault", "killed by SIGKILL"), ("stop", "node t is being drained")]

@@ -11,7 +11,7 @@ from typing import Protocol
 from torchtitan_rl_ft.serving.policy.weight_servers import WORK_LIMIT_S, WeightServers
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, read_manifest
-from torchtitan_rl_ft.weights.messages import Location, PublishRequest
+from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
 from torchtitan_rl_ft.weights.reading import read_in_thread
 from torchtitan_rl_ft.weights.server.client import ServerError
@@ -40,7 +40,9 @@ class Incoming(Protocol):
         ...
 
     @property
-    def location(self) -> Location | None: ...
+    def path(self) -> str:
+        """A folder with the weights, which may be another node's."""
+        ...
 
 
 async def prove_folder(path: Path, layouts: Sequence[EngineLayout]) -> tuple[Manifest, list[Proof]]:
@@ -52,7 +54,7 @@ async def prove_folder(path: Path, layouts: Sequence[EngineLayout]) -> tuple[Man
 class IncomingFolder:
     def __init__(self, request: PublishRequest) -> None:
         self.folder = Path(request.path)
-        self.location = Location(str(self.folder))
+        self.path = str(self.folder)
         self._step, self._digest = request.step, request.manifest_digest
 
     async def manifest(self) -> Manifest:
@@ -115,8 +117,8 @@ class _IncomingUploads:
         return await self._in_time(self._servers.commit(self._request, self._manifest, layouts))
 
     @property
-    def location(self) -> Location | None:
-        return self._servers.locate(self._manifest.version)
+    def path(self) -> str:
+        return found.path if (found := self._servers.locate(self._manifest.version)) else ""
 
     async def _in_time(self, work: Awaitable[list[Proof]]) -> list[Proof]:
         limit_s = scaled_s(WORK_LIMIT_S, self._manifest.nbytes)

@@ -9,8 +9,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-import msgspec
-
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.published import common_dtype
 from torchtitan_rl_ft.engines.pool import EnginePool
@@ -247,7 +245,7 @@ class Releases:
                     Kind.PUBLISH,
                     step=step,
                     version=release.version,
-                    **msgspec.to_builtins(incoming.location or Location("")),
+                    path=incoming.path,
                     proof=proofs[0].kind,
                     transport=release.transport,
                 )

@@ -8,7 +8,7 @@ import math
 import socket
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from typing import Any
 
 from torchtitan_rl_ft.engines.engine import Engine
@@ -20,6 +20,9 @@ from torchtitan_rl_ft.supervisor.launchers.base import Place
 from torchtitan_rl_ft.supervisor.restarts import Minimum
 from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 from torchtitan_rl_ft.weights.messages import ReserveRequest
+
+LAST_VERSION_S = 300.0
+"""How long the server of a drained node waits for the next version, in case nobody trains."""
 
 
 class WeightServersFailed(SidecarFailed):
@@ -155,13 +158,26 @@ class NodeServers(ServerSet):
                 if transfers.needs_detour():
                     self._on(self._head)  # every node that is not lost reaches it
                 for server in (s for s in self.all if s not in tasks):
-                    drained = _until_drained(server, transfers.relies_on)
-                    work = _until_first(server.run(), transfers.follow(server), drained)
+                    unneeded = self._until_unneeded(server, transfers)
+                    work = _until_first(server.run(), transfers.follow(server), unneeded)
                     tasks[server] = asyncio.create_task(work)
                     tasks[server].add_done_callback(lambda _: self._membership.notify())
                 await self._membership.next(RECHECK_S)
         finally:
             await _cancel(tasks.values())
+
+    async def _until_unneeded(self, server: WeightServer, transfers: Transfers) -> None:
+        """A trainer leaves a drained node at a step boundary, and may publish that step first. So
+        the server waits for one more version."""
+        while not any(place.draining.is_set() for place in server.places):
+            if server.process is None and any(place.lost for place in server.places):
+                return  # it is parked, or backs off
+            await asyncio.sleep(RECHECK_S)
+        version = self._shared.version
+        await self._changes.wait_until(lambda: self._shared.version > version, LAST_VERSION_S)
+        while server.has_engines or transfers.relies_on(server):
+            await asyncio.sleep(RECHECK_S)
+        server.stop_cause = f"node {server.node} is being drained"
 
     def _follow_engines(self) -> None:
         nodes = _nodes_of(e for e in self._shared.engines() if e.plan.takes_versions)
@@ -173,19 +189,6 @@ class NodeServers(ServerSet):
 def _nodes_of(engines: Iterable[Engine]) -> list[str]:
     places = (place for engine in engines for place in engine.process.places)
     return list(dict.fromkeys(place.node for place in places if not place.lost))
-
-
-async def _until_drained(server: WeightServer, needed: Callable[[WeightServer], bool]) -> None:
-    """Also returns if the place is lost while the server is parked."""
-    while True:
-        await asyncio.sleep(RECHECK_S)
-        for place in server.places:
-            if place.lost and server.process is None:
-                return
-            in_use = server.has_engines or time.monotonic() < server.upload_until_s
-            if place.draining.is_set() and not in_use and not needed(server):
-                server.stop_cause = f"node {server.node} is being drained"
-                return
 
 
 async def _until_first(*work: Coroutine[Any, Any, None]) -> None:

@@ -84,9 +84,6 @@ class WeightServer(Sidecar):
         self.has_engines = not node
         """Whether it has to receive every version."""
 
-        self.upload_until_s = 0.0
-        """A trainer may be writing into its memory until then."""
-
         self.stop_cause = ""
         """Why it is stopped, unless that is the end of serving."""
 

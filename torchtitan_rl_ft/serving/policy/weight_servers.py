@@ -119,7 +119,6 @@ class WeightServers:
         """Open one upload on each rank's node. The caller bounds the wait. Raises ServerError."""
 
         async def reserve_on(server: WeightServer) -> Upload:
-            server.upload_until_s = time.monotonic() + request.deadline_s
             id, file = await server.call_across_restarts(
                 lambda: Reserve(request.step, request.nbytes, server.drop_except(self._needed())),
                 tuple[str, str],
@@ -148,7 +147,6 @@ class WeightServers:
                 if (server := servers.get(upload.server)) is None:
                     raise ServerError(f"there is no weight server {upload.server}")
                 answer = await self._commit(server, Commit(upload.id, manifest, chunks), at_once)
-                server.upload_until_s = 0.0
                 server.record(answer.copy, bytes_from={request.writer: manifest.bytes_in(chunks)})
                 if answer.copy.complete and at_once == layouts:
                     return _proofs(manifest, layouts, answer)
@@ -259,7 +257,7 @@ def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committ
 class NodeTransport:
     """The `WeightTransport` of the engine in a slot. Releases on disk are loaded from there."""
 
-    def __init__(self, servers: WeightServers, slot: int, shared: Shared | None = None) -> None:
+    def __init__(self, servers: WeightServers, slot: int) -> None:
         self._servers, self._slot = servers, slot
 
     async def fetch(self, release: Release, deadline_s: float) -> Path:
