@@ -173,6 +173,8 @@ def test_commands_on_another_host_say_where_the_job_runs(resolved, capsys):
         assert cli.main(["status", str(folder.path)]) == ExitCode.DONE
         assert "the job runs on host head" in capsys.readouterr().out
     assert not is_running(folder)  # the head has died
+    assert cli.main(["status", str(folder.path)]) == ExitCode.DONE
+    assert "on head, attempt 1 (dead)" in capsys.readouterr().out
 
 
 def test_stop_on_another_host_does_not_overlook_a_kept_session(resolved, listening, capsys):

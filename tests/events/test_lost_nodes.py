@@ -134,6 +134,18 @@ def test_a_node_that_rejoins_can_be_lost_again():
     assert fold(log.events).nodes.total_losses == 2
 
 
+@pytest.mark.parametrize(
+    ("phase", "table"), [("reattach", {"a": ("up", ["relay-0", "engine-0"])}), ("resume", {})]
+)
+def test_the_next_job_lists_what_its_session_keeps_on_the_nodes(phase, table):
+    log = ClusterLog()
+    log.nodes["relay-0"] = "a"
+    log.spawn("relay-0", by="serving")
+    log.emit("supervisor", Kind.RUN, phase="end")
+    log.emit("supervisor", Kind.RUN, phase=phase)
+    assert {n: row for n, row in fold(log.events).node_table().items() if n == "a"} == table
+
+
 def test_a_role_that_waits_for_a_node_says_so():
     log = ClusterLog()
     log.lose_b()

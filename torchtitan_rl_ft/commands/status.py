@@ -18,12 +18,12 @@ from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.reports.following import follower_of
-from torchtitan_rl_ft.reports.liveness import SUPERVISOR, is_running, other_head
+from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, is_running, other_head
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.status_text import process_text, run_rows
-from torchtitan_rl_ft.roles.session import client_of
+from torchtitan_rl_ft.roles.session import SERVING, client_of
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import (
     HostProcess,
     SessionFolder,
@@ -74,6 +74,7 @@ class Run:
     model: RunModel
     measured: Measured
     now_mono_s: float  # for a run that has ended or has another host's clock, its last event
+    running: bool
 
     @classmethod
     def of(cls, folder: RunFolder | None) -> Run | None:
@@ -87,9 +88,9 @@ class Run:
         follower = follower_of(resolved)
         follower.poll()
         model = follower.model
-        here = is_running(folder) and other_head(folder) is None
-        now_s = time.monotonic() if here else model.last_mono_s
-        return cls(model, model.measure(), now_s)
+        running = is_running(folder)
+        now_s = time.monotonic() if running and other_head(folder) is None else model.last_mono_s
+        return cls(model, model.measure(), now_s, running)
 
     def doing(self, name: str) -> str:
         """What a role is doing. Rank 0 reports for its group."""
@@ -177,8 +178,14 @@ def _recorded(folder: SessionFolder) -> list[dict[str, Any]]:
 
 
 def _roles(folder: RunFolder) -> list[dict[str, Any]]:
+    def alive(role: RoleAddress) -> bool:
+        """On another host of a cluster, every role but serving ends with the job."""
+        if role.name != SERVING and host_on_cluster(folder, role.name) is not None:
+            return is_running(folder)
+        return role.alive()
+
     return [
-        {"name": r.name, "pid": r.pid, "alive": r.alive(), "attempt": r.attempt, "url": r.url}
+        {"name": r.name, "pid": r.pid, "alive": alive(r), "attempt": r.attempt, "url": r.url}
         | ({} if r.host == socket.gethostname() else {"host": r.host})
         for r in folder.roles()
     ]
@@ -203,7 +210,10 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
     if "serving" in found:
         lines += _session_lines(found)
     doing = run.doing if run is not None else lambda name: ""
-    on_cluster = run.on_cluster() if run is not None else {}
+    # The last events of a killed job would list processes that are gone.
+    on_cluster, nodes = (
+        (run.on_cluster(), run.model.node_table()) if run and run.running else ({}, {})
+    )
     lines += [
         _line(
             "role",
@@ -219,7 +229,7 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
     ]
     listed = {relay["name"] for relay in found.get("relays", [])}
     lines += [_line("role", text) for name, text in on_cluster.items() if name not in listed]
-    for node, (state, roles) in (run.model.node_table() if run is not None else {}).items():
+    for node, (state, roles) in nodes.items():
         lines.append(_line("node", f"{first_line(node)}  {state}  {', '.join(roles)}".rstrip()))
     if found["note"] is not None:
         lines.append(_line("note", found["note"]))

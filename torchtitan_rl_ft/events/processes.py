@@ -142,13 +142,17 @@ class Processes:
 
     def _run(self, event: ev.Run) -> None:
         self._parked.clear()
+        # Weight servers on a cluster belong to the serving session, like engines.
+        kept = {n: p for n, p in self.roles.items() if p.parent == "serving" and p.nodes}
         if not event.starts_segment:
             for role in self.roles.values():
-                if role.state != "ended":
+                if role.state != "ended" and role.name not in kept:
                     role.enter("ended", event)
             return
         self.roles = {event.name: Process(event.name, "up", event.mono_s, event.writer_pid)}
-        if event.phase != "reattach":
+        if event.phase == "reattach":
+            self.roles |= kept
+        else:
             self.engines = {}
         for engine in self.engines.values():
             engine.enter("unknown", event)

@@ -41,9 +41,9 @@ from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
+from torchtitan_rl_ft.serving.policy.server_sets import WeightServersFailed
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
-from torchtitan_rl_ft.serving.policy.weight_servers import WeightServersFailed
 from torchtitan_rl_ft.serving.profile_routes import ProfileRoutes
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService

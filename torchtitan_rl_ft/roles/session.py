@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import secrets
 import signal
 import time
@@ -37,8 +36,6 @@ from torchtitan_rl_ft.session_folder import (
 from torchtitan_rl_ft.supervisor.launchers.remote import Actor
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
-
-logger = logging.getLogger(__name__)
 
 SERVING = "serving"
 
@@ -219,14 +216,15 @@ class Session:
             return set()
 
     def may_be_kept(self, exit_code: int) -> bool:
-        """Whether the session stays after this exit code. On one host, that takes a living serving
-        role."""
+        """Whether the session stays after this exit code. That takes a living serving role, or
+        engines on a cluster."""
         if not kept_after(exit_code, self._resolved):
             return False
         with contextlib.suppress(SessionUnreadable):
             record = self.folder.read()
             if record is not None and record.owner == self.owner:
-                return bool(record.serving.alive()) or self.folder.cluster() is not None
+                records = EngineRecords(self.folder.engines)
+                return bool(record.serving.alive()) or any(r.node for r in records.read())
         return False
 
     async def detach(self, limit_s: float) -> None:
@@ -249,12 +247,13 @@ class Session:
             client.close()
 
     async def dispose(self, limit_s: float) -> None:
-        """End the session, unless another job has taken it. Raises SessionUnreadable."""
+        """End the session, unless another job has taken it. Raises ConnectionError,
+        SessionUnreadable."""
         record = self.folder.read()
         if record is not None and record.last_attempt != self.owner.attempt:
             return
         if problem := (await end_session(self.folder, 0.9 * limit_s)).problem:
-            logger.warning("%s", problem)
+            raise ConnectionError(problem)
 
     def farewell(self) -> list[str]:
         """Messages that tell the user about a kept session."""

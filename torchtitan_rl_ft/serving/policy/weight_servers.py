@@ -12,11 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.serving.policy.server_sets import (
-    HostServers,
-    NodeServers,
-    WeightServersFailed,
-)
+from torchtitan_rl_ft.serving.policy.server_sets import HostServers, NodeServers
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers, chunks_on
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup, WeightServer
 from torchtitan_rl_ft.supervisor.launchers.base import Place
@@ -35,8 +31,6 @@ from torchtitan_rl_ft.weights.transports.base import (
     WeightsLost,
 )
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
-
-__all__ = ["WORK_LIMIT_S", "NodeTransport", "WeightServers", "WeightServersFailed"]
 
 WORK_LIMIT_S = 600.0
 """For a request that reads a whole version, before it is scaled by the version's size. Pings detect
