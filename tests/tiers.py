@@ -39,6 +39,8 @@ EXTENDED = [
     "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault",
     "test_colocated_job.py",
     # Real trainers.
+    "test_fenced_trainers.py",
+    "test_spanning_trainers.py",
     "test_colocated_trainers.py",
     "test_simulated_device.py",
     "test_ended_groups.py",
@@ -78,6 +80,7 @@ EXTENDED = [
     "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind",
     "test_engine_scaling.py",
     "test_weight_servers.py",
+    "test_node_servers.py",
     "test_serving_detection.py",
     "test_engine_adoption.py",
     "test_version_growth.py",

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import sys
+import tempfile
 import time
 
 import pytest
@@ -248,3 +249,13 @@ async def test_a_kept_place_waits_for_its_owner_and_then_removes_its_files(tmp_p
         assert await launcher.kept() == [] and process.id.alive()
         await until(lambda: not ray.living("a"))
         assert not process.id.alive() and not (tmp_path / "memory").exists()
+
+
+async def test_a_new_place_removes_the_folders_of_dead_ones_only(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    (dead := tmp_path / "rl_ft-place-dead").mkdir()
+    (dead / "lock").touch()
+    async with PretendRay({"a": 1, "b": 1}) as ray:
+        await ray.launcher().reserve(Needs(nodes=2))
+        assert len(list(tmp_path.glob("rl_ft-place-*"))) == 2 and not dead.exists()
+    assert not list(tmp_path.glob("rl_ft-place-*"))

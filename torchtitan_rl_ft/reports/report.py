@@ -18,7 +18,6 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.following import follower_of
-from torchtitan_rl_ft.reports.liveness import SUPERVISOR as SUPERVISOR
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
 from torchtitan_rl_ft.reports.trace import write_trace

@@ -6,6 +6,7 @@
     place_actor.py    that actor: a local launcher on its node
     remote.py         its counterpart on the head, which detects the loss of a place
     ray_cluster.py    the calls into Ray
+    node_calls.py     calls on nodes, for tools that have no place there
     node_health.py    which nodes to avoid
     spanning.py       one role on several nodes
     mirror.py         what a trainer's place and the run folder tell each other

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import shutil
 import sys
@@ -14,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path
 from signal import Signals
 from typing import Any
 
@@ -24,6 +26,8 @@ from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers import mirror
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
+
+FOLDER_PREFIX = "rl_ft-place-"
 
 FORWARDED = (
     "TORCH",
@@ -96,7 +100,7 @@ class PlaceActor:
         self._identity, self._keep_s, self._env = setup.identity, setup.keep_s, setup.env
         self._exit = exit
         self._launcher, self._place = LocalLauncher(), LocalPlace()
-        self._live = RunFolder(tempfile.mkdtemp(prefix="rl_ft-place-"))
+        self._live = RunFolder(_private_folder())
         self._leaves = {self._live.path}
         self._started: dict[str, Process] = {}
         self._processes: dict[ProcessId, Process] = {}
@@ -195,3 +199,17 @@ class PlaceActor:
     async def _expire(self) -> None:
         await self.close()
         self._exit()
+
+
+def _private_folder() -> Path:
+    """Create a folder that stays locked until this process exits. Ray kills an actor without
+    notice when its creator dies, so also remove the folders that nobody has locked."""
+    for stale in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*"):
+        with contextlib.suppress(OSError), (stale / "lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(stale)
+    folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX))
+    fd, name = tempfile.mkstemp(dir=folder)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    os.rename(name, folder / "lock")  # only now can others see it
+    return folder
