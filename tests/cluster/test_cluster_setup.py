@@ -8,12 +8,13 @@ import shutil
 import signal
 import time
 
-from cluster_job import ON_RAY
+from cluster_job import ON_RAY, ClusterJob
 from job_run import COMMAND
 from ray_hosts import CHECKOUT, RAY_NODE, RayHosts
 
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import cluster
@@ -131,6 +132,21 @@ def test_a_cluster_without_a_token_is_refused_unless_allowed(tmp_path):
         code, found = doctor(hosts.head, "--cluster.allow_unauthenticated")
         assert code == ExitCode.DONE, found
         assert found["placement"]["text"].startswith("losing node node1 would leave 0 of 2")
+
+
+def test_a_run_resumes_on_half_of_its_cluster_and_grows_when_a_node_joins(tmp_path):
+    keys = ("--training.steps=1000", "--recovery.auto_continue_train", "--cluster.join_timeout_s=2")
+    with RayHosts(tmp_path, workers=2) as hosts, ClusterJob(hosts) as job:
+        job.start(*keys)
+        job.wait_event(Kind.SPAWN, subject="trainer-1")
+        job.stop()
+        hosts.drain(hosts["node2"])
+        job.start(*keys)
+        job.wait_step(2, timeout_s=180)
+        assert "trainer-1 and engine-1 will start when a node joins" in job.err()
+        joined = hosts.add_worker()
+        for role in ("trainer-1", "engine-1"):
+            job.wait_event(Kind.SPAWN, subject=role, nodes=[joined.name])
 
 
 def reserve_planned_places(*arguments):
