@@ -56,7 +56,7 @@ def test_footprint_names_what_is_left_and_touches_no_file_of_others(holder, segm
     ours, users = segments
     footprint = Footprint(before=frozenset())
     footprint.observe([ProcessId.of(holder.pid)])
-    assert footprint.ports == {holder.port} and footprint.shared_memory == {ours}
+    assert footprint.shared_memory == {ours}
     assert footprint.leftovers() == sorted(
         [
             f"process {holder.pid}",

@@ -23,21 +23,15 @@ class Footprint:
     """Everything that was ever seen in use by the observed processes."""
 
     processes: set[ProcessId] = field(default_factory=set)
-    ports: set[int] = field(default_factory=set)  # listening, TCP
     shared_memory: set[Path] = field(default_factory=set)
     before: frozenset[Path] = field(default_factory=lambda: frozenset(SHM.glob("*")))
 
     def observe(self, processes: Iterable[ProcessId]) -> None:
         """Add what `processes` hold now."""
-        pids = set()
         for process in processes:
             if process.alive():
                 self.processes.add(process)
-                pids.add(process.pid)
                 self.shared_memory |= mapped_shared_memory(process.pid) - self.before
-        for pid, port in listening_ports():
-            if pid in pids:
-                self.ports.add(port)
 
     def forget(self, processes: Iterable[ProcessId]) -> None:
         """Stop tracking `processes` and the shared memory that they map."""
@@ -52,7 +46,7 @@ class Footprint:
         lines += [
             f"port {port} (held by process {pid})"
             for pid, port in listening_ports()
-            if port in self.ports and pid in alive
+            if pid in alive
         ]
         lines += [f"shared memory {path}" for path in self.shared_memory if path.exists()]
         return sorted(lines)
