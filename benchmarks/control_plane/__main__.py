@@ -88,8 +88,6 @@ def measure(engines: int, steps: int, folder: Path) -> dict[str, Any]:
         took_s, after = time.monotonic() - began_s, cpu_s(job)
         installs = sum(first <= e.step < first + steps for e in job.events(Kind.INSTALL))
         assert installs == engines * steps and not job.events(Kind.FAULT), job.story()
-        job.interrupt()
-        job.end()
     per_step_ms = {role: 1000 * (after[role] - before[role]) / steps for role in ROLES}
     per_step_ms["total"] = sum(per_step_ms.values())
     return {

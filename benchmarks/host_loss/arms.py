@@ -63,7 +63,7 @@ def run(
                 excused_s = time.time() - at_s - restart_after_s
                 job.spawn(SUPERVISOR, *command)
             cuts.append(Cut(name, held, at_s, excused_s))
-            step_s = _wait_until_calm(job, at_s)
+            step_s = _wait_until_calm(job)
             if restart_after_s is None:
                 for host in [h for h in hosts.hosts.values() if not h.on][: loss.then_join]:
                     hosts.add_worker(host.name)
@@ -84,9 +84,9 @@ def _victim(job: ClusterJob, loss: Loss) -> tuple[str, list[str]]:
     return host, roles[host]
 
 
-def _wait_until_calm(job: ClusterJob, since_s: float = 0.0) -> float:
+def _wait_until_calm(job: ClusterJob) -> float:
     """Wait until all roles work, and then for `CALM_STEPS`. Returns the time of such a step."""
-    end_s = time.monotonic() + RECOVERY_LIMIT_S
+    since_s, end_s = time.time(), time.monotonic() + RECOVERY_LIMIT_S
     while not _all_work(job, since_s):
         job.wait_step(job.step() + 1, end_s - time.monotonic())
     began_s = time.monotonic()
@@ -95,14 +95,16 @@ def _wait_until_calm(job: ClusterJob, since_s: float = 0.0) -> float:
 
 
 def _all_work(job: ClusterJob, since_s: float) -> bool:
-    """Whether all groups have committed a step, and all engines have installed a version, since
-    their last start on a living host."""
+    """Whether all groups have committed a step, and all engines have installed a version, after
+    `since_s` and their last start, which was on a living host."""
     waiting = {*TRAINERS, *ENGINES}
     for event in job.events():
         if event.kind is Kind.SPAWN and event.data["subject"] in (*TRAINERS, *ENGINES):
             waiting.add(event.data["subject"])
-        elif event.wall_s > since_s and event.kind is Kind.INSTALL:
+        elif event.wall_s <= since_s:
+            continue
+        elif event.kind is Kind.INSTALL:
             waiting.discard(event.data["subject"])
-        elif event.wall_s > since_s and event.data.get("participants") == len(TRAINERS):
-            waiting -= set(TRAINERS if event.kind is Kind.COMMIT else ())
+        elif event.kind is Kind.COMMIT and event.data["participants"] == len(TRAINERS):
+            waiting -= set(TRAINERS)
     return not waiting and all(job.host_of(name).on for name in (*TRAINERS, *ENGINES))
