@@ -39,11 +39,6 @@ def test_a_spanning_engine_is_guarded_and_outlives_serving(tmp_path):
             for route in ("/health", "/health_generate", "/server_info"):
                 assert httpx.get(url + route, trust_env=False).json() == {"error": "Unauthorized"}
 
-        for h in (hosts.head, *hosts.workers):
-            print(
-                h.name,
-                h.run("ss", "-ltnpH").stdout,
-                [(p.pid, p.command[:90]) for p in h.processes()],
         hosts.head.signal(job.process_of("serving").pid, signal.SIGKILL)
         job.wait_event(Kind.READY, subject="engine-0", adopted=True)
         job.wait_step(job.step() + 3)
