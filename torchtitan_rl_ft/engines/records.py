@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +81,11 @@ class EngineRecord:
     def alive(self) -> bool:
         """Whether all of its server processes are alive on this host."""
         return not self.node and all(p.id.alive() for p in self.processes)
+
+    @cached_property
+    def text(self) -> str:
+        """Cached, because the file is rewritten for each engine that starts or ends."""
+        return json.dumps(self.to_json())
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -180,8 +186,8 @@ class EngineRecords:
                 self._write()
 
     def _write(self) -> None:
-        data = {str(slot): r.to_json() for slot, r in sorted(self._records.items())}
-        write_atomic(self.path, json.dumps(data, indent=1).encode())
+        lines = (f'"{slot}": {r.text}' for slot, r in sorted(self._records.items()))
+        write_atomic(self.path, ("{" + ",\n".join(lines) + "}").encode())
 
 
 async def end_recorded(record: EngineRecord, deadline_mono_s: float) -> list[int]:
