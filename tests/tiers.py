@@ -76,6 +76,8 @@ EXTENDED = [
     "test_replaced_engine.py",
     "test_engine_groups_real.py",
     "test_gateway_real.py",
+    "test_engine_keys_real.py::test_every_route_needs_a_key",
+    "test_engine_keys_real.py::test_a_server_that_would_bypass_the_key_does_not_start",
     # Serving over fake engines, weight transfer, and the status page.
     "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind",
     "test_engine_scaling.py",

@@ -77,7 +77,7 @@ def test_no_cluster_a_wrong_token_private_storage_too_few_devices_and_blocked_po
         assert error.startswith("node node1 cannot connect to node node2")
         assert error.endswith("on ports 46000-46999 (weights.ucx_port_range)")
         hosts.network.heal()
-        hosts.network.drop(hosts["node2"], head, ports="15000-32767")
+        hosts.network.drop(hosts["node2"], head, ports="20000-32767")
         code, found = doctor(head)
         assert code == ExitCode.FAILED
         assert [name for name, finding in found.items() if finding["ok"] is False] == [

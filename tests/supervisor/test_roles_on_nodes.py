@@ -167,7 +167,8 @@ async def test_a_group_without_room_is_parked_until_a_node_joins(tmp_path):
         assert second.failure[1].cause == "trainer-1 waits for a node: no node has 1 free GPU"
         ray.add("late", 1)
         assert await started(second) == ["late"]
-    assert [event.data["subject"] for event in logged(tmp_path, Kind.PARK)] == ["trainer-1"]
+    parks = [(event.data["subject"], event.phase) for event in logged(tmp_path, Kind.PARK)]
+    assert parks == [("trainer-1", "parked"), ("trainer-1", "recovered")]
 
 
 async def test_a_node_that_keeps_failing_is_left_while_another_has_room(tmp_path):

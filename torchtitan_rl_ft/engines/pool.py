@@ -289,7 +289,7 @@ class EnginePool:
         if (missing := self._shortage({p for p in policies if not p.parked})) is None:
             minimum.reset()
             return math.inf
-        never_up = not any(s.was_ready or s.waits_for_room for s in self.slots)
+        never_up = not any(s.was_ready or s.waits_for_node for s in self.slots)
         if not (never_up or minimum.expired(policies, now_s)):
             return FLOOR_CHECK_S
         last = max((s for s in self.members if s.parked_reason), key=lambda s: s.parked_mono_s)

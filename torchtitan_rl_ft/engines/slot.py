@@ -54,8 +54,6 @@ class Slot(SupervisedProcess):
         self.parked_reason: str | None = None
         """Why the slot is parked. It stays parked until an engine serves or stands by in it."""
         self.parked_mono_s = 0.0
-        self.waits_for_room = False
-        """It is parked only because no node can take its engine."""
         self.leaving = False
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
@@ -218,14 +216,9 @@ class Slot(SupervisedProcess):
 
     def no_room(self, cause: str) -> None:
         """Waiting is no fault, but the slot does not count for `rollout.min_engines` meanwhile."""
-        self.waits_for_room = not self.policy.parked
         self._park(f"{self.name} {cause}", cause, ROOM_RETRY_S)
 
     async def launch(self, log: Path) -> Process:
-        if self.waits_for_room:
-            self.waits_for_room, self.parked_reason = False, None
-            self.unpark()
-            self._shared.changes.notify()
         async with self._shared.launch(self.index):
             return await self._launch(log)
 
@@ -247,11 +240,6 @@ class Slot(SupervisedProcess):
         )
         return self._begin(process).process.main
 
-    def launch_failed(self, error: OSError) -> None:
-        super().launch_failed(error)
-        for place in [p for p in self.places if p.lost] or self.places:
-            place.blame()
-
     async def watch(self, process: Process) -> str:
         assert self._incarnation is not None
         engine = self._incarnation.engine
@@ -271,11 +259,16 @@ class Slot(SupervisedProcess):
         super().park(cause, delay_s)
         self._shared.changes.notify()
 
+    def unpark(self, phase: str = "recovered") -> None:
+        was_parked, self.parked_reason = self.parked_reason is not None, None
+        super().unpark(phase)
+        if was_parked:
+            self._shared.changes.notify()
+
     async def _unpark_when_working(self, engine: Engine) -> None:
         await engine.changes.wait_until(
             lambda: engine.version is not None or engine.state is EngineState.STANDBY, math.inf
         )
-        self.parked_reason = None
         self.unpark()
         if self.role is EngineRole.QUARANTINED:
             self.assign(EngineRole.STANDBY)

@@ -15,7 +15,8 @@ from pathlib import Path
 HOST = "127.0.0.1"
 LOCAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 """The kernel's ephemeral port range."""
-LOWEST_PORT = 15000
+LOWEST_PORT = 20000
+"""Ray gives the ports below it to its workers."""
 PORT_TRIES = 64
 LAST_PORT = 65535
 

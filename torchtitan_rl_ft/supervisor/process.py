@@ -91,6 +91,11 @@ class SupervisedProcess(ABC):
 
     def launch_failed(self, error: OSError) -> None:
         self.last_failure = f"cannot be started: {error}"
+        self._blame_nodes()
+
+    def _blame_nodes(self) -> None:
+        for place in [place for place in self.places if place.lost] or self.places:
+            place.blame()
 
     async def run(self) -> None:
         """Keep the process running until `wait_for_start` declines or the task is cancelled."""
@@ -127,11 +132,10 @@ class SupervisedProcess(ABC):
         if any(place.lost if pinned else not place.usable for place in self.places):
             places, self.places = self.places, []
             await self.launcher.release(places)
-        began_s = time.monotonic()
+        began_s, was_parked = time.monotonic(), self.policy.parked
         while not self.places:
             try:
                 self.places = await self.launcher.reserve(self.needs)
-                self.waits_for_node = False
             except NoRoom as e:
                 if not self.waits_for_node and time.monotonic() - began_s >= ROOM_GRACE_S:
                     self.waits_for_node = True
@@ -139,6 +143,9 @@ class SupervisedProcess(ABC):
                 await self.policy.pause(Retry(ROOM_RETRY_S))
                 if not self.wanted:
                     return False
+        self.waits_for_node = False
+        if self.policy.parked and not was_parked:
+            self.unpark()
         return True
 
     def no_room(self, cause: str) -> None:
@@ -168,11 +175,9 @@ class SupervisedProcess(ABC):
     def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
         """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
         assert self.process is not None
-        lost = [place for place in self.places if place.lost]
         if phase == "fault":
-            for place in lost or self.places:
-                place.blame()
-            if lost:
+            self._blame_nodes()
+            if lost := [place for place in self.places if place.lost]:
                 silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
                 fields |= {
                     "lost_node": lost[0].node,

@@ -186,8 +186,6 @@ class Role(SupervisedProcess):
         if not self.places[0].node:
             raise error
         super().launch_failed(error)
-        for place in self.places:
-            place.blame()
         self._verdict = after_exit(
             self.kind, None, self.policy, ending=not self.wanted, now_s=time.monotonic()
         )
