@@ -7,6 +7,8 @@ import pytest
 from namespace_host import why_impossible
 from ray_hosts import RayHosts
 
+pytest.register_assert_rewrite("host_faults")
+
 TIMEOUT_S = 600  # only guards against a hang
 
 
