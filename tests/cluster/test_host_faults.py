@@ -6,7 +6,7 @@ The cases share one job, because a start takes a minute. The case after a failed
 
 from __future__ import annotations
 
-import signal
+import itertools
 import sys
 import time
 from collections.abc import Iterator
@@ -28,6 +28,11 @@ from torchtitan_rl_ft.run_folder import TOKEN_ENV
 WALL_SKEW_S = {"node1": 3600, "node2": -3600}
 RAY_ACTOR_PORTS = "10002-19999"
 BRIEF_S = 3.0  # cluster.node_timeout_s is 10
+WRITES = (
+    ("rollout", "/v1/ledger/committed"),
+    ("rollout", "/v1/ledger/duty"),  # to save or to publish
+    ("serving", "/v1/publish"),
+)
 
 
 class SharedJob:
@@ -63,34 +68,21 @@ def job(shared, request) -> Iterator[EndlessJob]:
         shared.discard()
 
 
-def rejoin(job: EndlessJob, host: Host) -> None:
-    """Reboot a host whose Ray node has ended or may have been given up."""
-    job.hosts.kill(host)
-    job.hosts.add_worker(host.name)
-
-
 def host_with_fewest_roles(job: EndlessJob, names: tuple[str, ...]) -> Host:
     return min((job.host_of(name) for name in names), key=lambda host: len(job.roles_on(host)))
 
 
 def status(job: EndlessJob, role: str, route: str, headers: dict[str, str]) -> int:
     """The answer of a role on the head to a worker."""
-    url = [e for e in job.events(Kind.READY) if e.name == role and "subject" not in e.data][-1]
+    ready = [e for e in job.events(Kind.READY) if e.name == role and "subject" not in e.data][-1]
     with job.hosts.workers[0].network():
-        return httpx.post(url.data["url"] + route, headers=headers, trust_env=False).status_code
+        return httpx.post(ready.data["url"] + route, headers=headers, trust_env=False).status_code
 
 
 def credentials(job: EndlessJob, trainer: str) -> dict[str, str]:
     """The headers that the trainer's current process sends."""
     env = psutil.Process(job.main_process(trainer).outer_pid).environ()
     return {"Authorization": f"Bearer {env[TOKEN_ENV]}", EPOCH_HEADER: env[EPOCH_ENV]}
-
-
-WRITES = (
-    ("rollout", "/v1/ledger/committed"),
-    ("rollout", "/v1/ledger/duty"),  # to save or to publish
-    ("serving", "/v1/publish"),
-)
 
 
 # Tokens -------------------------------------------------------------------------------------
@@ -150,7 +142,7 @@ def test_a_killed_host_costs_only_its_roles(job, names):
     if names is TRAINERS:
         assert fault.events(Kind.COMMIT, participants=1), "the other group went on"
         assert fault.events(Kind.HEAL) and not fault.events(Kind.RESTORE)
-    rejoin(job, victim)
+    job.hosts.add_worker(victim.name)
 
 
 def test_skewed_clocks_distort_neither_the_log_nor_ettr(job):
@@ -159,7 +151,7 @@ def test_skewed_clocks_distort_neither_the_log_nor_ettr(job):
     assert len({e.node for e in events if e.node}) >= 2
     for clock in ("mono_s", "wall_s"):
         times = [getattr(e, clock) for e in events]
-        assert max(abs(b - a) for a, b in zip(times, times[1:], strict=False)) < 120, clock
+        assert max(abs(b - a) for a, b in itertools.pairwise(times)) < 120, clock
     found = measure(events)
     assert found.wall_s == pytest.approx(events[-1].wall_s - events[0].wall_s, abs=5)
     assert 0 < found.strict.ratio <= found.paper.ratio <= 1
@@ -219,13 +211,12 @@ def test_a_host_whose_answers_are_dropped_is_replaced(job):
 def test_a_killed_actor_takes_only_its_own_role_with_it(job):
     fault = Fault(job)
     parents = psutil.Process(job.main_process("trainer-1").outer_pid).parents()
-    next(p for p in parents if p.name().startswith("ray::")).send_signal(signal.SIGKILL)
+    next(p for p in parents if p.name().startswith("ray::")).kill()
     fault.check_recovery({"trainer-1"})
 
 
 def test_a_drained_host_is_left_at_a_step_boundary(job):
-    fault = Fault(job)
-    victim = max(map(job.host_of, TRAINERS), key=lambda host: len(job.roles_on(host)))
+    fault, victim = Fault(job), job.host_of_a_trainer_and_an_engine()
     moved = job.roles_on(victim)
     job.hosts.drain(victim)
     fault.check_recovery(moved)
@@ -233,7 +224,8 @@ def test_a_drained_host_is_left_at_a_step_boundary(job):
     assert not [e for e in fault.events(Kind.EXIT) if e.phase == "fault"]
     assert not fault.events(Kind.REFUSE)
     eventually_empty(lambda: victim.processes("raylet/raylet"))  # Ray ends it once it is idle
-    rejoin(job, victim)
+    job.hosts.kill(victim)
+    job.hosts.add_worker(victim.name)
 
 
 # The head -----------------------------------------------------------------------------------
@@ -251,8 +243,7 @@ def test_the_job_after_a_killed_supervisor_keeps_the_engines(job):
 
 def test_the_same_command_resumes_on_a_new_cluster_after_the_head_is_lost(job):
     fault, before = Fault(job), job.audit().history
-    job.hosts.kill(job.hosts.head)
-    job.hosts.replace_cluster()
+    job.hosts.replace_cluster()  # it kills the head first
     job.start()
     fault.check_recovery({*ON_HEAD, *TRAINERS, *ENGINES})
     assert fault.events(Kind.RESTORE)
@@ -270,13 +261,12 @@ def trained_again(job: EndlessJob, before: list) -> bool:
 
 def test_a_new_host_takes_the_parked_group_and_the_empty_engine_slot(job):
     fault, hosts = Fault(job), job.hosts
-    (kept,) = {job.host_of(name) for name in TRAINERS} & {job.host_of(name) for name in ENGINES}
+    kept = job.host_of_a_trainer_and_an_engine()
     victims = [host for host in hosts.workers if host is not kept]
     lost = job.roles_on(*victims)
     for victim in victims:
         hosts.kill(victim)
-    parked = lambda: {e.data["subject"] for e in fault.events(Kind.PARK)}  # noqa: E731
-    job.wait_for(lambda: lost <= parked(), f"{lost} to be parked")
+    job.wait_for(lambda: all(fault.events(Kind.PARK, subject=n) for n in lost), "parked roles")
     job.wait_steps(groups=1)
     assert fault.restarted() == set()
     new = hosts.add_worker()

@@ -1,7 +1,7 @@
 """The short job that CI always runs: a host with a trainer and an engine loses power."""
 
 import pytest
-from host_faults import ENGINES, TRAINERS, EndlessJob, Fault
+from host_faults import EndlessJob, Fault
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -11,7 +11,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 def test_a_job_survives_the_loss_of_a_host(hosts):
     with EndlessJob(hosts) as job:
         job.start().wait_until_whole()
-        (victim,) = {job.host_of(n) for n in TRAINERS} & {job.host_of(n) for n in ENGINES}
+        victim = job.host_of_a_trainer_and_an_engine()
         fault, lost = Fault(job), job.roles_on(victim)
         hosts.kill(victim)
         fault.check_recovery(lost)

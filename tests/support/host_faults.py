@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable
 
 import psutil
 from cluster_job import ClusterJob
@@ -47,6 +47,10 @@ class EndlessJob(ClusterJob):
 
     def roles_on(self, *hosts: Host) -> set[str]:
         return {name for name in self.on_workers if set(hosts) & set(self.hosts_of(name))}
+
+    def host_of_a_trainer_and_an_engine(self) -> Host:
+        """There is one on three workers, because groups spread and so do engines."""
+        return next(h for h in map(self.host_of, TRAINERS) if self.roles_on(h) & set(self.engines))
 
     def main_process(self, name: str) -> HostProcess:
         """The newest process of a role or an engine, on the first of its hosts."""
@@ -186,7 +190,7 @@ def job_processes(host: Host) -> list[HostProcess]:
     return [p for p in host.processes() if not any(mark in p.command for mark in marks)]
 
 
-def eventually_empty(find, within_s: float = 90.0) -> None:
+def eventually_empty(find: Callable[[], list], within_s: float = 90.0) -> None:
     """Ray takes about a minute to give up on a silent node."""
     end = time.monotonic() + within_s
     while found := find():
@@ -194,7 +198,7 @@ def eventually_empty(find, within_s: float = 90.0) -> None:
         time.sleep(0.5)
 
 
-def _tree(process: HostProcess) -> Iterable[psutil.Process]:
+def _tree(process: HostProcess) -> list[psutil.Process]:
     root = psutil.Process(process.outer_pid)
     return [root, *root.children(recursive=True)]
 
