@@ -9,7 +9,7 @@ from torchtitan_rl_ft.events.log import Kind
 def test_losing_half_of_a_group_replaces_the_whole_group(tmp_path):
     with RayHosts(tmp_path, workers=6, gpus=1) as hosts, EndlessJob(hosts) as job:
         job.engines = ("engine-0",)
-        job.start("--parallelism.data_parallel_shard_degree", "2").wait_until_whole()
+        job.start("--fault_tolerance.ranks_per_group", "2").wait_until_whole()
         fault, (_, second) = Fault(job), job.hosts_of("trainer-1")
         hosts.kill(second)
         fault.check_recovery({"trainer-1"})
