@@ -45,9 +45,10 @@ FULL = Trace(
 )
 
 
-def settings(timeout_s: float | None) -> dict[str, float]:
+def settings(timeout_s: float | None) -> dict[str, Any]:
     """The keys that differ from rl_ft.toml."""
-    keys: dict[str, float] = {"training.steps": 100_000, "checkpoint.interval": 1}
+    keys: dict[str, Any] = {"training.steps": 100_000, "checkpoint.interval": 1}
+    keys["recovery.auto_continue_train"] = "true"
     if timeout_s is not None:
         keys["cluster.node_timeout_s"] = timeout_s
         keys["fault_tolerance.process_group_timeout_ms"] = round(1000 * timeout_s)
@@ -56,7 +57,7 @@ def settings(timeout_s: float | None) -> dict[str, float]:
 
 
 def measure(
-    trace: Trace, keys: dict[str, float], folder: Path, restart_after_s: float | None = None
+    trace: Trace, keys: dict[str, Any], folder: Path, restart_after_s: float | None = None
 ) -> dict[str, Any]:
     words = [word for key, value in keys.items() for word in (f"--{key}", str(value))]
     run, cuts = arms.run(trace, words, folder, restart_after_s)
