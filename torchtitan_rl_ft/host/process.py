@@ -177,10 +177,11 @@ def scheduled(target: ProcessId) -> tuple[float, int] | None:
 
 def descendants(root: ProcessId | None = None) -> list[ProcessId]:
     """The living descendants of `root`, which defaults to this process. Parents come first."""
-    return _descendants([root or ProcessId.current()])
+    return descendants_of([root or ProcessId.current()])
 
 
-def _descendants(roots: Iterable[ProcessId]) -> list[ProcessId]:
+def descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
+    """The same for several roots, with one pass over the process table."""
     children: dict[int, list[int]] = defaultdict(list)
     for entry in _process_table():
         children[entry.parent].append(entry.pid)
@@ -273,7 +274,7 @@ def freeze(roots: Iterable[ProcessId]) -> set[ProcessId]:
         for target in fresh:
             kill(target, signal.SIGSTOP)
         frozen |= fresh
-        fresh = set(_descendants(frozen)) - frozen
+        fresh = set(descendants_of(frozen)) - frozen
     return frozen
 
 
