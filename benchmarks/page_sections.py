@@ -142,7 +142,8 @@ def control_plane(r: Result) -> list[str]:
         "\n".join(markdown_table(head, rows)),
         """The roles are the real ones, including the polling of every place. Engines, weight
         servers and the trainer are scripted, and Ray is replaced by calls over a socket. Ray's own
-        CPU time and the lighthouse's are therefore not included.""",
+        CPU time and the lighthouse's are therefore not included. The supervisor's time includes
+        watching a local process for each engine, which a cluster's head does not have.""",
     ]
 
 

@@ -5,7 +5,7 @@
 The work grows with the engines. In each step, every engine installs a version, is probed, and
 streams 2 prompt groups of 8 samples of 96 tokens. Every 8 engines share a node with a weight
 server, which receives the manifest of a 16 GB version. The job is rl_ft.toml in sync mode, in which
-all requests of a step wait for the installs at once. A step takes 6 s at every size.
+all requests of a step wait for the installs at once. A step takes at least 6 s at every size.
 
 Measured, each as the CPU time of its own process: the real supervisor (events, console, the
 trainer's place), serving (pool, routing, probes, installs, transfers between weight servers,
@@ -14,7 +14,8 @@ records, the polling of every place) and rollout (rewards, journal, ledger, ETTR
 Not measured, and scripted: engines, weight servers and one trainer. One process plays all nodes,
 with a real `PlaceActor` and a sleeping process for each place. Ray is replaced by calls over a Unix
 socket, so the CPU time of its client and of its head is missing. There is no lighthouse, no
-gateway, no fault, and no check of the cluster before the start.
+gateway, no fault, and no check of the cluster before the start. Unlike on a cluster, the supervisor
+also watches the sleeping processes, because they are on its host.
 
 Aim: from each size to the next, the CPU time of a step grows no faster than the engines.
 """
