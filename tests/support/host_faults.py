@@ -168,7 +168,7 @@ class Fault:
         job.check_history()
         for name in restarted & set(TRAINERS):
             self._check_fenced(name)
-        commits = [e.mono_s for e in job.events(Kind.COMMIT)[-len(self.events(Kind.COMMIT)) - 1 :]]
+        commits = [e.wall_s for e in job.events(Kind.COMMIT)[-len(self.events(Kind.COMMIT)) - 1 :]]
         stall_s = max(b - a for a, b in itertools.pairwise(commits))
         print(f"restarted {sorted(restarted)}; no commit for {stall_s:.1f} s")
 

@@ -192,7 +192,7 @@ class RayHosts:
             shared=[self.folder, Path(sys.prefix), *filter(Path.exists, imports)],
             cwd=self.folder,
             env=env | self._env,
-            monotonic_skew_s=10_000 * (self._boots * 3 % 7) + 1000 * self._boots,
+            monotonic_skew_s=10_000 * (self._boots * 37 % 101),  # before and after the head's
             wrapper=strace if self._trace else (),
         )
         host.path(f"{HOME}/ray_token").write_text(self._token)
