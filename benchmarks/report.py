@@ -65,5 +65,6 @@ def finish(
     result = {"figures": figures, "aims": aims_json(aims)}
     print(json.dumps({"benchmark": benchmark, **result}), flush=True)
     if out is not None:
+        out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(json.dumps(result, indent=1) + "\n")
     return 1 if verify and not all(a.met for a in aims.values()) else 0

@@ -247,8 +247,19 @@ def test_our_own_config_takes_every_key(tmp_path: Path) -> None:
     found = read_values(registry.call("torchtitan_rl_ft", "base"))
     policy_keys = {"mode", "memory_budget", "debug", "preserve_rng_state", "determinism_check"}
     policy_keys |= {"visualize_memory_budget_pareto", "force_recompute_mm_shapes_by_fqns"}
+    others = {
+        "job",
+        "model",
+        "data",
+        "export",
+        "observability",
+        "otel",
+        "chaos",
+        "weights",
+        "cluster",
+    }
     for name, section in load_schema().sections.items():
-        if name in ("job", "model", "data", "export", "observability", "otel", "chaos", "weights"):
+        if name in others:
             continue
         missing = set(section.keys) - set(found[name]) - {"param_groups"}
         assert missing <= (policy_keys if name == "activation_checkpoint" else set()), name

@@ -74,7 +74,7 @@ def test_shortage(given_up: list[int], floor: int, missing: str | None) -> None:
 def test_a_generation_of_a_unit_ends_with_its_first_member() -> None:
     class Named:
         def __init__(self, name: str) -> None:
-            self.name = name
+            self.name, self.evicted = name, False
 
     async def check() -> None:
         unit = Unit()

@@ -503,7 +503,7 @@ class Caught(Exception):
         self.app = app
 
 
-async def caught(app: web.Application, **_: Any) -> None:
+async def caught(app: web.Application, *_: Any, **__: Any) -> None:
     raise Caught(app)
 
 

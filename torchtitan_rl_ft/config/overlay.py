@@ -18,7 +18,17 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 
 # Sections whose field in the trainer config has another name, and those without a field.
 _FIELDS = {"profiling": "profiler"}
-_WITHOUT_FIELD = {"job", "model", "data", "export", "observability", "otel", "chaos", "weights"}
+_WITHOUT_FIELD = {
+    "job",
+    "model",
+    "data",
+    "export",
+    "observability",
+    "otel",
+    "chaos",
+    "weights",
+    "cluster",
+}
 
 FLAT_OPTIMIZER = ("name", "lr", "beta1", "beta2", "eps", "weight_decay")
 
