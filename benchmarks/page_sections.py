@@ -118,7 +118,7 @@ def host_loss(r: Result) -> list[str]:
         f"""Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
         accepted samples. The restarts keep the journal, and lost {restart["samples"]["lost"]:,}.
         All hosts share the machine's cores, which slows down a restart, and the survivors while a
-        replacement starts.""",
+        replacement starts. A result with two losses comes from `--quick`.""",
     ]
 
 
@@ -143,7 +143,8 @@ def control_plane(r: Result) -> list[str]:
         """The roles are the real ones, including the polling of every place. Engines, weight
         servers and the trainer are scripted, and Ray is replaced by calls over a socket. Ray's own
         CPU time and the lighthouse's are therefore not included. The supervisor's time includes
-        watching a local process for each engine, which a cluster's head does not have.""",
+        watching a local process for each engine, which a cluster's head does not have. A mean of 3
+        steps comes from `--quick`.""",
     ]
 
 

@@ -295,8 +295,7 @@ def living_processes(folder: SessionFolder) -> set[ProcessId]:
     if record is not None:
         roots |= _own_roots(record)
     roots = {p for p in roots if p.alive()}
-    below = {p for root in roots for p in process.descendants(root)}
-    return roots | below
+    return roots.union(process.descendants_of(roots))
 
 
 def _of_this_host(folder: SessionFolder) -> SessionRecord | None:
@@ -338,9 +337,8 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
     try:
         engines = sum(on_cluster or r.alive for r in EngineRecords(folder.engines).read())
     except RecordsCorrupt:
-        if not (
-            serving or on_cluster
-        ):  # a living role stops its engines and removes the file itself
+        # A living role stops its engines and removes the file itself, and Ray lists the places.
+        if not (serving or on_cluster):
             raise
     if serving:
         assert record is not None
