@@ -35,7 +35,7 @@ spec:
         spec:
           containers:
             - name: ray-head
-              # With torchtitan_rl_ft[ray] and the CUDA toolkit.
+              # With torchtitan_rl_ft[torchft,sglang,ray,ucx] and the CUDA toolkit.
               image: &image registry.example/torchtitan-rl-ft:latest
               workingDir: /runs    # holds assets/hf/Qwen3-8B and data/math.jsonl
               env: &env
