@@ -4,7 +4,7 @@
 # make test-all   the core and the extended tests (80 to 100 minutes); see CONTRIBUTING.md
 # make soak       long runs with random faults
 # make slurm      a job that a real Slurm preempts and requeues (7 minutes; needs Slurm's packages)
-# make cluster-test  hosts are lost under real jobs on Ray (30 minutes; needs root)
+# make cluster-test  hosts are lost under real jobs on Ray (25 minutes; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
 # make wheel      build the wheel into dist/
 #
