@@ -141,9 +141,13 @@ def test_torchft_goes_on_where_the_checkpoint_was(lives):
     for life, event in restored(lives.run).items():
         step = RESTORED[life]
         assert event["data"]["torchft"] == {"step": step, "batches_committed": step}
-        log = (lives.run.run.path / "trainer-0.0.log").read_text()
+        log = (lives.run.run.path / f"{event['name']}.0.log").read_text()
         assert f"torchft: step {step}, {step} batches committed" in log
-    assert not lives.run.events("heal")  # both groups of the last life restored for themselves
+    # In the last life, a group that arrives after the other has restored heals instead. Each gets
+    # its state once: torchft never takes a restored group for one that is behind.
+    loads = [e for e in lives.run.events("restore") if e["step"] == RESTORED[5]]
+    loads += lives.run.events("heal")
+    assert sorted(e["name"] for e in loads) == ["trainer-0", "trainer-1"]
     assert all(line["manager_step"] == line["step"] for line in lives.run.probes(0))
 
 
