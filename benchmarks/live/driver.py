@@ -29,7 +29,7 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
-from job_run import SUPERVISOR  # noqa: E402
+from job_run import COMMAND, CONFIG, SUPERVISOR  # noqa: E402
 from job_run import Job as TestJob  # noqa: E402
 
 POLL_S = 0.01
@@ -42,10 +42,24 @@ STEP_LIMIT_S = 60.0
 
 DISCARDED = "full restart"
 
+PRETRAINED = "smollm2_135m.toml"
+
 
 class Job(TestJob):
     """A job that dies with this process, so that it cannot disturb the next arm. Start it from the
-    main thread."""
+    main thread. `config` is a job file, or the name of one that the package ships."""
+
+    def __init__(self, path: Path, config: str = CONFIG) -> None:
+        super().__init__(path)
+        self._config = config
+        if config != CONFIG:
+            del self.env["OMP_NUM_THREADS"]  # a real model gets the threads that a user's job gets
+
+    def start(self, *overrides: str) -> Job:
+        """`torchtitan run` of the job file, with these arguments."""
+        keys = ["--job.dump_folder", str(self.folder.path), *overrides]
+        self.spawn(SUPERVISOR, *COMMAND, "run", "--job.config_file", self._config, *keys)
+        return self
 
     def spawn(self, name: str, *command: str, **env: str) -> subprocess.Popen[bytes]:
         bound = (sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()))
