@@ -3,7 +3,7 @@
     python -m benchmarks.pages [--check]
 
 Run it after a benchmark, on the same machine and commit: it records both in provenance.json for
-each result file that has changed. page_sections.py has the text. --check writes nothing, and fails
+each result file that has changed. sections/ has the text. --check writes nothing, and fails
 if a page is out of date.
 """
 
@@ -22,7 +22,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from benchmarks.page_sections import HEADLINES, SECTIONS, Result, number
+from benchmarks.sections.contents import HEADLINES, SECTIONS
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import number
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import pages, report
-from benchmarks.page_sections import markdown_table
+from benchmarks.sections.text import markdown_table
 from benchmarks.soak import growth, storm, summary
 from benchmarks.soak.jobs import SPECS
 from benchmarks.soak.summary import GROWTH, PARTS, Parts

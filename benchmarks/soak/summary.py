@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from benchmarks.page_sections import number
 from benchmarks.report import Aim
+from benchmarks.sections.text import number
 from benchmarks.soak.jobs import SPECS, pairs
 from benchmarks.soak.verdicts import VERDICTS
 

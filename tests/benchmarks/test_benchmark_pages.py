@@ -6,8 +6,9 @@ import shutil
 import pytest
 
 from benchmarks import pages
-from benchmarks.page_sections import SECTIONS, markdown_table
 from benchmarks.report import transport_of
+from benchmarks.sections.contents import SECTIONS
+from benchmarks.sections.text import markdown_table
 from torchtitan_rl_ft.events.log import Event, Kind
 
 

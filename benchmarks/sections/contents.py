@@ -1,0 +1,56 @@
+"""The headlines and sections of the page, in order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from benchmarks.sections import (
+    ettr_live,
+    faults,
+    overhead,
+    scale,
+    trainer_recovery,
+    training,
+    weights,
+)
+from benchmarks.sections.result import Result
+
+HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
+    "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
+    "host_loss": ("A lost host", faults.host_loss_headline),
+    "soak": ("Random faults", faults.soak_headline),
+    "ettr_live": ("Effective training time", ettr_live.ettr_live_headline),
+    "weight_sync": ("Weight transfer", weights.weight_sync_headline),
+    "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
+    "overhead": ("Cost of recording", overhead.overhead_headline),
+}
+"""By result file: the title and the text of a headline figure."""
+
+SECTIONS: dict[str, Callable[[Result], list[str]]] = {
+    section.__name__: section
+    for section in (
+        faults.replica_loss,
+        faults.host_loss,
+        trainer_recovery.trainer_recovery,
+        faults.engine_recovery,
+        faults.detection,
+        ettr_live.ettr_live,
+        faults.soak,
+        training.train_throughput,
+        overhead.overhead,
+        weights.weight_sync,
+        weights.weight_handover,
+        training.packed_rows,
+        training.semi_sync,
+        training.loss_memory,
+        training.memory_estimate,
+        weights.publish_latency,
+        weights.heal_speed,
+        scale.control_plane,
+        scale.partials,
+        scale.data_loading,
+        scale.run_trace,
+        scale.simulator,
+    )
+}
+"""By result file, in the order of the page."""

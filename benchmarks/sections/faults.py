@@ -1,0 +1,112 @@
+"""Sections on lost groups, hosts and engines, their detection, and random faults."""
+
+from __future__ import annotations
+
+import statistics
+
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import count, markdown_table, span
+
+
+def _added_s(r: Result) -> list[float]:
+    return [float(row["added s"]) for row in r.records(0)]
+
+
+def replica_loss_headline(r: Result) -> str:
+    return f"the other groups lose at most {max(_added_s(r)):.2f} s."
+
+
+def replica_loss(r: Result) -> list[str]:
+    added, layouts = _added_s(r), {row["layout"] for row in r.records(0)}
+    return [
+        f"""A trainer group gets SIGKILL as it enters a phase of its step, with default timeouts.
+        The cost is the survivors' longest interval between commits, less the median before the
+        kill. Over {len(added)} kills in {len(layouts)} layouts of groups and ranks, the median
+        cost is {statistics.median(added):.2f} s."""
+    ]
+
+
+def host_loss_headline(r: Result) -> str:
+    f = r.figures
+    ours, theirs = ((x["stall_s"] for x in f[arm]["losses"]) for arm in ("recovery", "restart"))
+    return f"""training stalls for {span(ours, ".0f")} s, against {span(theirs, ".0f")} s with a
+        job restart: at most {r.value("stall_ratio"):.2f} times as long
+        ({r.verdict("stall_ratio")})."""
+
+
+def host_loss(r: Result) -> list[str]:
+    f = r.figures
+    recovery, restart = f["recovery"], f["restart"]
+    rows = [
+        [", ".join(ours["roles"]), f"{ours['stall_s']:.1f}", f"{theirs['stall_s']:.1f}", f"{x:.2f}"]
+        for ours, theirs, x in zip(recovery["losses"], restart["losses"], f["ratios"], strict=True)
+    ]
+    head = ["roles on the lost host", "stall with recovery, s", "with a restart, s", "ratio"]
+    settings = ", ".join(f"`{key} = {value}`" for key, value in f["settings"].items())
+    return [
+        f"""Hosts of a Ray cluster, which are namespaces of one machine, lose power one after the
+        other. The job is `rl_ft.toml` with {settings}. It either replaces the lost roles, or ends
+        and resumes on a new cluster. A restart is charged {f["detection_s"]:g} s for the detection
+        (`cluster.node_timeout_s`), and nothing for a queue or for starting Ray. The stall is the
+        longest gap between commits, less the usual step of {recovery["step_s"]:.1f} s.""",
+        "\n".join(markdown_table(head, rows)),
+        f"""Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
+        accepted samples. The restarts keep the journal, and lost {restart["samples"]["lost"]:,}.
+        All hosts share the machine's cores, which slows down a restart, and the survivors while a
+        replacement starts. A result with two losses comes from `--quick`.""",
+    ]
+
+
+def engine_recovery(r: Result) -> list[str]:
+    f = r.figures
+    return [
+        f"""An engine is killed under load. Its slot serves the current version again after
+        {statistics.median(f["promoted_s"]):.1f} s with a standby engine and
+        {statistics.median(f["replaced_s"]):.1f} s without (medians of
+        {len(f["replaced_s"])} kills)."""
+    ]
+
+
+def detection(r: Result) -> list[str]:
+    f = r.figures
+    return [
+        f"""Real and fake engines are probed every {f["interval_s"]:g} s with a timeout of
+        {f["timeout_s"]:g} s, through {f["faults"]} faults and {f["innocents"]} harmless cases such
+        as overload. Precision is {f["precision"]:.2f} and recall {f["recall"]:.2f}. The median exit
+        is detected in {f["exits"]["median_s"]:.1f} s, the median hang in
+        {f["hangs"]["median_s"]:.1f} s."""
+    ]
+
+
+def soak_headline(r: Result) -> str:
+    findings = r.value("findings of samples")
+    samples = (
+        "no sample was" if findings == 0 else f"**{findings} audit findings** say samples were"
+    )
+    return f"""under {r.value("faults that hit")} kills, freezes and network faults, {samples} lost
+        or trained twice."""
+
+
+def soak(r: Result) -> list[str]:
+    jobs = [part for part in r.data["parts"].values() if "faults" in part]
+    blocks = []
+    if jobs:
+        blocks.append(
+            f"""Seeded faults hit every role of {count(len(jobs), "job")} in sync, async and
+            semi-sync mode; {sum(job["overlapping"] for job in jobs)} faults began before the first
+            commit after an earlier one.
+            A job whose supervisor is killed is resubmitted. Jobs that ended
+            early: {r.value("jobs that ended early")}. Hangs: {r.value("hangs")}. Leftover
+            processes, ports and shared memory: {r.value("processes, ports")}. The longest stall was
+            {max(job["longest_stall_s"] for job in jobs):.0f} s."""
+        )
+    if marks := r.data["parts"].get("growth", {}).get("marks"):
+        early, late = marks
+        disk_mb = sum(late["disk_mb"].values()) - sum(early["disk_mb"].values())
+        blocks.append(
+            f"""From step {early["step"]:,} to {late["step"]:,} of a job without faults, step time
+            changes by {100 * (r.value("step time ratio") - 1):+.0f} %, a role's memory by at most
+            {100 * (r.value("largest memory ratio") - 1):+.0f} %, and the job's files by
+            {disk_mb:+.0f} MB."""
+        )
+    return blocks

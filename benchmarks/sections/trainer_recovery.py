@@ -1,0 +1,27 @@
+"""The section on the time to replace a trainer group."""
+
+from __future__ import annotations
+
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import count
+
+REPLACEMENTS = {
+    "spare": "with a warm standby",
+    "from_rollout": "with a standby in an engine's slot",
+    "inprocess": "with an in-process restart after a failed step",
+    "cold": "with a new process",
+    "job_kept": "with a job restart that keeps the engines",
+    "job": "with a full job restart",
+}
+
+
+def trainer_recovery(r: Result) -> list[str]:
+    medians = r.figures["medians_s"]
+    times = ", ".join(
+        f"{medians[a]:.1f} s {how}" for a, how in REPLACEMENTS.items() if a in medians
+    )
+    return [
+        f"""Time from killing one of two groups to its replacement's first commit
+        ({count(r.figures["repeats"], "run")} each): {times}. A restarted job is timed until any
+        group commits."""
+    ]

@@ -1,0 +1,64 @@
+"""Sections on moving weights to engines and between trainers."""
+
+from __future__ import annotations
+
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import span
+
+
+def _speeds(r: Result, column: str) -> str:
+    return span((float(row[column]) for row in r.records(0) if row[column]), ".2f")
+
+
+def weight_sync_headline(r: Result) -> str:
+    small, large = r.records(0)[0], r.records(0)[-1]
+    return f"""a verified copy between two servers on one host runs at {large["hop to socket"]}
+        times the speed of a plain socket at {int(large["MB"]):,} MB, and {small["hop to socket"]}
+        times at {int(small["MB"]):,} MB ({r.verdict("hop_to_socket_at_worst_size")})."""
+
+
+def weight_sync(r: Result) -> list[str]:
+    receivers = " ".join(map(str, sorted({int(row["receivers"]) for row in r.records(1)})))
+    speeds = ", ".join(f"{row['hop to socket']} at {int(row['MB']):,} MB" for row in r.records(0))
+    stall = r.figures["stall"]
+    return [
+        f"""Versions move between weight servers on one host (`--receivers {receivers}`). Receivers
+        verify every byte; the baselines verify nothing. A hop's speed as a multiple of a socket's
+        is {speeds}. At small sizes, its two HTTP requests and its thread switches dominate. Forced
+        onto TCP, a hop has
+        {_speeds(r, "tcp hop to socket")} times a socket's speed. Publishing
+        {stall["megabytes"]:,} MB stalls the trainer for
+        {r.value("stall_to_disk") * stall["disk_s"]:.2f} s, against {stall["disk_s"]:.2f} s on
+        disk."""
+    ]
+
+
+def weight_handover(r: Result) -> list[str]:
+    large = r.figures["large"]
+    return [
+        f"""An engine loads {large["megabytes"]:.0f} MB from a file in shared memory, as jobs do, in
+        {large["median_ms"]["from_file"]:.0f} ms. From another process's tensors it takes
+        {large["median_ms"]["from_tensors"]:.0f} ms. This holds for a CPU only: on GPUs, tensors
+        would be passed as CUDA IPC handles, without a copy through host memory."""
+    ]
+
+
+def publish_latency(r: Result) -> list[str]:
+    aim, found = "bfloat16: ours / bare", r.figures["bfloat16"]
+    return [
+        f"""From a commit to an engine that has proved {found["gigabytes"]:.1f} GB of bfloat16
+        weights takes {found["ours_s"]:.2f} s, of which the trainer waits
+        {found["trainer_stall_s"]:.2f} s. A bare safetensors write to shared memory plus SGLang's
+        reload takes {found["bare_s"]:.2f} s. The median ratio is {r.value(aim):.2f}
+        ({r.verdict(aim)})."""
+    ]
+
+
+def heal_speed(r: Result) -> list[str]:
+    ours, torchft = r.figures["ours"], r.figures["torchft"]
+    return [
+        f"""A rank fetches a state of {ours["gb"]:.1f} GB over loopback at {ours["gb_per_s"]:.2f}
+        GB/s, and at {torchft["gb_per_s"]:.2f} GB/s with torchft's HTTP transport. Besides the
+        state, the joiner needs {ours["joiner_extra"]:.0%} of its size in host memory, and
+        {torchft["joiner_extra"]:.0%} with torchft's."""
+    ]
