@@ -247,6 +247,7 @@ class Eval(TypedEvent, frozen=True):
 
     step: int = 0
     reward: float | None = None
+    accuracy: float | None = None  # if the reward tells right from wrong
     prompts: int = 0
     unjudged: int = 0
 
