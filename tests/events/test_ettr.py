@@ -50,7 +50,7 @@ def test_a_run_without_a_fault_loses_start_up_and_waits():
     assert found.strict.ratio == pytest.approx(25 / 70)
     assert found.strict.after_startup == pytest.approx(0.5)
     assert lost(found.strict) == {"trainer": {"wait": 20.0}, "engine": {"wait": 25.0}}
-    assert [text for _, text in ettr_rows(found)[2:]] == [
+    assert [text for _, text in ettr_rows(found)[3:]] == [
         "of 70.0 slot-seconds, by the strict definition",
         "to faults: none",
         "to waiting: engine 25.0, trainer 20.0",

@@ -135,6 +135,8 @@ def hold(events, whole_run=False):
         missing_s = (1.0 - figure.ratio) * found.slot_s
         assert math.fsum(lost_s) == pytest.approx(missing_s, rel=1e-6, abs=1e-6)
     assert found.strict.ratio <= found.paper.ratio + 1e-9
+    assert found.delay_s is None or found.delay_s >= 0.0
+    assert found.throughput_kept is None or 0.0 <= found.throughput_kept <= 1.0
     for outage in found.outages:
         assert tuple(outage.phase_s) == PHASES and min(outage.phase_s.values()) >= 0.0
         assert sum(outage.phase_s.values()) == pytest.approx(outage.total_s, abs=1e-6)
@@ -163,7 +165,7 @@ def test_of_any_history(actions, startup_s):
 @given(st.lists(CALM, min_size=1, max_size=12), SECONDS)
 def test_without_a_fault_only_waits_are_lost(actions, startup_s):
     found = hold(play(actions, startup_s))
-    assert found.outages == []
+    assert found.outages == [] and found.delay_s == 0.0
     for figure in (found.strict, found.paper):
         for causes in figure.lost_s.values():
             assert {c for c, s in causes.items() if s > 0} <= {"wait"}
@@ -213,6 +215,7 @@ def test_a_follower_agrees_with_a_measurement_at_the_end(actions, seed, every_s)
         return
     assert found.outages == wanted.outages and found.steps == wanted.steps
     assert (found.wall_s, found.slot_s) == pytest.approx((wanted.wall_s, wanted.slot_s))
+    assert found.delay_s == pytest.approx(wanted.delay_s)
     for one, other in ((found.strict, wanted.strict), (found.paper, wanted.paper)):
         assert one.ratio == pytest.approx(other.ratio, abs=1e-6)
         assert one.fault_free == pytest.approx(other.fault_free, abs=1e-5)

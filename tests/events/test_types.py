@@ -19,7 +19,7 @@ from torchtitan_rl_ft.journal import drop_kinds
 PACKAGE = Path(torchtitan_rl_ft.__file__).parent
 
 OPTIONAL = {
-    Kind.RUN: {"ranks", "exit_code"},
+    Kind.RUN: {"ranks", "standby_ranks", "exit_code"},
     Kind.PARK: {"delay_s", "waits_for_node"},
     Kind.PROMOTE: {"standby", "replaces"},
     Kind.FAULT: {"limit_s"},

@@ -12,6 +12,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import Durations
+from torchtitan_rl_ft.events.delay import Delay
 from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.events.slot_time import CAUSES, Entry, Verdict, judge
 from torchtitan_rl_ft.events.slots import Slots
@@ -32,6 +33,7 @@ class Figure:
     after_startup: float  # the ratio without the start-up
     fault_free: float | None  # the ratio if every step had been undisturbed; None if none was
     lost_s: dict[str, dict[str, float]]  # slot-seconds that do not count, by role and cause
+    with_standbys: float | None = None  # the ratio if standbys count as slots; None without any
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,9 @@ class Ettr:
     strict: Figure
     paper: Figure
     outages: list[Outage] = field(default_factory=list)
+    delay_s: float | None = None  # wall time lost to faults; None if no step was undisturbed
+    throughput_kept: float | None = None  # the share of the time after start-up that was not lost
+    standby_slot_s: float = 0.0  # held by standbys, besides `slot_s`
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"outages": [o.to_json() for o in self.outages]}
@@ -66,6 +71,8 @@ class Accounts:
 
     def __init__(self, start_s: float, outages: Callable[[], list[Outage]]) -> None:
         self.slots, self._outages = Slots(start_s), outages
+        self.delay = Delay(start_s, outages)
+        self.standby_ranks = 0.0
         self.start_s = self._last_s = self._compacted_s = start_s
         self._startup_end_s: float | None = None
         self._commits_s: list[float] = []  # after a compaction, the first is the last compacted one
@@ -78,6 +85,9 @@ class Accounts:
 
     def add(self, event: ev.TypedEvent) -> None:
         self.slots.add(event)
+        self.delay.add(event)
+        if isinstance(event, ev.Run) and event.starts_segment:
+            self.standby_ranks = event.standby_ranks
         self._last_s = max(self._last_s, event.mono_s)
         if self._startup_end_s is None and isinstance(
             event, ev.Issue | ev.Quorum | ev.Begin | ev.Commit
@@ -192,6 +202,11 @@ class Balance:
     def ettr(self) -> Ettr:
         slots = self._accounts.slots
         steps, step_sums = self._accounts.undisturbed(self, math.inf)
+        delay_s, training_s = (
+            self._accounts.delay.total_s(self.end_s),
+            self.end_s - self.startup_end_s,
+        )
+        kept = None if delay_s is None or training_s <= 0 else max(0.0, 1 - delay_s / training_s)
         return Ettr(
             wall_s=self.end_s - self.start_s,
             startup_s=self.startup_end_s - self.start_s,
@@ -202,7 +217,15 @@ class Balance:
             strict=self._figure(_STRICT, steps, step_sums),
             paper=self._figure(_PAPER, steps, step_sums),
             outages=self.outages,
+            delay_s=delay_s,
+            throughput_kept=kept,
+            standby_slot_s=self._standby_slot_s,
         )
+
+    @property
+    def _standby_slot_s(self) -> float:
+        """A standby's devices are reserved from the start, and stay so while it is replaced."""
+        return self._accounts.standby_ranks * (self.end_s - self.start_s)
 
     def _figure(self, column: int, steps: Durations, step_sums: Sequence[float]) -> Figure:
         lost_s: dict[str, dict[str, float]] = defaultdict(lambda: dict.fromkeys(CAUSES, 0.0))
@@ -222,7 +245,14 @@ class Balance:
                 _ratio([sums[_ALL] - outages_s, *sums[1:]], column),
             )
         after_startup = _ratio(self.sums(self.startup_end_s, self.end_s), column)
-        return Figure(_ratio(sums, column), after_startup, fault_free, dict(sorted(lost_s.items())))
+        held = [sums[_ALL] + self._standby_slot_s, *sums[1:]]
+        return Figure(
+            ratio=_ratio(sums, column),
+            after_startup=after_startup,
+            fault_free=fault_free,
+            lost_s=dict(sorted(lost_s.items())),
+            with_standbys=_ratio(held, column) if self._standby_slot_s else None,
+        )
 
     def samples(self, window_s: float, every_s: float) -> list[EttrSample]:
         found = []

@@ -36,6 +36,8 @@ class Outage:
     samples_replayed: int = 0  # trained or generated again
     injected: str | None = None  # the kind of an injected fault
     nodes: tuple[str, ...] = ()  # on a cluster, where the process ran
+    lost_node: str | None = None  # the process was lost with this node
+    drained: bool = False  # it left a drained node, which is no fault
 
     @property
     def closed(self) -> bool:
@@ -72,6 +74,7 @@ class Outage:
 
     def to_json(self) -> dict[str, Any]:
         found = {**vars(self), "phase_s": self.phase_s}
-        if not self.nodes:
-            del found["nodes"]
+        for name in ("nodes", "lost_node", "drained"):  # only on a cluster
+            if not found[name]:
+                del found[name]
         return found

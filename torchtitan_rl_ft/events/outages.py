@@ -228,7 +228,7 @@ class Outages:
         """Leaving a drained node is no fault, but the time until it works again is lost."""
         outage = self._begin(left.subject, f"node {left.drained_node} was drained", left.mono_s)
         _mark_detected(outage, "", left.mono_s)
-        outage.retired_s, subject.drained = left.mono_s, None
+        outage.retired_s, outage.drained, subject.drained = left.mono_s, True, None
 
     def _transition(self, name: str, subject: _Subject, event: ev.Transition) -> None:
         if event.version is not None:
@@ -281,6 +281,7 @@ def _overtaken(event: ev.TypedEvent, outage: Outage) -> bool:
 
 def _blame_node(outage: Outage, event: ev.Exit) -> None:
     """If a node was lost, the outage began with its last answer, whatever was noticed first."""
+    outage.lost_node = event.lost_node or outage.lost_node
     if event.lost_node is not None and outage.injected is None:
         outage.began_s = min(outage.began_s, event.mono_s - event.silent_s)
         outage.cause = first_line(event.lost_why)

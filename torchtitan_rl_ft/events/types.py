@@ -51,6 +51,7 @@ class Run(TypedEvent, frozen=True):
     """The supervisor started or ended. Phase: start, resume, reattach, end."""
 
     ranks: dict[str, float] = {}  # ranks per trainer group and per engine
+    standby_ranks: float = 0.0  # devices that spare groups and standby engines hold
     exit_code: int | None = None
 
     @property

@@ -21,16 +21,30 @@ def ettr_rows(ettr: Ettr | None) -> list[tuple[str, str]]:
         return [("ETTR", "none: no step was committed")]
     step = "no undisturbed step" if ettr.step_s is None else f"undisturbed step {ettr.step_s:.2f} s"
     return [
+        ("throughput", _throughput_text(ettr)),
         ("ETTR", f"strict {_figure_text(ettr.strict)}; {step}"),
         ("", f"paper {_figure_text(ettr.paper)}"),
-        *labeled("time lost", _lost_lines(ettr.strict, ettr.slot_s)),
+        *labeled("slot time", _lost_lines(ettr.strict, ettr.slot_s)),
         *labeled("outages", longest_outages(ettr.outages)),
     ]
 
 
+def _throughput_text(ettr: Ettr) -> str:
+    if (kept := ettr.throughput_kept) is None:
+        return "share kept under faults unknown: no undisturbed step to compare with"
+    text = f"{100 * kept:.1f} % of the fault-free rate"
+    if ettr.standby_slot_s:
+        working = ettr.slot_s / (ettr.slot_s + ettr.standby_slot_s)
+        text += f"; {100 * kept * working:.1f} % per held slot, counting standbys"
+    return text
+
+
 def _figure_text(figure: Figure) -> str:
     free = "unknown" if figure.fault_free is None else f"{figure.fault_free:.3f}"
-    return f"{figure.ratio:.3f} (without faults {free}, after start-up {figure.after_startup:.3f})"
+    notes = f"without faults {free}, after start-up {figure.after_startup:.3f}"
+    if figure.with_standbys is not None:
+        notes += f", counting standbys {figure.with_standbys:.3f}"
+    return f"{figure.ratio:.3f} ({notes})"
 
 
 def _lost_lines(figure: Figure, slot_s: float) -> list[str]:
