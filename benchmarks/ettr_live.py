@@ -1,39 +1,42 @@
-"""What faults cost a real job, by how they are handled: the same trace against each strategy.
+"""Measures how much throughput a real job keeps under faults, with each way to recover.
 
-    python -m benchmarks.ettr_live [--quick] [--seeds N ...] [--steps N] [--only TEXT] [--out FILE]
-                                   [--keep FOLDER] [--verify]
+    python -m benchmarks.ettr_live [--quick] [--seeds N ...] [--steps N] [--loads NAME ...]
+                                   [--spare] [--only TEXT] [--out FILE] [--keep FOLDER] [--verify]
 
-Real jobs of the debug configuration, with real SGLang and real torchft, two trainer groups and two
-engines, a checkpoint at every step. Strategies:
+Every job has two trainer groups and two engines. Its learning rate is 1e-9, so that the load stays
+constant, and it neither evaluates nor exports. A seed sets rl.seed and the fault trace: in every
+ten steps, one trainer group gets SIGKILL at a uniform random time (RobustRL's 10 %, OSDI '26).
+These arms run for each seed:
 
-    no_fault       nothing strikes; its step time places the faults of the others
-    role_isolated  this package: only what failed starts again. `spare`: its shipped best, a warm
-                   standby trainer (recovery.standby; under faults of all roles a standby engine,
-                   too), which is no place of work and so not in the ratio; `cold`: without any
-    full_restart   any fault restarts the whole job in place, as ByteRobust does it (SOSP '25):
-                   the exit is seen at once, everything is killed at once and started again, all
-                   roles in parallel, from the newest checkpoint (of every step, or of every 5
-                   steps). What was rolled out after that is lost. Nothing is charged for machines,
-                   images or scheduling; files are in the page cache, checkpoint code and start are
-                   this package's own. An exit that no fault of the trace has caused is not
-                   charged to it: the arm is run again
+    no_fault       the reference. Its step time places the faults of the other arms.
+    role_isolated  this package's default: only the killed group restarts. --spare adds an arm with
+                   a warm spare group, which counts as a fifth held slot.
+    full_restart   every fault restarts the whole job in place, as in ByteRobust (SOSP '25). All
+                   roles are killed at once and start in parallel from the newest checkpoint, and
+                   later rollouts are lost. Scheduling costs nothing, and files are in the page
+                   cache. If a process exits without an injected fault, the arm runs again.
 
-Faults, SIGKILL each: `trainers`, one trainer group at a uniform random time in every window of 10
-steps (the 10 % of RobustRL, OSDI '26); `all_roles`, in every window a group and an engine, in every
-second one the rollout role. The trace of a seed is the same for all.
+The result is trained samples per second and held slot, as a share of no_fault. Time runs to the
+last commit. The headline leaves out the first start-up, and the table also has the share with it.
+Aims: the default recovery keeps 95 % and loses no sample.
 
-How long a step takes decides what a restart costs, so each figure has its step time beside it, and
-there are three loads. `short`: rollouts and training overlap (rl.mode async, policies two steps
-old at most), and about as many steps go by in a restart as the paper's 80 against 60 % implies (7).
-`long`: twice as long a step. `sync`: as short, but engines and trainers wait for one another, so
-that the strict ratio is near one half without any fault. Answers keep their length, since nothing
-is learned (lr 1e-9).
+Loads:
 
---quick: 30 steps, one seed, the short load: less than 20 minutes on two idle cores. The full run
-takes about three hours. Every arm is saved when it is over, and one with the same configuration is
-not run again, also when the code has changed (remove the file, or name another one with --out): a
-run that was cut off goes on. Aims: strict ETTR at 10 % at least 20 points above full restart; a
-fifth of its recovery time; no sample lost.
+    pretrained     the default: smollm2_135m.toml, which needs about 15 GB. no_fault and
+                   role_isolated keep its checkpoint interval of 20. full_restart depends on its
+                   checkpoints, so it saves every 3 steps. The result records what a save cost and
+                   the best interval for that cost by Young's formula.
+    short          the tiny model in async mode. A job restart takes about seven steps, as
+                   RobustRL's figures imply. Further aims with --spare: strict ETTR 20 points above
+                   full_restart, and a fifth of its recovery time.
+    long, sync     as short, with steps twice as long, or in sync mode
+
+--only selects from the arms of all loads, unless --loads names some. It also reaches the arms
+`all_roles`, which lose an engine in every ten steps and the rollout role in every twenty as well.
+
+The default run has three seeds of 10 steps and takes about 24 minutes on two cores. --quick has one
+seed. Each arm is saved when it ends, and an interrupted run continues if the commit is the same and
+the tree is clean. Otherwise the run replaces the file.
 """
 
 from __future__ import annotations
@@ -54,9 +57,9 @@ import psutil
 
 from benchmarks.live import plots, tables
 from benchmarks.live.accounts import account, key_of
-from benchmarks.live.arms import ENGINES, GROUPS, Arm, config_hash, plan
+from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm, config_hash, plan
 from benchmarks.live.driver import ArmFailed, Disturbed, run
-from benchmarks.live.results import Results
+from benchmarks.live.results import Results, commit_of
 from benchmarks.live.trace import WINDOW_STEPS, TraceFault, draw
 from benchmarks.report import Aim, aims_json, finish
 
@@ -152,10 +155,9 @@ def wanted(arms: Sequence[Arm], only: str) -> list[Arm]:
 
 
 def show(saved: dict[str, Any]) -> None:
-    strict, paper = saved["ettr"]["strict"], saved["ettr"]["paper"]
     print(
-        f"{saved['key']:50} step {saved['step_s'] or 0:5.2f} s  strict {strict:.3f}  "
-        f"paper {paper:.3f}  wall {saved['wall_s']:6.1f} s",
+        f"{saved['key']:50} step {saved['step_s'] or 0:5.2f} s  "
+        f"start-up {saved['startup_s']:5.1f} s  wall {saved['wall_s']:6.1f} s",
         flush=True,
     )
 
@@ -170,24 +172,34 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--seeds", type=int, nargs="+")
-    parser.add_argument("--steps", type=int, help="of each arm, instead of 100 (or 50, or 30)")
+    parser.add_argument("--steps", type=int, help="per arm; the default depends on the load")
+    parser.add_argument("--loads", nargs="+", choices=LOADS, help="default: pretrained")
+    parser.add_argument("--spare", action="store_true", help="add the arm with a warm spare")
     parser.add_argument(
         "--only",
         default="",
-        help="arms whose key (load/seed/strategy/faults/...) has this text, and their no_fault",
+        help="run the arms whose key (load/seed/strategy/faults/...) contains this text",
     )
-    parser.add_argument("--keep", type=Path, help="a folder for the run folders to stay in")
+    parser.add_argument("--keep", type=Path, help="keep the run folders in this folder")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--verify", action="store_true")
     args = parser.parse_args()
     if args.steps is not None and args.steps < WINDOW_STEPS:
         parser.error(f"--steps {args.steps}: a fault needs a window of {WINDOW_STEPS} steps")
     out = args.out or (QUICK if args.quick else FULL)
-    arms = wanted(plan(quick=args.quick, seeds=args.seeds, steps=args.steps), args.only)
+    planned = plan(
+        quick=args.quick,
+        seeds=args.seeds,
+        steps=args.steps,
+        loads=args.loads or (list(LOADS) if args.only else ["pretrained"]),
+        spare=args.spare or bool(args.only),
+        all_roles=bool(args.only),
+    )
+    arms = wanted(planned, args.only)
     try:
         if not arms:
             raise ValueError(f"no arm's key has {args.only!r}")
-        results = Results(out, machine(), {a.load: a.steps for a in arms})
+        results = Results(out, machine(), {a.load: a.steps for a in arms}, commit_of(ROOT))
     except ValueError as e:
         print(f"ettr_live: error: {e}", file=sys.stderr)
         return 2
@@ -195,11 +207,11 @@ def main() -> int:
     failed = measure(arms, results, args.keep)
     found = tables.rows(results.arms)
     print("\n".join(table(found)))
-    if found:
-        plots.save(found, out.with_suffix(".png"))
     aims = tables.aims(found)
-    results.data["aims"] = aims_json(aims)
-    results.write()
+    if found:
+        results.data["aims"] = aims_json(aims)
+        results.write()
+        plots.save(found, out.with_suffix(".png"))
     if failed:
         print("\n".join(["not measured:", *failed]))
         aims["arms_that_failed"] = Aim(float(len(failed)), 0.0)
@@ -207,7 +219,10 @@ def main() -> int:
     if args.verify and lacking:
         print("\n".join(["not measured, so nothing is verified:", *lacking]))
         aims["arms_not_measured"] = Aim(float(len(lacking)), 0.0)
-    figures = {f"{r.load}/{r.name}": {"strict": r.strict, "paper": r.paper} for r in found}
+    figures = {
+        f"{r.load}/{r.name}": {"kept": r.kept_per_slot, "strict": r.strict, "paper": r.paper}
+        for r in found
+    }
     return finish("ettr_live", figures, aims, verify=args.verify)
 
 

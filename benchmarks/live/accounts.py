@@ -12,15 +12,16 @@ from typing import Any
 
 from benchmarks.live.arms import LOADS, Arm, config_hash
 from benchmarks.live.driver import DISCARDED, Ran, Restart
-from benchmarks.live.trace import TraceFault
+from benchmarks.live.trace import WINDOW_STEPS, TraceFault
 from benchmarks.report import transport_of
 from torchtitan_rl_ft.events.accounts import Ettr
-from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
+from torchtitan_rl_ft.events.model import fold
 from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outage import PHASES, Outage
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
+from torchtitan_rl_ft.reports.save_advice import SaveAdvice, optimum_interval_s
 from torchtitan_rl_ft.run_folder import RunFolder
 
 TOO_OLD = "too old"
@@ -32,7 +33,8 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
     folder = RunFolder(ran.folder)
     events = list(read_events(folder.events))
     restarts = arm.strategy == "full_restart"
-    found = measure(rewound(events) if restarts else events, whole_run=True)
+    model = fold(rewound(events) if restarts else events, whole_run=True)
+    found = None if (balance := model.balance()) is None else balance.ettr()
     if found is None or found.steps != arm.steps:
         raise ValueError(
             f"{folder.path}: {found and found.steps} of {arm.steps} steps in its events"
@@ -41,6 +43,7 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
     if struck != len(trace):
         raise ValueError(f"{folder.path}: {struck} of {len(trace)} faults struck")
     recoveries = restart_phases(events, ran.restarts) if restarts else outage_phases(found.outages)
+    last_commit_s = model.segments[-1].commit_s[-1][1]
     return {
         "key": key_of(arm),
         "config_hash": config_hash(arm, trace),
@@ -49,9 +52,12 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
         "mode": LOADS[arm.load].mode,
         "transport": transport_of(events),
         "trace": [fault.to_json() for fault in trace],
-        "wall_s": found.wall_s,
+        "wall_s": last_commit_s - model.segments[0].start_s,
         "startup_s": found.startup_s,
         "step_s": found.step_s,
+        "delay_s": found.delay_s,
+        "throughput_kept": found.throughput_kept,
+        "saving": saving(SaveAdvice.of(model.segments).save_cost_s, found.step_s),
         "ettr": figures(found, "ratio"),
         "ettr_after_startup": figures(found, "after_startup"),
         "ettr_fault_free": figures(found, "fault_free"),
@@ -65,6 +71,14 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
         "restarts_of_the_job": len(ran.restarts),
         "samples": samples(arm, LedgerReport.of(folder.journal)),
     }
+
+
+def saving(cost_s: float | None, step_s: float | None) -> dict[str, float] | None:
+    """How long a checkpoint blocked its group, and the best interval for the trace's fault rate."""
+    if cost_s is None or not step_s:
+        return None
+    best_s = optimum_interval_s(cost_s, WINDOW_STEPS * step_s)
+    return {"cost_s": cost_s, "best_interval_steps": best_s / step_s}
 
 
 def key_of(arm: Arm) -> str:
@@ -130,8 +144,8 @@ def restart_phases(
     lives_s = [-math.inf, *(r.started_mono_s for r in restarts)]
     for restart, life_s in zip(restarts, lives_s, strict=False):
         before = [e for e in events if e.mono_s <= restart.seen_mono_s]
-        # Of an exit that nobody ordered nothing is known from before it was seen.
         after = [e for e in events if e.mono_s > restart.started_mono_s]
+        # An exit without an injected fault counts from when it was seen.
         hit_s = max(
             (
                 e.mono_s
@@ -151,14 +165,14 @@ def restart_phases(
             next((e.mono_s for e in commits if (e.step or 0) >= tip), None),
         )
         spans_s = [b - a for a, b in itertools.pairwise(s for s in marks_s if s is not None)]
-        if len(spans_s) == len(marks_s) - 1:  # else it was hit again before it had come so far
+        if len(spans_s) == len(marks_s) - 1:  # otherwise the next fault came first
             found.append(dict(zip((*PHASES, "catch_up"), spans_s, strict=True)))
     return {"job": found} if found else {}
 
 
 def _rolls_out(event: Event) -> bool:
-    told = event.kind is Kind.PHASE and (event.name, event.phase) == ("rollout", "rollout")
-    return told or event.kind is Kind.SEAL
+    phase = event.kind is Kind.PHASE and (event.name, event.phase) == ("rollout", "rollout")
+    return phase or event.kind is Kind.SEAL
 
 
 def _first_s(events: Sequence[Event], kind: Kind) -> float | None:

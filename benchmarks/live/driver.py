@@ -1,4 +1,4 @@
-"""Run one arm: a real debug job, with faults and whole-job restarts from outside. This process
+"""Run one arm: a real job, with faults and whole-job restarts from outside. This process
 injects the faults in every arm, so that a restarted job need not start an injector."""
 
 from __future__ import annotations
@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import signal
 import subprocess
 import sys
 import threading
@@ -14,7 +15,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.live.arms import ENGINES, GROUPS, Arm
+from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm
+from benchmarks.live.arms import PRETRAINED as PRETRAINED
 from benchmarks.live.trace import TraceFault
 from torchtitan_rl_ft.chaos import plan
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
@@ -23,6 +25,7 @@ from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import parent_bound, process
 from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.store import Journal
@@ -35,14 +38,14 @@ from job_run import Job as TestJob  # noqa: E402
 POLL_S = 0.01
 """The longest delay in noticing an exit, which matches our supervisor's."""
 
+FINISH_POLL_S = 0.2
+
 DEATH_LIMIT_S, DEATH_POLL_S = 30.0, 0.005
 
 STEP_LIMIT_S = 60.0
 """No arm may take longer than this for each of its steps, restarts included."""
 
 DISCARDED = "full restart"
-
-PRETRAINED = "smollm2_135m.toml"
 
 
 class Job(TestJob):
@@ -135,8 +138,8 @@ class Exits:
     def __init__(self, job: Job) -> None:
         self._tail = JsonlTail(job.folder.events, from_end=True)
         self._poll, self._names = select.poll(), dict[int, str]()
-        self.step = 0  # the last one committed in this life
-        self.struck = False  # by a fault of the trace, in this life
+        self.step = 0  # the last one committed in this run segment
+        self.struck = False  # by a fault of the trace, in this run segment
 
     def __enter__(self) -> Exits:
         return self
@@ -162,7 +165,7 @@ class Exits:
             if line.get("kind") == Kind.COMMIT:
                 self.step = int(line["step"])
             elif line.get("kind") == Kind.CHAOS and line.get("phase") == "inject":
-                self.struck = True  # told before it is done
+                self.struck = True  # the event precedes the kill
             elif line.get("kind") == Kind.SPAWN and _matters(str(data.get("subject", ""))):
                 target = ProcessId(int(data["pid"]), float(data["start_time"]))
                 if not self._watch(target, str(data["subject"])):
@@ -187,35 +190,44 @@ def run(arm: Arm, trace: Sequence[TraceFault], folder: Path) -> Ran:
     """Raises ArmFailed."""
     end = time.monotonic() + STEP_LIMIT_S * arm.steps
     restarts: list[Restart] = []
-    with Job(folder / "run") as job, injecting(job, trace):
+    with Job(folder / "run", LOADS[arm.load].config) as job, injecting(job, trace):
         try:
             if arm.strategy == "full_restart":
                 _restarting(job, arm, restarts, end)
             else:
                 job.start(*arm.keys)
-                _end(job, end)
-        except AssertionError as e:  # the harness of the tests
+            _finish(job, arm.steps, end)
+        except AssertionError as e:  # raised by the test harness
             raise ArmFailed(str(e)) from None
         if job.step() != arm.steps:
             raise ArmFailed(f"ended at step {job.step()} of {arm.steps}\n{job.story()}")
         return Ran(job.folder.path, restarts)
 
 
-def _end(job: Job, end_mono_s: float) -> None:
-    code = job.end(timeout_s=max(1.0, end_mono_s - time.monotonic()))
-    if code != 0:
+def _finish(job: Job, steps: int, end_mono_s: float) -> None:
+    """Stop the job after its last step. Its final checkpoint is not part of the measurement."""
+    rows = JsonlTail(job.folder.metrics)
+    while job.processes[SUPERVISOR].poll() is None:
+        if any(row["step"] >= steps for row in rows.read()):
+            job.interrupt()
+            break
+        if time.monotonic() > end_mono_s:
+            raise ArmFailed(f"did not finish in time\n{job.story()}")
+        time.sleep(FINISH_POLL_S)
+    # The signal itself ends a supervisor that was exiting already.
+    if (code := job.end()) not in (ExitCode.DONE, ExitCode.INTERRUPTED, -signal.SIGINT):
         raise ArmFailed(f"exit code {code}\n{job.story()}")
 
 
 def _restarting(job: Job, arm: Arm, restarts: list[Restart], end_mono_s: float) -> None:
-    """Restart the job whenever one of its processes exits, until it finishes."""
+    """Restart the job whenever one of its processes exits, until it commits its last step."""
     keys, exits = arm.keys, Exits(job)
     job.start(*keys)
     while True:
         with exits:
             subject = _first_exit(job, exits, arm.steps, end_mono_s)
         if subject is None:
-            return _end(job, end_mono_s)
+            return
         seen = time.monotonic()
         _end_at_once(job)
         discard_rollouts(job.folder)
@@ -232,10 +244,10 @@ def _first_exit(job: Job, exits: Exits, steps: int, end_mono_s: float) -> str | 
             return None
         if subject is not None:
             if not exits.struck:
-                raise Disturbed(f"{subject} ended, and nobody had struck it\n{job.story()}")
+                raise Disturbed(f"{subject} exited without an injected fault\n{job.story()}")
             return subject
         if time.monotonic() > end_mono_s:
-            raise ArmFailed(f"not over in time\n{job.story()}")
+            raise ArmFailed(f"did not finish in time\n{job.story()}")
     return None
 
 

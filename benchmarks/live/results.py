@@ -3,36 +3,61 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.run_folder import write_atomic
 
 FORMAT = 1
+DIRTY = "-dirty"
+
+
+def commit_of(tree: Path) -> str:
+    """The commit that is checked out, with DIRTY appended if the files may differ from it. Results
+    and the pages that are generated from them do not count."""
+
+    def git(*words: str) -> str:
+        command = ["git", "-C", str(tree), *words]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+    try:
+        changes = git("status", "--porcelain", "--", ".", ":!benchmarks/results", ":!*.md")
+        return git("rev-parse", "--short", "HEAD") + (DIRTY if changes else "")
+    except (OSError, subprocess.CalledProcessError):
+        return f"unknown{DIRTY}"
 
 
 class Results:
-    """`{"format", "machine", "arms": [...]}`. Each arm carries the `config_hash` that it ran with,
-    and replaces an older one of its `key`."""
+    """`{"format", "commit", "machine", "arms": [...]}`. Each arm carries the `config_hash` that it
+    ran with, and replaces an older one of its `key`."""
 
-    def __init__(self, path: Path, machine: dict[str, Any], steps: dict[str, int]) -> None:
-        """`steps` gives the length of the coming arms by load. Raises ValueError if the file has
-        another format, machine or run length."""
+    def __init__(
+        self, path: Path, machine: dict[str, Any], steps: dict[str, int], commit: str
+    ) -> None:
+        """Keeps the file's arms only if they are of this commit and it is not dirty. Otherwise the
+        first new arm replaces the file. `steps` gives the length of the coming arms by load.
+
+        Raises ValueError if the file is no result file, or if arms that would be kept have another
+        machine or run length.
+        """
         self._path = path
-        self.data: dict[str, Any] = {"format": FORMAT, "machine": machine, "arms": []}
+        self.data: dict[str, Any] = {"format": FORMAT, "commit": commit, "machine": machine}
+        self.data["arms"] = []
         if not path.exists():
             return
         try:
             data = json.loads(path.read_bytes())
             if data["format"] != FORMAT or not isinstance(data["arms"], list):
-                raise ValueError(f"format {data['format']!r}, this is {FORMAT}")
-            _comparable(data, machine, steps)
+                raise ValueError(f"format {data['format']!r}, expected {FORMAT}")
+            if data.get("commit") == commit and not commit.endswith(DIRTY):
+                _comparable(data, machine, steps)
+                self.data = data
         except (ValueError, KeyError, TypeError) as e:
             raise ValueError(
-                f"{path} holds no results that can be gone on with ({e}): name another file "
+                f"{path} holds no results that this run can continue ({e}): name another file "
                 "with --out, or remove it"
             ) from None
-        self.data = data
 
     @property
     def arms(self) -> list[dict[str, Any]]:
@@ -47,6 +72,7 @@ class Results:
         self.write()
 
     def write(self) -> None:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(self._path, json.dumps(self.data, indent=1).encode() + b"\n")
 
 
@@ -57,4 +83,4 @@ def _comparable(data: dict[str, Any], machine: dict[str, Any], steps: dict[str, 
     for arm in data["arms"]:
         wanted = steps.get(arm["load"], arm["steps"])
         if arm["steps"] != wanted:
-            raise ValueError(f"{arm['key']} has {arm['steps']} steps, {wanted} are asked for")
+            raise ValueError(f"{arm['key']} has {arm['steps']} steps, this run has {wanted}")

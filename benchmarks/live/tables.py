@@ -3,139 +3,172 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from benchmarks.live.arms import Arm
 from benchmarks.report import Aim
 
-OURS = "role_isolated/trainers/spare"
-BASELINES = ("full_restart/trainers/saved_every_1", "full_restart/trainers/saved_every_5")
-POINTS = 100.0
+OURS, SPARE = "role_isolated/trainers/default", "role_isolated/trainers/spare"
+RESTART = "full_restart/trainers"
+KEPT_PERCENT = 95.0
 
 Saved = dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Row:
-    """One arm of a load: means over its seeds, and the range of the strict ratio."""
+    """One arm of a load, as means over its seeds. Shares are of the fault-free arm with the same
+    seed, and leave out the first start-up unless their name says otherwise."""
 
     load: str
     name: str
+    label: str
     seeds: list[int]
     steps: int
     faults: int
     step_s: float
-    strict: float
-    strict_least: float
-    strict_most: float
-    strict_fault_free: float | None
-    paper: float
     wall_s: float
-    to_no_fault: float | None
-    """Wall time over that of the arm without faults."""
-
+    samples_per_s: float
+    kept: float  # the share of trained samples per second
+    kept_per_slot: float  # the same per held slot, standbys included
+    kept_per_slot_by_seed: list[float]
+    kept_per_slot_with_startup: float
+    kept_within_run: float | None  # the job's own estimate, from its undisturbed steps
+    strict: float  # ETTR, with standbys counted
+    paper: float
     recovery_s: dict[str, float]
-    restarts: int
     samples_lost: int
     samples_too_old: int
 
 
 def rows(arms: Sequence[Saved]) -> list[Row]:
-    """In the order of the arms."""
-    groups: dict[tuple[str, str], list[Saved]] = {}
+    """In the order of the arms. An arm without the fault-free arm of its seed is left out."""
+    calm = {(a["load"], a["seed"]): a for a in arms if a["strategy"] == "no_fault"}
+    groups: dict[tuple[str, str], list[tuple[Saved, Saved]]] = {}
     for arm in arms:
-        groups.setdefault((arm["load"], arm["name"]), []).append(arm)
-    return [_row(load, name, each, arms) for (load, name), each in groups.items()]
+        if (reference := calm.get((arm["load"], arm["seed"]))) is not None:
+            groups.setdefault((arm["load"], Arm.of(arm).name), []).append((arm, reference))
+    return [_row(pairs) for pairs in groups.values()]
 
 
-def _row(load: str, name: str, each: Sequence[Saved], arms: Sequence[Saved]) -> Row:
-    strict = [a["ettr"]["strict"] for a in each]
-    free = [f for a in each if (f := a["ettr_fault_free"]["strict"]) is not None]
-    calm = {a["seed"]: a["wall_s"] for a in arms if (a["load"], a["name"]) == (load, "no_fault")}
-    ratios = [a["wall_s"] / calm[a["seed"]] for a in each if a["seed"] in calm]
+def _row(pairs: Sequence[tuple[Saved, Saved]]) -> Row:
+    each = [saved for saved, _ in pairs]
+    arm = Arm.of(each[0])
+    working = Arm.of(pairs[0][1]).held_slots / arm.held_slots
+    kept = [_rate(a) / _rate(calm) for a, calm in pairs]
+    with_startup = [_rate(a, startup=True) / _rate(calm, startup=True) for a, calm in pairs]
+    estimates = [k for a in each if (k := a.get("throughput_kept")) is not None]
     roles = dict.fromkeys(role for a in each for role in a["recovery_s"])
     return Row(
-        load=load,
-        name=name,
-        seeds=sorted(a["seed"] for a in each),
-        steps=each[0]["steps"],
+        load=arm.load,
+        name=arm.name,
+        label=arm.label,
+        seeds=[a["seed"] for a in each],
+        steps=arm.steps,
         faults=sum(len(a["trace"]) for a in each),
         step_s=_mean(each, lambda a: a["step_s"] or 0.0),
-        strict=statistics.fmean(strict),
-        strict_least=min(strict),
-        strict_most=max(strict),
-        strict_fault_free=statistics.fmean(free) if free else None,
-        paper=_mean(each, lambda a: a["ettr"]["paper"]),
         wall_s=_mean(each, lambda a: a["wall_s"]),
-        to_no_fault=statistics.fmean(ratios) if ratios else None,
+        samples_per_s=_mean(each, _rate),
+        kept=statistics.fmean(kept),
+        kept_per_slot=working * statistics.fmean(kept),
+        kept_per_slot_by_seed=[working * k for k in kept],
+        kept_per_slot_with_startup=working * statistics.fmean(with_startup),
+        kept_within_run=statistics.fmean(estimates) if len(estimates) == len(each) else None,
+        strict=working * _mean(each, lambda a: a["ettr"]["strict"]),
+        paper=working * _mean(each, lambda a: a["ettr"]["paper"]),
         recovery_s={
             r: statistics.median(a["recovery_s"][r] for a in each if r in a["recovery_s"])
             for r in roles
         },
-        restarts=sum(a["restarts_of_the_job"] for a in each),
         samples_lost=sum(a["samples"]["lost"] for a in each),
         samples_too_old=sum(a["samples"]["too_old"] for a in each),
     )
+
+
+def _rate(saved: Saved, *, startup: bool = False) -> float:
+    """Trained samples per second."""
+    return saved["samples"]["trained"] / (saved["wall_s"] - (0 if startup else saved["startup_s"]))
 
 
 def _mean(each: Sequence[Saved], value: Callable[[Saved], float]) -> float:
     return statistics.fmean(value(a) for a in each)
 
 
+def percent(share: float | None) -> str:
+    return "-" if share is None else f"{100 * share:.1f}"
+
+
 HEAD = (
-    *("load", "arm", "seeds", "faults", "step s", "strict", "(least..most)", "fault-free"),
-    *("paper", "wall s", "x no fault", "recovery s", "samples lost", "too old"),
+    *("load", "arm", "faults", "step s", "wall s", "samples/s", "kept %", "per slot %", "by seed"),
+    *("with start-up %", "within run %", "strict", "paper", "recovery s", "lost", "too old"),
 )
 
 
 def cells(row: Row) -> tuple[str, ...]:
     """The cells of a row, matching `HEAD`."""
-    recovery = ", ".join(f"{role} {s:.2f}" for role, s in row.recovery_s.items())
     return (
         row.load,
-        row.name,
-        str(len(row.seeds)),
+        row.label,
         str(row.faults),
         f"{row.step_s:.2f}",
-        f"{row.strict:.3f}",
-        f"{row.strict_least:.3f}..{row.strict_most:.3f}",
-        "" if row.strict_fault_free is None else f"{row.strict_fault_free:.3f}",
-        f"{row.paper:.3f}",
         f"{row.wall_s:.1f}",
-        "" if row.to_no_fault is None else f"{row.to_no_fault:.2f}",
-        recovery or "-",
+        f"{row.samples_per_s:.2f}",
+        percent(row.kept),
+        percent(row.kept_per_slot),
+        " ".join(map(percent, row.kept_per_slot_by_seed)),
+        percent(row.kept_per_slot_with_startup),
+        percent(row.kept_within_run),
+        f"{row.strict:.3f}",
+        f"{row.paper:.3f}",
+        ", ".join(f"{role} {s:.2f}" for role, s in row.recovery_s.items()) or "-",
         str(row.samples_lost),
         str(row.samples_too_old),
     )
 
 
+def main_rows(found: Sequence[Row]) -> dict[str, Row]:
+    """By name, the rows that the headline is about: of the pretrained load, or else the first."""
+    main = min((r.load for r in found), key=lambda load: load != "pretrained", default=None)
+    return {r.name: r for r in found if r.load == main}
+
+
+def restarts(found: Iterable[Row]) -> list[Row]:
+    """The rows that restart the job after a trainer fault."""
+    return [r for r in found if r.name.startswith(RESTART)]
+
+
 def aims(found: Sequence[Row]) -> dict[str, Aim]:
-    """The aims that can be checked, on the load with the shorter step and against the better
-    baseline."""
-    main = {r.name: r for r in found if r.load == "short"}
-    baselines = [main[name] for name in BASELINES if name in main]
-    wanted: dict[str, Aim] = {}
-    if OURS not in main or not baselines:
-        return wanted
-    ours = main[OURS]
-    gain = ours.strict - max(b.strict for b in baselines)
-    wanted["strict_points_above_full_restart"] = Aim(POINTS * gain, 20.0, at_most=False)
+    """The aims that these rows can check."""
+    wanted = _spare_aims([r for r in found if r.load == "short"])
+    if (ours := main_rows(found).get(OURS)) is not None:
+        kept = 100 * ours.kept_per_slot
+        wanted["throughput_kept_percent"] = Aim(kept, KEPT_PERCENT, at_most=False)
+    if isolated := [r for r in found if r.name.startswith("role_isolated")]:
+        wanted["samples_lost"] = Aim(float(sum(r.samples_lost for r in isolated)), 0.0)
+    return wanted
+
+
+def _spare_aims(short: Sequence[Row]) -> dict[str, Aim]:
+    """A warm spare against the better job restart, on the load that mirrors RobustRL's setting."""
+    spare, baselines = next((r for r in short if r.name == SPARE), None), restarts(short)
+    if spare is None or not baselines:
+        return {}
+    gain = spare.strict - max(b.strict for b in baselines)
+    wanted = {"strict_points_above_full_restart": Aim(100 * gain, 20.0, at_most=False)}
     restart_s = [b.recovery_s["job"] for b in baselines if "job" in b.recovery_s]
-    if restart_s and "trainer" in ours.recovery_s:
-        wanted["recovery_to_full_restart"] = Aim(ours.recovery_s["trainer"] / min(restart_s), 0.2)
-    lost = sum(r.samples_lost for r in found if r.name.startswith("role_isolated"))
-    wanted["samples_lost"] = Aim(float(lost), 0.0)
+    if restart_s and "trainer" in spare.recovery_s:
+        wanted["recovery_to_full_restart"] = Aim(spare.recovery_s["trainer"] / min(restart_s), 0.2)
     return wanted
 
 
 def unmeasured(found: Sequence[Row]) -> list[str]:
-    """The arms that the aims still need."""
-    main = {r.name: r for r in found if r.load == "short"}
-    lacking = [name for name in (OURS, *BASELINES) if name not in main]
-    lacking += [
-        f"recovery of {name}"
-        for name in (OURS, *BASELINES)
-        if name in main and not main[name].recovery_s
+    """What the headline comparison still lacks."""
+    main = main_rows(found)
+    compared = {OURS: main.get(OURS), RESTART: next(iter(restarts(main.values())), None)}
+    return [
+        name if row is None else f"recovery of {name}"
+        for name, row in compared.items()
+        if row is None or not row.recovery_s
     ]
-    return lacking

@@ -12,8 +12,8 @@ WINDOW_STEPS = 10
 """RobustRL's "10 % failure injection" (OSDI '26): one trainer fault at a uniform random time in
 every window of 10 % of 100 steps."""
 
-LAST_STEPS = 0.5
-"""The last steps get no fault, because the run could end before it."""
+LAST_STEPS = 2
+"""The last steps get no fault, because the run would end before the recovery is paid for."""
 
 
 @dataclass(frozen=True)
@@ -36,11 +36,10 @@ class TraceFault:
 def draw(
     faults: Faults, *, steps: int, step_s: float, seed: int, groups: int, engines: int
 ) -> list[TraceFault]:
-    """In the order of time. `step_s`: of an undisturbed step, in which a fault's offset lies.
+    """The faults in time order. `step_s` is the time of an undisturbed step.
 
-    trainers: one of `groups` trainer groups in each window. all_roles: in each window one group
-    and one engine, in every second one the rollout role as well. Nothing strikes before the first
-    commit.
+    "trainers" kills one trainer group in each window. "all_roles" also kills one engine in each
+    window, and the rollout role in every second one. No fault comes before the first commit.
     """
     rng = random.Random(f"{seed} {faults}")
     found = []
@@ -54,7 +53,7 @@ def draw(
         for victim in victims:
             at_steps = rng.uniform(begin, end)
             step = int(at_steps)
-            # The language knows no time that is no time.
+            # A fault plan rejects an offset of 0.
             offset_s = max(0.001, round((at_steps - step) * step_s, 3))
             found.append((at_steps, TraceFault(step, offset_s, victim)))
     return [fault for _, fault in sorted(found, key=lambda f: f[0])]

@@ -1,47 +1,65 @@
-"""The section on the effective training time of real jobs."""
+"""The section on the throughput that real jobs keep under faults."""
 
 from __future__ import annotations
 
 from benchmarks.live import tables as live
+from benchmarks.live.arms import LOADS, PRETRAINED
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table
+from benchmarks.sections.text import count, markdown_table, span
+
+HEAD = (
+    *("arm", "samples/s", "kept per slot, %", "range of seeds", "with start-up", "within run"),
+    *("strict ETTR", "paper ETTR", "recovery, s", "samples lost"),
+)
 
 
-def _short_load(r: Result) -> dict[str, live.Row]:
-    return {row.name: row for row in live.rows(r.data["arms"]) if row.load == "short"}
+def _rows(r: Result) -> dict[str, live.Row]:
+    return live.main_rows(live.rows(r.data["arms"]))
+
+
+def _model(row: live.Row) -> str:
+    return "SmolLM2-135M" if LOADS[row.load].config == PRETRAINED else "the tiny model"
 
 
 def ettr_live_headline(r: Result) -> str:
-    rows = _short_load(r)
-    restart = max(rows[name].strict for name in live.BASELINES if name in rows)
-    return f"""with a trainer killed every ten steps and a warm standby,
-        {100 * rows[live.OURS].strict:.0f} % of trainer and engine time is useful,
-        against {100 * restart:.0f} %
-        with job restarts and {100 * rows["no_fault"].strict:.0f} % without faults."""
+    rows = _rows(r)
+    ours, restart = rows[live.OURS], max(b.kept_per_slot for b in live.restarts(rows.values()))
+    verdict = "met" if 100 * ours.kept_per_slot >= live.KEPT_PERCENT else "**missed**"
+    return f"""with a trainer killed every ten steps, a job on {_model(ours)} keeps
+        {live.percent(ours.kept_per_slot)} % of its fault-free samples per second
+        (aim: {live.KEPT_PERCENT:g} %, {verdict}). Restarting the whole job keeps
+        {live.percent(restart)} %."""
 
 
-STRATEGIES = {
-    "no_fault": "no faults",
-    live.OURS: "warm standby",
-    "role_isolated/trainers/cold": "new process",
-    live.BASELINES[0]: "job restart, saving every step",
-    live.BASELINES[1]: "job restart, saving every 5",
-}
+def _cells(row: live.Row) -> tuple[str, ...]:
+    return (
+        row.label,
+        f"{row.samples_per_s:.1f}",
+        live.percent(row.kept_per_slot),
+        span((100 * k for k in row.kept_per_slot_by_seed), ".1f"),
+        live.percent(row.kept_per_slot_with_startup),
+        live.percent(row.kept_within_run),
+        f"{row.strict:.2f}",
+        f"{row.paper:.2f}",
+        ", ".join(f"{s:.1f}" for s in row.recovery_s.values()) or "-",
+        str(row.samples_lost),
+    )
 
 
 def ettr_live(r: Result) -> list[str]:
-    rows = _short_load(r)
-    cells = [
-        (label, f"{row.strict:.2f}", f"{row.paper:.2f}", f"{row.wall_s:.0f}", row.samples_lost)
-        for name, label in STRATEGIES.items()
-        if (row := rows.get(name))
-    ]
-    head = ("recovery", "strict ETTR", "paper ETTR", "seconds", "samples lost")
-    ours = rows[live.OURS]
+    rows = _rows(r)
+    ours, calm = rows[live.OURS], rows["no_fault"]
     return [
-        f"""Async jobs with two groups and two engines run {ours.steps} steps of {ours.step_s:.1f} s
-        ({count(len(ours.seeds), "seed")}). Each gets the same trace: one trainer kill per ten
-        steps. A job restart loses the rollouts since its checkpoint and pays nothing for
-        scheduling. Standbys do not count in [ETTR](docs/ettr.md).""",
-        "\n".join(markdown_table(head, cells)),
+        f"""Jobs on {_model(ours)} with two groups and two engines run {calm.steps} steps of
+        {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A trainer is killed once in every ten
+        steps: {count(ours.faults, "kill")} over {count(len(ours.seeds), "seed")}, the same for
+        each arm. The default recovery holds no standby. A job restart pays for its own checkpoints
+        and loses the work since the last one, but pays nothing for scheduling.""",
+        "\n".join(markdown_table(HEAD, [_cells(row) for row in rows.values()])),
+        """The share kept compares trained samples per second and held slot with the fault-free run
+        of the same seed. It leaves out the first start-up, which would dilute the loss. It needs
+        two runs, so it includes any drift in the machine's speed. "Within run" is the job's
+        [own estimate](docs/ettr.md#throughput) from its undisturbed steps, which charges neither
+        checkpoints nor standbys. Recovery lasts from the kill to the first commit of the new
+        process. ETTR counts standbys as slots here.""",
     ]

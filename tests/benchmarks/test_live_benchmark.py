@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -16,13 +16,16 @@ from benchmarks.live import plots, tables
 from benchmarks.live.accounts import key_of
 from benchmarks.live.arms import LOADS, Arm, config_hash, plan
 from benchmarks.live.driver import Disturbed, Exits, Job, _first_exit
-from benchmarks.live.results import Results
+from benchmarks.live.results import Results, commit_of
 from benchmarks.live.trace import TraceFault, draw
+from benchmarks.sections.ettr_live import ettr_live_headline
+from benchmarks.sections.result import Result
 from torchtitan_rl_ft.chaos.plan import FaultKind, When, parse
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.run_folder import ProcessId
 
 SHAPE = {"steps": 100, "step_s": 1.5, "groups": 2, "engines": 2}
+EVERYTHING = {"loads": list(LOADS), "spare": True, "all_roles": True}
 ARM = Arm("role_isolated", "trainers", "short", 100, 0, standby="spare")
 
 
@@ -34,8 +37,8 @@ def test_one_trainer_fault_at_a_uniform_time_in_every_window():
         assert {f.subject for f in trace} <= {"trainer-0", "trainer-1"}
         windows.update(f.step for f in trace)
         fractions += [f.phase_offset_s / 1.5 for f in trace]
-    assert 0 not in windows and max(windows) == 99  # after the first commit, before the end
-    later = [windows[s] for s in range(10, 99)]
+    assert 0 not in windows and max(windows) == 97  # two steps are left for the recovery
+    later = [windows[s] for s in range(10, 98)]
     assert min(later) > 5 and max(later) < 50
     assert 0.45 < sum(fractions) / len(fractions) < 0.55 and max(fractions) < 1
 
@@ -63,26 +66,32 @@ def test_a_trace_depends_on_its_seed_and_is_in_the_language_of_faults():
     assert TraceFault(**trace[0].to_json()) == trace[0]
 
 
-def test_the_plan_has_each_arm_once_and_first_what_others_are_placed_by():
-    for quick in (True, False):
-        arms = plan(quick=quick)
-        assert len({(a.load, a.seed, a.name) for a in arms}) == len(arms)
-        calm = set()
-        for arm in arms:
-            if arm.strategy == "no_fault":
-                calm.add((arm.load, arm.seed))
-            assert (arm.load, arm.seed) in calm
-        strategies = {(a.strategy, a.faults, a.checkpoint_every_steps) for a in arms}
-        assert {
-            ("full_restart", "trainers", 1),
-            ("full_restart", "trainers", 5),
-            ("full_restart", "all_roles", 1),
-            ("role_isolated", "trainers", 1),
-            ("role_isolated", "all_roles", 1),
-        } <= strategies
-    assert {a.seed for a in plan(quick=False)} == {0, 1, 2}
-    assert {a.load for a in plan(quick=False)} == set(LOADS)
-    assert {a.steps for a in plan(quick=False, steps=12)} == {12}
+def test_the_default_plan_has_three_arms_for_each_of_three_seeds():
+    names = ["no_fault", tables.OURS, "full_restart/trainers/saved_every_3"]
+    arms = plan(quick=False)
+    assert [key_of(a) for a in arms] == [f"pretrained/{s}/{n}" for s in (0, 1, 2) for n in names]
+    assert plan(quick=True) == arms[:3]
+    for arm in arms:
+        keys = dict(zip(arm.keys[::2], arm.keys[1::2], strict=True))
+        assert keys["--rl.seed"] == str(arm.seed) and arm.held_slots == 4
+
+
+def test_the_full_plan_has_each_arm_once_after_its_fault_free_arm():
+    arms = plan(quick=False, steps=12, **EVERYTHING)
+    assert len({key_of(a) for a in arms}) == len(arms)
+    calm = set()
+    for arm in arms:
+        if arm.strategy == "no_fault":
+            calm.add((arm.load, arm.seed))
+        assert (arm.load, arm.seed) in calm
+    assert {(a.strategy, a.faults, a.checkpoint_every_steps, a.held_slots) for a in arms} >= {
+        ("full_restart", "trainers", 1, 4),
+        ("full_restart", "trainers", 5, 4),
+        ("full_restart", "all_roles", 1, 4),
+        ("role_isolated", "trainers", 1, 5),
+        ("role_isolated", "all_roles", 1, 6),
+    }
+    assert {a.load for a in arms} == set(LOADS) and {a.steps for a in arms} == {12}
 
 
 def test_the_baseline_loses_its_rollouts_and_has_no_standby():
@@ -108,13 +117,13 @@ def test_a_hash_is_of_the_arm_and_its_trace():
     assert len({same, *others}) == 5
 
 
-def test_of_the_plan_what_is_wanted_and_what_it_is_placed_by():
-    full = plan(quick=False, seeds=[0])
+def test_selected_arms_bring_their_fault_free_arm():
+    full = plan(quick=False, seeds=[0], **EVERYTHING)
     keys = [key_of(a) for a in ettr_live.wanted(full, "trainers")]
-    assert keys[:2] == ["short/0/no_fault", "short/0/role_isolated/trainers/spare"]
-    assert len(keys) == 13 and not any("all_roles" in k for k in keys)
-    assert {k.split("/")[0] for k in keys} == {"short", "long", "sync"}
-    keys = [key_of(a) for a in ettr_live.wanted(full, "sync/0/full_restart")]
+    assert keys[:2] == ["pretrained/0/no_fault", f"pretrained/0/{tables.OURS}"]
+    assert len(keys) == 19 and not any("all_roles" in k for k in keys)
+    assert {k.split("/")[0] for k in keys} == set(LOADS)
+    keys = [key_of(a) for a in ettr_live.wanted(full, "sync/0/full_restart/trainers")]
     assert [k.split("/")[2] for k in keys] == ["no_fault", "full_restart", "full_restart"]
     assert ettr_live.wanted(full, "other") == []
 
@@ -180,7 +189,7 @@ def test_a_restart_of_the_job_is_for_faults_of_the_trace_alone(tmp_path, struck)
             if struck:
                 assert _first_exit(job, exits, 9, end) == "engine-0"
                 return
-            with pytest.raises(Disturbed, match="engine-0 ended, and nobody had struck it"):
+            with pytest.raises(Disturbed, match="engine-0 exited without an injected fault"):
                 _first_exit(job, exits, 9, end)
 
 
@@ -202,25 +211,23 @@ def test_a_disturbed_arm_is_run_once_more(tmp_path, monkeypatch, capsys):
 
 
 MACHINE = {"cpus": 2}
+CALM = replace(ARM, strategy="no_fault", faults="none", standby="none")
+DEFAULT = replace(ARM, standby="none")
+RESTART = replace(DEFAULT, strategy="full_restart")
 
 
-def saved(name: str, *, seed: int = 0, strict: float = 0.5, load: str = "short", **more) -> dict:
+def saved(arm: Arm, *, strict: float = 0.5, **more) -> dict:
     """What `accounts.account` makes of an arm."""
     return {
-        "key": f"{load}/{seed}/{name}",
-        "config_hash": f"{load}{seed}{name}",
-        "name": name,
-        "strategy": name.split("/")[0],
-        "load": load,
-        "seed": seed,
-        "steps": 100,
-        "trace": [] if name == "no_fault" else [TraceFault(3, 0.5, "trainer-0").to_json()] * 10,
+        **asdict(arm),
+        "key": key_of(arm),
+        "config_hash": key_of(arm),
+        "trace": [] if arm.faults == "none" else [TraceFault(3, 0.5, "trainer-0").to_json()] * 10,
         "wall_s": 200.0,
+        "startup_s": 20.0,
         "step_s": 1.5,
         "ettr": {"strict": strict, "paper": strict + 0.1},
-        "ettr_fault_free": {"strict": 0.7, "paper": 0.9},
         "recovery_s": {},
-        "restarts_of_the_job": 0,
         "samples": {"trained": 100, "lost": 0, "too_old": 0},
         **more,
     }
@@ -228,39 +235,39 @@ def saved(name: str, *, seed: int = 0, strict: float = 0.5, load: str = "short",
 
 def test_saved_arms_are_found_again_and_replaced_by_key(tmp_path):
     path = tmp_path / "live.json"
-    results = Results(path, MACHINE, {"short": 100})
-    results.put(saved("no_fault"))
-    results.put(saved("no_fault", seed=1))
-    results.put(saved("no_fault", config_hash="other"))
-    again = Results(path, MACHINE, {"short": 100, "long": 50})
+    results = Results(path, MACHINE, {"short": 100}, "abc")
+    results.put(saved(CALM))
+    results.put(saved(replace(CALM, seed=1)))
+    results.put(saved(CALM, config_hash="other"))
+    again = Results(path, MACHINE, {"short": 100, "long": 50}, "abc")
     assert [a["seed"] for a in again.arms] == [1, 0]
-    assert again.find("other") is not None and again.find("short0no_fault") is None
+    assert again.find("other") is not None and again.find(key_of(CALM)) is None
     # Figures of another machine, or of runs of another length, belong into no table with these, and
     # are not lost.
     before = path.read_bytes()
     for machine, steps in (({"cpus": 4}, {"short": 100}), (MACHINE, {"short": 50})):
         with pytest.raises(ValueError, match=r"live\.json holds no results .*--out"):
-            Results(path, machine, steps)
+            Results(path, machine, steps, "abc")
     assert path.read_bytes() == before
 
 
 def test_an_arm_that_is_saved_is_not_run_again(tmp_path, monkeypatch, capsys):
     """Killed in the middle of the third arm, started again: it and what follows are run."""
-    arms = [replace(ARM, strategy="no_fault", faults="none"), ARM, replace(ARM, standby="none")]
+    arms = [CALM, ARM, DEFAULT]
     ran, killed = [], [key_of(arms[2])]
 
     def run_one(arm: Arm, trace: list[TraceFault], keep: object) -> dict:
         ran.append(key_of(arm))
         if killed and key_of(arm) == killed[0]:
             raise KeyboardInterrupt(killed.pop())
-        return saved(arm.name, config_hash=config_hash(arm, trace))
+        return saved(arm, config_hash=config_hash(arm, trace))
 
     monkeypatch.setattr(ettr_live, "run_one", run_one)
     path = tmp_path / "live.json"
     with pytest.raises(KeyboardInterrupt):
-        ettr_live.measure(arms, Results(path, MACHINE, {"short": 100}))
+        ettr_live.measure(arms, Results(path, MACHINE, {"short": 100}, "abc"))
     assert len(ran) == 3 and len(json.loads(path.read_bytes())["arms"]) == 2
-    results = Results(path, MACHINE, {"short": 100})
+    results = Results(path, MACHINE, {"short": 100}, "abc")
     assert ettr_live.measure(arms, results) == []
     assert ran == [key_of(a) for a in [*arms, arms[2]]] and len(results.arms) == 3
     assert capsys.readouterr().out.count("saved by an earlier run") == 2
@@ -271,36 +278,85 @@ def test_results_that_cannot_be_gone_on_with_are_named(tmp_path, content):
     path = tmp_path / "live.json"
     path.write_text(content)
     with pytest.raises(ValueError, match=r"live\.json holds no results .*--out"):
-        Results(path, MACHINE, {})
+        Results(path, MACHINE, {}, "abc")
 
 
-def test_rows_are_means_over_seeds_and_the_aims_compare_with_the_better_baseline(tmp_path):
+@pytest.mark.parametrize(("first", "second"), [("abc", "def"), ("abc-dirty", "abc-dirty")])
+def test_arms_of_other_code_are_neither_reused_nor_shown(tmp_path, first, second):
+    path = tmp_path / "live.json"
+    Results(path, MACHINE, {"short": 100}, first).put(saved(CALM))
+    results = Results(path, MACHINE, {"short": 50}, second)
+    assert results.arms == []
+    results.put(saved(DEFAULT))
+    stored = json.loads(path.read_bytes())
+    assert (stored["commit"], [a["key"] for a in stored["arms"]]) == (second, [key_of(DEFAULT)])
+
+
+def test_results_do_not_make_a_tree_dirty_but_code_does(tmp_path):
+    def git(*words: str) -> None:
+        user = ("-c", "user.name=test", "-c", "user.email=test@example.com")
+        subprocess.run(["git", "-C", tmp_path, *user, *words], check=True, capture_output=True)
+
+    assert commit_of(tmp_path / "missing") == "unknown-dirty"
+    git("init")
+    git("commit", "--allow-empty", "-m", "Start")
+    clean = commit_of(tmp_path)
+    (tmp_path / "benchmarks" / "results").mkdir(parents=True)
+    (tmp_path / "benchmarks" / "results" / "ettr_live.json").touch()
+    (tmp_path / "BENCHMARKS.md").touch()
+    assert commit_of(tmp_path) == clean and not clean.endswith("-dirty")
+    (tmp_path / "benchmarks" / "new.py").touch()
+    assert commit_of(tmp_path) == f"{clean}-dirty"
+
+
+def test_throughput_is_a_share_of_the_same_seed_per_held_slot(tmp_path):
     arms = [
-        saved("no_fault", wall_s=160.0),
-        saved(tables.OURS, strict=0.66, recovery_s={"trainer": 1.2}),
-        saved(tables.OURS, seed=1, strict=0.62, recovery_s={"trainer": 1.4}),
-        saved(tables.BASELINES[0], strict=0.40, recovery_s={"job": 9.0}, restarts_of_the_job=10),
-        saved(tables.BASELINES[1], strict=0.45, recovery_s={"job": 8.0}),
-        saved("role_isolated/all_roles/spare", samples={"trained": 96, "lost": 4, "too_old": 2}),
-        saved("no_fault", load="long"),
+        saved(CALM, wall_s=120.0),
+        saved(DEFAULT, wall_s=130.0, startup_s=30.0, recovery_s={"trainer": 1.2}),
+        saved(ARM, wall_s=120.0),
+        saved(RESTART, wall_s=220.0, recovery_s={"job": 9.0}),
+        saved(replace(CALM, seed=1), wall_s=220.0),
+        saved(replace(DEFAULT, seed=1), wall_s=270.0, recovery_s={"trainer": 1.4}),
+        saved(replace(DEFAULT, seed=2)),  # has nothing to be compared with
+    ]
+    calm, ours, spare, restart = rows = tables.rows(arms)
+    assert (
+        ours.seeds == [0, 1]
+        and ours.faults == 20
+        and ours.recovery_s["trainer"] == pytest.approx(1.3)
+    )
+    assert ours.kept_per_slot_by_seed == pytest.approx([1.0, 0.8])
+    assert ours.kept_per_slot_with_startup == pytest.approx((120 / 130 + 220 / 270) / 2)
+    assert (spare.kept, spare.kept_per_slot, spare.strict) == pytest.approx((1.0, 0.8, 0.4))
+    assert (calm.kept_per_slot, restart.kept_per_slot) == pytest.approx((1.0, 0.5))
+    kept = tables.aims(rows)["throughput_kept_percent"]
+    assert kept.value == pytest.approx(90.0) and not kept.met
+    headline = " ".join(ettr_live_headline(Result({"arms": arms})).split())
+    assert "keeps 90.0 %" in headline and "**missed**" in headline and "keeps 50.0 %" in headline
+    assert all(len(tables.cells(row)) == len(tables.HEAD) for row in rows)
+    plots.save(rows, tmp_path / "live.png")
+    assert (tmp_path / "live.png").stat().st_size > 10_000
+
+
+def test_the_aims_of_a_spare_compare_with_the_better_restart():
+    arms = [
+        saved(CALM),
+        saved(DEFAULT, recovery_s={"trainer": 5.0}),
+        saved(ARM, strict=0.80, recovery_s={"trainer": 1.3}),
+        saved(RESTART, strict=0.40, recovery_s={"job": 9.0}),
+        saved(replace(RESTART, checkpoint_every_steps=5), strict=0.45, recovery_s={"job": 8.0}),
+        saved(replace(ARM, faults="all_roles"), samples={"trained": 96, "lost": 4, "too_old": 2}),
+        saved(replace(CALM, load="long")),
     ]
     rows = tables.rows(arms)
-    assert [(r.load, r.name) for r in rows[:2]] == [("short", "no_fault"), ("short", tables.OURS)]
-    ours = rows[1]
-    assert ours.seeds == [0, 1] and ours.faults == 20 and ours.to_no_fault == 1.25
-    assert ours.strict == pytest.approx(0.64)
-    assert (ours.strict_least, ours.strict_most) == (0.62, 0.66)
     aims = tables.aims(rows)
     points = aims["strict_points_above_full_restart"]
     assert points.value == pytest.approx(19.0) and not points.met
     assert aims["recovery_to_full_restart"].value == pytest.approx(1.3 / 8.0)
     assert aims["samples_lost"].value == 4 and not aims["samples_lost"].met
-    assert rows[4].samples_too_old == 2
-    assert tables.aims(rows[:2]) == {}
+    assert rows[5].samples_too_old == 2
+    assert tables.aims(rows[:1]) == {}
     assert tables.unmeasured(rows) == []
-    assert tables.unmeasured(rows[:3]) == [tables.BASELINES[1]]
+    assert tables.unmeasured(rows[:3]) == [tables.RESTART]
     never_back = tables.rows([{**a, "recovery_s": {}} for a in arms])
     assert tables.unmeasured(never_back)[0] == f"recovery of {tables.OURS}"
-    assert all(len(tables.cells(row)) == len(tables.HEAD) for row in rows)
-    plots.save(rows, tmp_path / "live.png")
-    assert (tmp_path / "live.png").stat().st_size > 10_000

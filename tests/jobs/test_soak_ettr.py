@@ -12,9 +12,9 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
 
 
 def test_ten_percent_of_steps_with_a_fault_cost_less_than_under_full_restarts(tmp_path):
-    wanted = ("no_fault", tables.OURS, tables.BASELINES[0])
-    arms = [a for a in plan(quick=True, steps=100) if a.name in wanted]
-    results = Results(tmp_path / "live.json", machine(), {"short": 100})
+    wanted = ("no_fault", tables.SPARE, f"{tables.RESTART}/saved_every_1")
+    arms = [a for a in plan(quick=True, steps=100, loads=["short"], spare=True) if a.name in wanted]
+    results = Results(tmp_path / "live.json", machine(), {"short": 100}, "any commit")
     assert measure(arms, results) == []
     calm, ours, restarted = results.arms
     assert (calm["strategy"], ours["strategy"], restarted["strategy"]) == (
