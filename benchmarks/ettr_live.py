@@ -24,8 +24,8 @@ Loads:
 
     pretrained     the default: smollm2_135m.toml, which needs about 15 GB. no_fault and
                    role_isolated keep its checkpoint interval of 20. full_restart depends on its
-                   checkpoints, so it saves every 3 steps. The result records what a save cost and
-                   the best interval for that cost by Young's formula.
+                   checkpoints, so it saves every 4 steps, which is about the best interval by
+                   Young's formula. The result records the cost of a save and that optimum.
     short          the tiny model in async mode. A job restart takes about seven steps, as
                    RobustRL's figures imply. Further aims with --spare: strict ETTR 20 points above
                    full_restart, and a fifth of its recovery time.

@@ -45,7 +45,7 @@ class Load:
 
 
 LOADS = {
-    "pretrained": Load(PRETRAINED, 6, 8, 32, "sync", 10, 20, (3,)),
+    "pretrained": Load(PRETRAINED, 6, 8, 32, "sync", 10, 20, (4,)),
     "short": Load(TOY, 64, 16, 48, "async", 100, 1, (1, 5)),
     "long": Load(TOY, 128, 16, 48, "async", 50, 1, (1, 5)),
     "sync": Load(TOY, 64, 16, 48, "sync", 50, 1, (1, 5)),

@@ -67,7 +67,7 @@ def test_a_trace_depends_on_its_seed_and_is_in_the_language_of_faults():
 
 
 def test_the_default_plan_has_three_arms_for_each_of_three_seeds():
-    names = ["no_fault", tables.OURS, "full_restart/trainers/saved_every_3"]
+    names = ["no_fault", tables.OURS, "full_restart/trainers/saved_every_4"]
     arms = plan(quick=False)
     assert [key_of(a) for a in arms] == [f"pretrained/{s}/{n}" for s in (0, 1, 2) for n in names]
     assert plan(quick=True) == arms[:3]
