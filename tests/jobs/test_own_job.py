@@ -77,7 +77,7 @@ def test_each_evaluation_is_recorded_once(job):
     assert [e.step for e in events] == [0, 2, 4, 5]
     rewards = {e.step: e.data["reward"] for e in events}
     assert {row["eval/step"]: row["eval/reward/mean"] for row in job.metrics()} == rewards
-    assert f"({rewards[0]:.3f} before training)" in job.out()
+    assert f"mean reward {rewards[0]:.3f} before training -> {rewards[5]:.3f}" in job.out()
 
 
 @pytest.mark.parametrize("name", ["export", "export_best"])

@@ -390,7 +390,7 @@ def events_of_a_run():
             )
         yield event(10.0 + step, Kind.COMMIT, step=step)
     yield event(20.5, Kind.DROP, cause="too old")
-    yield event(21.0, Kind.EVAL, data={"reward": 0.8, "prompts": 100})
+    yield event(21.0, Kind.EVAL, step=10, data={"reward": 0.8, "prompts": 100})
     yield event(22.0, Kind.RUN, "supervisor", phase="end", cause="complete")
 
 
@@ -410,11 +410,11 @@ def test_summary_of_a_run():
     for part in (
         "steps      10 of 10 in 22 s",
         "reward     0.300 -> 0.800",
-        "held-out   0.800 greedy on 100 prompts",
+        "held-out   mean reward 0.800 after step 10, on 100 held-out prompts",
         "ETTR       strict ",
         "outages    serving: exit code 1: 5.50 s",
         "transport  disk",
-        "faults     serving: exit code 1",
+        "incidents  serving: exit code 1",
         "run folder /run",
     ):
         assert part in text

@@ -50,6 +50,8 @@ async def test_before_during_and_after_training(tmp_path, mode, age):
     rows = read_jsonl(tmp_path / "metrics.jsonl")
     assert [row["eval/step"] for row in rows] == [0, 2, 2, 4, 5]
     assert {row["eval/reward/mean"] for row in rows} == {1.0}
+    assert {row["eval/accuracy"] for row in rows} == {1.0}
+    assert {event["accuracy"] for event in host.kinds("eval")} == {1.0}
 
 
 async def test_a_restart_repeats_only_the_unfinished_evaluation(tmp_path):

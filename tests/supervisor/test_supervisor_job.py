@@ -56,7 +56,7 @@ ROLLOUT = textwrap.dedent(
             log.emit(Kind.COMMIT, step=step)
             print(json.dumps(row), file=metrics, flush=True)
             time.sleep(0.02)
-    log.emit(Kind.EVAL, reward=0.9, prompts=16)
+    log.emit(Kind.EVAL, step=6, reward=0.9, prompts=16)
     """
 )
 
@@ -102,7 +102,7 @@ def test_job_ends_with_a_summary_a_curve_and_nothing_left(home):
     out, err = (process := start(folder.path, ROLES)).communicate(timeout=30)
     assert process.returncode == ExitCode.DONE, err
     assert "step 6/6  reward 1.000" in out
-    for part in ("outcome    complete (exit code 0)", "steps      6 of 6", "0.900 greedy on 16"):
+    for part in ("outcome    complete (exit code 0)", "steps      6 of 6", "0.900 after step 6"):
         assert part in out
     assert (folder.path / "reward.png").exists()
     assert folder.roles() == []

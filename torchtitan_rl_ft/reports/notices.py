@@ -48,7 +48,8 @@ def notice(event: ev.TypedEvent) -> str | None:
         case ev.Eval(reward=float(reward)):
             unscored = f", {event.unjudged} unscored" if event.unjudged else ""
             prompts = f"{event.prompts} held-out prompts{unscored}"
-            return f"evaluation at step {event.step}: reward {reward:.3f} on {prompts}"
+            right = "" if event.accuracy is None else f"accuracy {event.accuracy:.1%}, "
+            return f"evaluation at step {event.step}: {right}reward {reward:.3f} on {prompts}"
         case ev.Chaos():
             return f"chaos: {event.phase}: {cause} ({subject}{where})"
         case ev.Refuse():

@@ -15,11 +15,13 @@ from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.types import decode_line
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
+from torchtitan_rl_ft.reports.time_lost import whole_run_model
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -33,7 +35,11 @@ def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
     """Summarize the run so far. Without `outcome`, take it from the run's events."""
     follower, folder = follower_of(resolved, DETAIL_S), resolved.run_folder
     follower.poll()
-    model = follower.model
+    model, whole_run = follower.model, None
+    if len(model.segments) > 1:
+        events = chain.from_iterable(JsonlTail(folder.events, parse=decode_line).blocks())
+        whole_run = whole_run_model(events, model.job, DETAIL_S)
+    exports = filter(Path.is_dir, (folder.export, folder.export_best))
     return summarise(
         model,
         # If this job trains nothing, any metrics in the folder are an earlier job's.
@@ -41,8 +47,14 @@ def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
         outcome=outcome or _outcome(folder, model),
         transport=resolved.sections.rollout.weight_transport if model.job.engines else "",
         unreadable=follower.unreadable,
-        exports=[str(path) for path in (folder.export, folder.export_best) if path.is_dir()],
+        exports=[(str(path), _exported_step(path)) for path in exports],
+        whole_run=whole_run,
     )
+
+
+def _exported_step(export: Path) -> int | None:
+    step = (read_record(export) or {}).get("step")
+    return step if isinstance(step, int) else None
 
 
 def _outcome(folder: RunFolder, model: RunModel) -> str:

@@ -1,7 +1,8 @@
-"""The summary of a run, printed when it ends and by `torchtitan report`."""
+"""The summary of a run: in brief when it ends, and in full by `torchtitan report`."""
 
 from __future__ import annotations
 
+import shlex
 import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,8 +15,11 @@ from torchtitan_rl_ft.events.metric_rows import Row, committed_rows
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
+from torchtitan_rl_ft.reports.fault_count import FaultCount
+from torchtitan_rl_ft.reports.held_out import Evaluation, evaluations_of, held_out_rows
 from torchtitan_rl_ft.reports.reward_curve import terminal_curve
 from torchtitan_rl_ft.reports.save_advice import SaveAdvice
+from torchtitan_rl_ft.reports.time_lost import TimeLost
 
 MEAN_OF_STEPS = 5
 MAX_FAULT_LINES = 8
@@ -44,9 +48,14 @@ class Summary:
     reward_steps: list[int]
     rewards: list[float]
     evaluations: list[tuple[int, float]]  # step and held-out reward
+    held_out: list[Evaluation]  # the first and the last evaluation, or the only one
+    fault_count: FaultCount
+    time_lost: TimeLost | None
     saving: SaveAdvice | None
     outages: list[Outage]
     exports: list[str]
+    export_steps: list[int | None]
+    checkpoint_step: int | None
     notes: list[str]  # problems with the event log itself
 
     @property
@@ -56,6 +65,10 @@ class Summary:
     @property
     def last_reward(self) -> float | None:
         return statistics.fmean(self.rewards[-MEAN_OF_STEPS:]) if self.rewards else None
+
+    @property
+    def only_rollouts(self) -> bool:
+        return bool(self.dumps) and not self.steps
 
     def to_json(self) -> dict[str, Any]:
         found = asdict(self) | {"first_reward": self.first_reward, "last_reward": self.last_reward}
@@ -72,10 +85,12 @@ def summarise(
     outcome: str,
     transport: str,
     unreadable: int = 0,
-    exports: Sequence[str] = (),
+    exports: Sequence[tuple[str, int | None]] = (),
+    whole_run: RunModel | None = None,
 ) -> Summary:
     """`model` must keep its segments. `transport` is the configured one, which is shown unless
-    serving reported another; it is empty if the job publishes nothing."""
+    serving reported another; it is empty if the job publishes nothing. `exports` are
+    folders and their steps. A resumed run needs `whole_run` for its time lost."""
     last = model.segments[-1] if model.segments else Segment()
     rows = committed_rows(
         {k: v for k, v in row.items() if k in ("step", "reward/mean") or k.startswith("time/")}
@@ -84,9 +99,7 @@ def summarise(
     dumps = [last.dumps[step] for step in sorted(last.dumps)]
     by_step = {r["step"]: r.get("reward/mean") for r in rows} or {d.step: d.reward for d in dumps}
     rewards = {step: reward for step, reward in by_step.items() if reward is not None}
-    evaluations = committed_rows(
-        {"step": e.step, "reward": e.reward} for s in model.segments for e in s.evaluations
-    )
+    evaluations = evaluations_of(model.segments)
     evaluation = next((e for e in reversed(last.evaluations) if e.reward is not None), None)
     balance = model.balance()
     ettr = None if balance is None else balance.ettr()
@@ -106,10 +119,15 @@ def summarise(
         steps=rows[-1]["step"] if rows else 0,
         reward_steps=list(rewards),
         rewards=list(rewards.values()),
-        evaluations=[(e["step"], e["reward"]) for e in evaluations if e["reward"] is not None],
+        evaluations=[(e.step, e.reward) for e in evaluations],
+        held_out=evaluations[:1] + evaluations[1:][-1:],
+        fault_count=FaultCount.of(model),
+        time_lost=TimeLost.of(whole_run or model),
         saving=SaveAdvice.of(model.segments) if model.segments else None,
         outages=model.outages.all(),
-        exports=list(exports),
+        exports=[path for path, _ in exports],
+        export_steps=[step for _, step in exports],
+        checkpoint_step=model.checkpoint_step,
         notes=_notes(unreadable, last.wall_jumps_s),
     )
 
@@ -146,10 +164,17 @@ def skipped_lines(count: int) -> str:
     return f"skipped {lines} of events.jsonl: truncated, or written by another version"
 
 
+def render_brief(summary: Summary, run_folder: str) -> list[str]:
+    """The lines for the end of a run."""
+    more = [
+        ("dropped", _dropped_text(summary) if summary.dropped else ""),
+        ("details", f"torchtitan report {shlex.quote(run_folder)}"),
+    ]
+    return _render(summary, run_folder, more)
+
+
 def render(summary: Summary, run_folder: str) -> list[str]:
-    """The summary as lines of text."""
-    only_rollouts = summary.dumps and not summary.steps
-    unit, done = ("rollouts", len(summary.dumps)) if only_rollouts else ("steps", summary.steps)
+    """The lines of `torchtitan report`."""
     listed = {(o.name, o.began_s) for o in summary.ettr.outages} if summary.ettr else set()
     earlier = [o for o in summary.outages if (o.name, o.began_s) not in listed]
     training = [
@@ -157,26 +182,69 @@ def render(summary: Summary, run_folder: str) -> list[str]:
         *ettr_rows(summary.ettr),
         *labeled("earlier" if summary.ettr else "outages", longest_outages(earlier)),
     ]
-    faults = [text if n == 1 else f"{text} (x{n})" for text, n in summary.faults.items()]
     heals = [_recovery_line(r) for r in summary.recoveries]
-    rows = [
-        ("outcome", summary.outcome),
-        (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
-        ("reward", _reward_text(summary, unit)),
-        ("held-out", _eval_text(summary)),
-        *([] if only_rollouts else training),
+    more = [
+        *held_out_rows(summary.held_out)[1:],
+        *([] if summary.only_rollouts else training),
         ("transport", summary.transport),
-        ("dropped", f"{summary.dropped} prompt groups or batches"),
-        ("dumps", _dumps_text(summary.dumps)),
-        *labeled("faults", _some(faults[:MAX_FAULT_LINES], faults) or ["none"]),
+        ("dropped", _dropped_text(summary)),
         *labeled("healed", _some(heals[-LAST_RECOVERIES:], heals)),
         *labeled("MTBF", summary.saving.lines() if summary.saving else []),
-        *labeled("model", summary.exports),
+    ]
+    return _render(summary, run_folder, more)
+
+
+def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) -> list[str]:
+    """The reward curve, what came of the run, and how it went."""
+    rollouts = summary.only_rollouts
+    unit, done = ("rollouts", len(summary.dumps)) if rollouts else ("steps", summary.steps)
+    incidents = [text if n == 1 else f"{text} (x{n})" for text, n in summary.faults.items()]
+    result = [
+        ("outcome", summary.outcome),
+        held_out_rows(summary.held_out)[0],
+        ("faults", summary.fault_count.text()),
+        ("time lost", "" if rollouts else _time_lost_text(summary)),
+        *labeled("model", [] if rollouts else _model_lines(summary, run_folder)),
+        ("dumps", _dumps_text(summary.dumps)),
+    ]
+    course = [
+        (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
+        ("reward", _reward_text(summary, unit)),
+        *labeled("incidents", _some(incidents[:MAX_FAULT_LINES], incidents)),
+        *more,
         ("run folder", run_folder),
         *labeled("note", summary.notes),
     ]
-    table = [f"{label:<11}{text}" for label, text in rows if text]
-    return ["", *terminal_curve(summary.rewards), "", *table]
+    return ["", *terminal_curve(summary.rewards), "", *_table(result), "", *_table(course)]
+
+
+def _table(rows: Iterable[tuple[str, str]]) -> list[str]:
+    return [f"{label:<11}{text}" for label, text in rows if text]
+
+
+def _time_lost_text(summary: Summary) -> str:
+    """Empty for a run without faults, unless something else has delayed it, such as a drain."""
+    lost = summary.time_lost
+    if lost is None:
+        return "unknown: no undisturbed step to compare with" if summary.fault_count else ""
+    return lost.text() if summary.fault_count or lost.delay_s >= 1 else ""
+
+
+def _model_lines(summary: Summary, run_folder: str) -> list[str]:
+    """An export may be older than the last step: the best one, or that of an earlier start."""
+    lines = [
+        path if step in (None, summary.steps) else f"{path} (step {step})"
+        for path, step in zip(summary.exports, summary.export_steps, strict=True)
+    ]
+    saved = summary.checkpoint_step
+    if saved is not None and all((step or 0) < saved for step in summary.export_steps):
+        command = f"torchtitan export {shlex.quote(run_folder)} OUT"
+        lines.append(f"the checkpoint of step {saved} is not exported: run `{command}`")
+    return lines or ["no export and no checkpoint"]
+
+
+def _dropped_text(summary: Summary) -> str:
+    return f"{summary.dropped} prompt groups or batches"
 
 
 def _some(shown: list[str], lines: Sequence[str]) -> list[str]:
@@ -194,14 +262,6 @@ def _reward_text(summary: Summary, unit: str) -> str:
 
 def _dumps_text(dumps: Sequence[str]) -> str:
     return f"{len(dumps)} files, {dumps[0]} to {dumps[-1]}" if len(dumps) > 1 else "".join(dumps)
-
-
-def _eval_text(summary: Summary) -> str:
-    if summary.eval_reward is None:
-        return "not evaluated"
-    text = f"{summary.eval_reward:.3f} greedy on {summary.eval_prompts} prompts"
-    initial = dict(summary.evaluations[:-1]).get(0)
-    return text if initial is None else f"{text} ({initial:.3f} before training)"
 
 
 def _time_text(phase_s: Mapping[str, float]) -> str:

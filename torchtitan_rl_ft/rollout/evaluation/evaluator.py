@@ -79,6 +79,7 @@ class Evaluator:
             step=policy.state.step,
             version=policy.version,
             reward=reward,
+            accuracy=record["accuracy"],
             prompts=record["prompts"],
             failed=record["failed"],
             unjudged=record["unjudged"],

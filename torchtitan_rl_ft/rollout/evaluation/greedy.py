@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
+from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracy_of
 from torchtitan_rl_ft.rollout.group_rollout import GroupDropped, GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
@@ -43,6 +44,7 @@ async def evaluate_greedily(
     rewards = [a["reward"] for a in answers if a.get("reward") is not None]
     return {
         "reward/mean": sum(rewards) / len(rewards) if rewards else None,
+        "accuracy": accuracy_of(logs),
         "prompts": len(prompts),
         "failed": sum("failed" in a for a in answers),
         "unjudged": len(answers) - len(rewards),

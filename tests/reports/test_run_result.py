@@ -1,0 +1,147 @@
+"""The first lines of the summary: accuracy, faults, time lost and the model."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from config_jobs import GOOD, job
+from run_events import Log
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.export.writer import RECORD_FILE
+from torchtitan_rl_ft.reports.report import summary_of
+from torchtitan_rl_ft.reports.summary import render, render_brief
+
+
+class Run(Log):
+    """Starts in 10 s, and a step takes 5 s."""
+
+    def __init__(self, resolved):
+        super().__init__(groups=1, engines=1)
+        self.resolved, self.folder = resolved, resolved.run_folder
+        self.start()
+
+    def steps(self, count):
+        for _ in range(count):
+            self.rollout(2.0)
+            self.train(3.0)
+
+    def evaluate(self, reward, accuracy=None, **more):
+        data = {"reward": reward, "accuracy": accuracy, "prompts": 100} | more
+        self.emit("rollout", Kind.EVAL, step=self.step, **data)
+
+    def crash(self, name, **fields):
+        self.emit("supervisor", Kind.EXIT, phase="fault", cause="killed", subject=name, **fields)
+
+    def export(self, path):
+        path.mkdir()
+        record = {"written_by": "torchtitan_rl_ft", "step": self.step}
+        (path / RECORD_FILE).write_text(json.dumps(record))
+
+    def lines(self, view=render_brief):
+        self.folder.events.write_bytes(b"".join(event.to_line() for event in self.events))
+        rows = (json.dumps({"step": step + 1}) + "\n" for step in range(self.step))
+        self.folder.metrics.write_text("".join(rows))
+        return [line for line in view(summary_of(self.resolved, "ended"), "my run") if line]
+
+    def row(self, label):
+        return next((line[11:] for line in self.lines() if line.startswith(label)), None)
+
+
+@pytest.fixture
+def run(tmp_path):
+    resolved = job(tmp_path, GOOD, "--job.dump_folder", str(tmp_path / "run"))
+    resolved.write()
+    return Run(resolved)
+
+
+def test_a_flawless_run(run):
+    run.evaluate(0.14, 0.09)
+    run.steps(4)
+    run.evaluate(0.77, 0.75)
+    run.emit("trainer-0", Kind.CHECKPOINT, step=4)
+    run.export(run.folder.export)
+    brief, full = run.lines(), run.lines(render)
+    assert brief[:4] == [
+        "outcome    ended",
+        "accuracy   9.0% before training -> 75.0% after step 4, on 100 held-out prompts",
+        "faults     none",
+        f"model      {run.folder.export}",
+    ]
+    assert full[:4] == brief[:4] and "details    torchtitan report 'my run'" in brief
+    for detail in ("ETTR", "MTBF", "mean reward 0.140 before training -> 0.770"):
+        assert detail in "".join(full) and detail not in "".join(brief)
+
+
+def test_a_reward_is_not_called_accuracy(run):
+    assert run.row("held-out") == "not evaluated"
+    run.steps(1)
+    run.evaluate(0.5)
+    assert run.row("held-out") == "mean reward 0.500 after step 1, on 100 held-out prompts"
+    run.steps(1)
+    run.evaluate(1.0, 1.0, unjudged=2)
+    assert run.row("accuracy") is None
+    assert run.row("held-out").endswith("step 2, on 100 held-out prompts (0 and 2 unscored)")
+
+
+def test_a_fault_is_survived_once_its_process_works_again(run):
+    run.steps(4)
+    run.rollout(2.0)
+    run.kill_trainer(0, after_s=1.0, restart_s=4.0, reconnect_s=0.0)
+    run.kill_trainer(0, after_s=0.0, restart_s=4.0, reconnect_s=1.0)
+    assert run.row("faults") == "2 not recovered (trainer 2)"
+    run.train(3.0)
+    run.steps(5)
+    assert run.row("time lost") == "about 10 s, 14.3% of the run"
+    run.crash("standby-0")
+    run.crash("engine-0")
+    assert run.row("faults") == "3 survived (trainer 2, standby 1), 1 not recovered (engine 1)"
+
+
+def test_a_lost_node_is_one_fault(run):
+    for name in ("trainer-0", "engine-0"):
+        run.crash(name, lost_node="b", lost_why="node b was lost")
+    assert run.row("faults") == "1 not recovered (node 1)"
+    assert run.row("time lost").startswith("unknown")
+
+
+def test_a_drain_and_a_signal_to_all_processes_are_no_faults(run):
+    run.steps(4)
+    run.emit("supervisor", Kind.EXIT, phase="stopped", subject="trainer-0", drained_node="b")
+    run.spawn("trainer-0")
+    run.now_s += 7.0
+    run.steps(4)
+    run.crash("engine-0")
+    run.emit("rollout", Kind.STOP, step=run.step, cause="SIGTERM")
+    assert run.row("faults") == "none" and run.row("time lost").startswith("about 7 s")
+
+
+@pytest.mark.parametrize(
+    ("stopped", "faults", "lost"),
+    [(True, "none", None), (False, "1 survived (supervisor 1)", "about 40 s, 44.4% of the run")],
+)
+def test_a_run_that_resumes_on_another_clock(run, stopped, faults, lost):
+    run.evaluate(0.25, 0.25)
+    run.steps(4)
+    if stopped:
+        run.emit("supervisor", Kind.RUN, phase="end", exit_code=75)
+    run.now_s += 30.0
+    first = len(run.events)
+    run.start(phase="resume")
+    run.steps(4)
+    run.evaluate(0.5, 0.5)
+    run.events[first:] = [replace(e, mono_s=e.mono_s - 900) for e in run.events[first:]]
+    assert run.row("accuracy").startswith("25.0% before training -> 50.0% after step 8")
+    assert (run.row("faults"), run.row("time lost")) == (faults, lost)
+
+
+def test_where_the_model_of_an_unfinished_run_is(run):
+    run.steps(1)
+    assert run.row("model") == "no export and no checkpoint"
+    run.export(run.folder.export_best)
+    run.steps(1)
+    run.emit("trainer-0", Kind.CHECKPOINT, step=2)
+    assert [line[11:] for line in run.lines()[3:5]] == [
+        f"{run.folder.export_best} (step 1)",
+        "the checkpoint of step 2 is not exported: run `torchtitan export 'my run' OUT`",
+    ]

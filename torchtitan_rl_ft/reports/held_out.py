@@ -1,0 +1,50 @@
+"""What training has changed on the held-out prompts: a run's first and last evaluation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.events.history import Segment
+from torchtitan_rl_ft.events.metric_rows import committed_rows
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    step: int
+    reward: float
+    accuracy: float | None
+    prompts: int
+    unjudged: int
+
+
+def evaluations_of(segments: Sequence[Segment]) -> list[Evaluation]:
+    """The evaluations that have a reward and that no rewind has undone, in step order."""
+    rows = committed_rows({"step": e.step, "event": e} for s in segments for e in s.evaluations)
+    return [
+        Evaluation(e.step, e.reward, e.accuracy, e.prompts, e.unjudged)
+        for e in (row["event"] for row in rows)
+        if e.reward is not None
+    ]
+
+
+def held_out_rows(ends: Sequence[Evaluation]) -> list[tuple[str, str]]:
+    """The accuracy if all of `ends` have one, and then the mean reward."""
+    if not ends:
+        return [("held-out", "not evaluated")]
+    rows = [("held-out", "mean reward " + _change(ends, [f"{e.reward:.3f}" for e in ends]))]
+    if all(e.accuracy is not None for e in ends):
+        rows.insert(0, ("accuracy", _change(ends, [f"{e.accuracy:.1%}" for e in ends])))
+    return rows
+
+
+def _change(ends: Sequence[Evaluation], values: Sequence[str]) -> str:
+    moments = (f"after step {e.step}" if e.step else "before training" for e in ends)
+    change = " -> ".join(f"{value} {moment}" for value, moment in zip(values, moments, strict=True))
+    text = f"{change}, on {_counts([e.prompts for e in ends])} held-out prompts"
+    unjudged = [e.unjudged for e in ends]
+    return f"{text} ({_counts(unjudged)} unscored)" if any(unjudged) else text
+
+
+def _counts(counts: Sequence[int]) -> str:
+    return " and ".join(map(str, dict.fromkeys(counts)))
