@@ -14,7 +14,7 @@ from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS
+from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, SAMPLE_LOG_RATIO
 
 VOCAB = 11
 
@@ -118,7 +118,7 @@ def test_tis_is_ppo_on_recomputed_old_logprobs_with_a_truncated_mismatch_weight(
     mb = only_micro_batch(sealed(SAMPLES))
     logits, other = logits_for(mb), logits_for(mb)
     PolicyLoss.Config(kind="tis", ratio_cap=1.5).build()(logits, mb.labels_BSC)[0].backward()
-    target, weight, advantage, engine, _ = mb.labels_BSC.unbind(-1)
+    target, weight, advantage, engine, *_ = mb.labels_BSC.unbind(-1)
     new = other.log_softmax(-1).gather(-1, target.long().clamp(min=0)[..., None])[..., 0]
     old = new.detach()
     ratio, mismatch = (new - old).exp(), (old - engine).exp().clamp(max=1.5)
@@ -173,6 +173,17 @@ def test_kl_is_zero_on_the_reference_itself_and_positive_elsewhere():
     assert float(loss_fn(logits, labels)[0]) == pytest.approx(0.0, abs=1e-7)
     labels[..., 4] += 0.5
     assert float(loss_fn(logits, labels)[0]) > 0
+
+
+@pytest.mark.parametrize("kind", OBJECTIVES)
+@pytest.mark.parametrize("behaviour", [-1e30, -2.4, 0.0])
+def test_an_advantage_of_zero_gives_exactly_no_loss_and_no_gradient(kind, behaviour):
+    mb = only_micro_batch(sealed([([1], [2, 3], 0.0, [behaviour] * 2)]))
+    mb.labels_BSC[..., SAMPLE_LOG_RATIO] = -2.4 - behaviour
+    logits = logits_for(mb)
+    loss, _ = PolicyLoss.Config(kind=kind).build()(logits, mb.labels_BSC)
+    loss.backward()
+    assert loss == 0 and not logits.grad.any()
 
 
 def test_stats_are_sums_over_trained_tokens_and_are_taken_once():

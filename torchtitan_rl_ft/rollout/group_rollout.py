@@ -1,4 +1,4 @@
-"""Rolls out one prompt group: generates its samples, scores them and applies the filter."""
+"""Rolls out one prompt group: generates its samples, scores them and applies the filters."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.events.log import Kind
@@ -14,7 +15,9 @@ from torchtitan_rl_ft.journal.drop_kinds import FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.plugins.guard import Quarantined
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
+from torchtitan_rl_ft.rewards.overlong import overlong_penalty
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_log
+from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.judging import Judge
 from torchtitan_rl_ft.rollout.partials import PartialGroup
@@ -27,6 +30,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
     pause,
     sample_seed,
 )
+from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
 from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
 GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
@@ -76,8 +80,8 @@ class GroupRollout:
         that finds serving unavailable does not count.
 
         Each attempt resumes from `partial`, unless `why_too_old` objects to its oldest version.
-        With `eval_version`, the group is one greedy, unfiltered sample from exactly that version.
-        Raises GroupDropped, RewardBroken.
+        With `eval_version`, the group is one greedy sample from exactly that version, without
+        filters or a length penalty. Raises GroupDropped, RewardBroken.
         """
         context, held_out = self._context, eval_version is not None
         template = self._request(prompt, greedy=held_out)
@@ -152,10 +156,42 @@ class GroupRollout:
             for text, sample in zip(texts, samples, strict=True)
         ]
         judged = await self._judge.rewards.judge(prompt, responses, held_out=held_out)
-        reason = None if held_out else await self._judge.filter(prompt, judged.rewards)
-        if reason is not None:
+        group = ScoredGroup(prompt_ids, samples, texts, judged.rewards, reward_log(judged.scores))
+        if held_out:
+            return group
+        if (reason := await self._judge.filter(prompt, group.rewards)) is not None:
             raise GroupDropped(f"{FILTER}: {reason}")
-        return ScoredGroup(prompt_ids, samples, texts, judged.rewards, reward_log(judged.scores))
+        # The penalty comes last: DAPO filters by accuracy, which lengths must not blur.
+        rl = self._context.config.rl
+        if rl.dynamic_sampling:
+            self._require_signal(group)
+        if rl.overlong_buffer_tokens:
+            self._penalize_overlong(group)
+        return group
+
+    def _require_signal(self, group: ScoredGroup) -> None:
+        """DAPO's dynamic sampling (arXiv 2503.14476, eq. 11). Raises GroupDropped."""
+        starvation = self._context.starvation
+        rewards = np.array(group.rewards, np.float32)  # as the journal stores them
+        rewards = rewards[np.isfinite(rewards)]
+        if len(rewards) < 2:
+            raise GroupDropped(f"{FILTER}: fewer than two responses have a reward")
+        if not has_signal(rewards):
+            starvation.flat(float(rewards[0]))
+            raise GroupDropped(FLAT_GROUP)
+        # Dropped groups reach no batch, so the next one that is kept logs their rewards.
+        group.reward_log["reward/unfiltered"] = [*starvation.flat_rewards, float(rewards.mean())]
+
+    def _penalize_overlong(self, group: ScoredGroup) -> None:
+        rl, limit = self._context.config.rl, self._context.config.rollout.max_response_tokens
+        penalties = [
+            rl.overlong_penalty
+            * overlong_penalty(len(s.output_ids), limit, rl.overlong_buffer_tokens)
+            for s in group.samples
+        ]
+        group.rewards = [r + p for r, p in zip(group.rewards, penalties, strict=True)]
+        group.reward_log["overlong/penalty"] = penalties
+        group.reward_log["overlong/fraction"] = [float(p < 0) for p in penalties]
 
 
 def _require_version(samples: Sequence[Sample], version: int | None) -> None:

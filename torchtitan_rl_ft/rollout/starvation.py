@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Callable
 
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.journal.drop_kinds import FILTER
 
 FIRST_WARNING_S = 5.0
+
+FLAT_GROUP = f"{FILTER}: all rewards are equal (rl.dynamic_sampling)"
+"""The reason for a drop that is no failure."""
 
 _EQUAL_REWARDS = "without a signal: all rewards of each prompt group are equal or missing"
 
@@ -34,6 +39,9 @@ class Starvation:
     2. Every prompt group is dropped.
     3. Groups are running, but none is accepted (responses never come, or attempts fail).
     4. Every batch is flat: the rewards within each group are equal.
+
+    Dynamic sampling drops flat groups before they reach a batch. At their limit, `no_signal` tells
+    the loop to end the run as if the data had run out.
     """
 
     def __init__(
@@ -49,11 +57,21 @@ class Starvation:
         self._reason = self._failure = ""
         self._drops = self._flat_batches = 0
         self._warn_flat_batches = 1
+        self._max_drops = config.rl.max_dropped_batches * self._batch_groups
+        self.flat_rewards: list[float] = []
+        """The reward of each flat group that was dropped since the last accepted group."""
 
     @property
     def reason(self) -> str | None:
         """The current problem, or None if the pipeline works."""
         return self._reason if self._unavailable_since_s is not None or self._drops else None
+
+    @property
+    def no_signal(self) -> str | None:
+        """Why no more prompts should be drawn, or None."""
+        if len(self.flat_rewards) < self._max_drops:
+            return None
+        return f"{self._describe_flat_groups()} (rl.max_dropped_batches)"
 
     def unavailable(self, reason: str) -> None:
         now_s, self._reason = self._mono_s(), reason
@@ -68,13 +86,23 @@ class Starvation:
         self._unavailable_since_s = None
 
     def dropped(self, reason: str) -> None:
+        if reason == FLAT_GROUP:
+            return
         self._drops += 1
         self._reason = reason
         if self._drops == self._batch_groups:
             self._warn(self._describe_drops())
 
+    def flat(self, reward: float) -> None:
+        """Record a group whose samples all got `reward`. Warns halfway to the limit."""
+        self._working()
+        self.flat_rewards.append(reward)
+        if len(self.flat_rewards) == self._max_drops // 2:
+            self._warn(f"{self._describe_flat_groups()}; the job ends at {self._max_drops}")
+
     def accepted(self) -> None:
-        self._drops, self._silent_since_s, self._failure = 0, None, ""
+        self._working()
+        self.flat_rewards = []
 
     def failed(self, reason: str) -> None:
         """Record a failed attempt to roll out a group."""
@@ -99,13 +127,16 @@ class Starvation:
             raise RolloutStalled(
                 f"serving gave no answer for {timeout_s:g} s, the last error: {self._reason}"
             )
-        if self._drops >= rl.max_dropped_batches * self._batch_groups:
+        if self._drops >= self._max_drops:
             raise NothingToLearn(self._describe_drops())
         self._check_silence(in_flight)
         if rl.max_flat_batches and self._flat_batches >= rl.max_flat_batches:
             raise NothingToLearn(
                 f"{self._flat_batches} batches in a row {_EQUAL_REWARDS} (rl.max_flat_batches)"
             )
+
+    def _working(self) -> None:
+        self._drops, self._silent_since_s, self._failure = 0, None, ""
 
     def _check_silence(self, in_flight: int) -> None:
         if not in_flight:
@@ -126,6 +157,13 @@ class Starvation:
 
     def _describe_drops(self) -> str:
         return f"{self._drops} prompt groups in a row were dropped, the last: {self._reason}"
+
+    def _describe_flat_groups(self) -> str:
+        return (
+            f"dynamic sampling dropped {len(self.flat_rewards)} prompt groups in a row for equal "
+            f"rewards, {statistics.fmean(self.flat_rewards):.3g} on average, so the task is "
+            "mastered or too hard"
+        )
 
     def _warn(self, cause: str) -> None:
         self._events.emit(Kind.WARN, cause=cause)

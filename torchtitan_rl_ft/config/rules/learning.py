@@ -24,11 +24,25 @@ def algorithm(job: Job) -> Iterator[str]:
             "rl.mode",
             "rl.max_policy_age",
         )
-    if rl.ratio_cap < 1 + rl.clip_ratio_high and rl.loss == "grpo":
+    if rl.ratio_cap < 1 + rl.clip_ratio_high and rl.loss in ("grpo", "gspo"):
         yield job.broken(
             "ratio_cap must be at least 1 + clip_ratio_high, or it would replace the upper clip",
             "rl.ratio_cap",
             "rl.clip_ratio_high",
+        )
+    if rl.clip_ratio_low == 1 and rl.loss != "cispo":
+        yield job.broken("only cispo allows clip_ratio_low = 1", "rl.clip_ratio_low", "rl.loss")
+    if rl.dynamic_sampling and rl.samples_per_prompt == 1:
+        yield job.broken(
+            "dynamic sampling compares the rewards of a prompt, so it needs at least 2 samples",
+            "rl.dynamic_sampling",
+            "rl.samples_per_prompt",
+        )
+    if rl.overlong_buffer_tokens > job.resolved.sections.rollout.max_response_tokens:
+        yield job.broken(
+            "overlong_buffer_tokens must be at most max_response_tokens",
+            "rl.overlong_buffer_tokens",
+            "rollout.max_response_tokens",
         )
 
 

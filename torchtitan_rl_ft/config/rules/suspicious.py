@@ -11,9 +11,11 @@ from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.rules.recovery import early_exit_keys
 from torchtitan_rl_ft.models.hub import is_hub_name
 
+WIDE_SEQUENCE_CLIP = 0.05
+
 
 def warnings(job: Job) -> Iterator[str]:
-    for rule in (_inputs, _learning, _fault_tolerance, _serving, engine_arguments.warnings):
+    for rule in (_inputs, _learning, _loss, _fault_tolerance, _serving, engine_arguments.warnings):
         yield from rule(job)
 
 
@@ -50,6 +52,28 @@ def _learning(job: Job) -> Iterator[str]:
         yield job.broken(
             "TensorBoard and W&B are written once per run, not per rank",
             "metrics.save_for_all_ranks",
+        )
+
+
+def _loss(job: Job) -> Iterator[str]:
+    rl = job.resolved.sections.rl
+    if rl.loss == "gspo" and max(rl.clip_ratio_low, rl.clip_ratio_high) > WIDE_SEQUENCE_CLIP:
+        yield job.broken(
+            "gspo's ratio is a mean over a response, which hardly ever leaves so wide a clip "
+            "range; its paper uses 3e-4 and 4e-4",
+            "rl.clip_ratio_low",
+            "rl.clip_ratio_high",
+        )
+    if rl.loss == "gspo" and rl.loss_norm == "token":
+        yield job.broken(
+            'gspo will weight each response by its length; its paper uses loss_norm = "sample"',
+            "rl.loss_norm",
+        )
+    if rl.loss == "cispo" and not job.resolved.given("rl.clip_ratio_low"):
+        yield job.broken(
+            "cispo will raise small importance weights to the lower clip; for no lower bound, as "
+            "in its paper and in TRL, set clip_ratio_low = 1",
+            "rl.clip_ratio_low",
         )
 
 

@@ -101,6 +101,10 @@ def _switched_off(job: Job) -> Iterator[Unused]:
         yield "rollout", ["save_debug_rollout_data"], "rollout.debug_mode"
     if debug_mode(rollout) is DebugMode.ROLLOUT_ONLY:
         yield "rollout", ["save_debug_train_data"], "rollout.debug_mode"
+    if not sections.rl.overlong_buffer_tokens:
+        yield "rl", ["overlong_penalty"], "rl.overlong_buffer_tokens"
+    if sections.rl.loss == "cispo":
+        yield "rl", ["ratio_cap"], "rl.loss"
     if not sections.chaos.enable:
         yield "chaos", ["faults", "mtbf_s", "replay"], "chaos.enable"
     if not sections.chaos.mtbf_s:

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from torchtitan_rl_ft.config.ranges import (
-    BELOW_ONE,
     ZERO_TO_ONE,
     NonNegativeFloat,
     NonNegativeInt,
@@ -35,18 +34,20 @@ class RLSection:
     samples_per_prompt: PositiveInt = 8
     """Responses sampled for each prompt. Together they form a prompt group."""
 
-    loss: Literal["grpo", "tis"] = "grpo"
-    """The policy loss. grpo: clipped importance ratio, as in PPO. tis: policy gradient with a
-    truncated importance weight."""
+    loss: Literal["grpo", "tis", "gspo", "cispo"] = "grpo"
+    """The policy loss (docs/algorithms.md). grpo: clipped importance ratio, as in PPO. gspo: the
+    same with one ratio per response. tis, cispo: policy gradient with a truncated or a clipped
+    importance weight."""
 
-    clip_ratio_low: Annotated[float, BELOW_ONE] = 0.2
-    """The grpo loss clips the importance ratio from below at 1 - clip_ratio_low."""
+    clip_ratio_low: Annotated[float, ZERO_TO_ONE] = 0.2
+    """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
+    allows 1, which is no bound."""
 
     clip_ratio_high: NonNegativeFloat = 0.2
-    """The grpo loss clips the importance ratio from above at 1 + clip_ratio_high."""
+    """grpo, gspo and cispo clip the importance ratio from above at 1 + clip_ratio_high."""
 
     ratio_cap: PositiveFloat = 2.0
-    """Both losses first truncate the importance ratio at this value."""
+    """grpo, gspo and tis first truncate the importance ratio at this value."""
 
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
@@ -92,6 +93,18 @@ class RLSection:
     """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
     (docs/rollout.md). Empty: keep all."""
 
+    dynamic_sampling: bool = False
+    """Drop each prompt group whose rewards are all equal, and sample another prompt instead (DAPO).
+    The overlong penalty does not count."""
+
+    overlong_buffer_tokens: NonNegativeInt = 0
+    """Penalize responses that reach into the last this many tokens of rollout.max_response_tokens
+    (DAPO). Evaluation is not affected. 0: no penalty."""
+
+    overlong_penalty: NonNegativeFloat = 1.0
+    """What a response of rollout.max_response_tokens loses of its reward. The penalty grows
+    linearly over overlong_buffer_tokens."""
+
     seed: int = 0
     """Seed for the order of prompts and for sampling."""
 
@@ -119,7 +132,8 @@ class RLSection:
     many seconds. 0: never."""
 
     max_dropped_batches: PositiveInt = 10
-    """Stop the job when this many batches' worth of prompt groups are dropped in a row."""
+    """Stop the job when this many batches' worth of prompt groups are dropped in a row. If
+    dynamic_sampling dropped them, the job ends normally after its last full batch."""
 
     max_flat_batches: NonNegativeInt = 0
     """Stop the job after this many batches in a row in which every prompt group has equal rewards,

@@ -2,6 +2,9 @@
 
 Each returns a loss for every token, [B, S]. `PolicyLoss` adds the KL term, applies the weights and
 sums. The result must be finite for untrained tokens too, because their weight of 0 hides no NaN.
+
+Where the advantage is 0, the loss and its gradient must be exactly 0, so that the trainer may skip
+such samples. A token's loss may depend on no other sample.
 """
 
 from __future__ import annotations
@@ -18,7 +21,13 @@ class TokenInputs(NamedTuple):
     logprob: torch.Tensor  # log pi
     advantage: torch.Tensor
     ratio: torch.Tensor  # min(pi / mu, rl.ratio_cap)
-    clipped_ratio: torch.Tensor  # ratio, within 1 - rl.clip_ratio_low and 1 + rl.clip_ratio_high
+    clipped_ratio: torch.Tensor  # pi / mu, within 1 - rl.clip_ratio_low and 1 + rl.clip_ratio_high
+
+
+class Objective(NamedTuple):
+    token_loss: Callable[[TokenInputs], torch.Tensor]
+    sequence_level: bool = False
+    """pi / mu is the geometric mean over the sample's trained tokens (arXiv 2507.18071, eq. 7)."""
 
 
 def grpo(t: TokenInputs) -> torch.Tensor:
@@ -33,4 +42,14 @@ def tis(t: TokenInputs) -> torch.Tensor:
     return -t.ratio.detach() * t.advantage * t.logprob
 
 
-OBJECTIVES: dict[str, Callable[[TokenInputs], torch.Tensor]] = {"grpo": grpo, "tis": tis}
+def cispo(t: TokenInputs) -> torch.Tensor:
+    """CISPO (arXiv 2506.13585, eq. 4) clips the weight, so a clipped token keeps a gradient."""
+    return -t.clipped_ratio.detach() * t.advantage * t.logprob
+
+
+OBJECTIVES = {
+    "grpo": Objective(grpo),
+    "tis": Objective(tis),
+    "gspo": Objective(grpo, sequence_level=True),
+    "cispo": Objective(cispo),
+}

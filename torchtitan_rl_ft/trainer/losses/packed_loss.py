@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -9,8 +10,15 @@ import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.rows import (
+    BEHAVIOUR_LOGPROB,
+    SAMPLE_LOG_RATIO,
+    TARGET,
+    WEIGHT,
+    MicroBatch,
+)
+from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper, compute_logprobs
 
 # Answer tokens whose logits exist at a time. A GPU needs larger products to run at full speed.
 CPU_CHUNK_TOKENS = 256
@@ -33,10 +41,54 @@ def packed_loss(
     padding = max(-answers % chunks, 2 - answers)
     predictors_A = F.pad(row.predictors_A, (0, padding)).to(device)
     hidden_BAD = _select(_hidden_states(model, row, device), predictors_A)
-    chunked = ChunkedLossWrapper(ChunkedLossWrapper.Config(num_chunks=chunks))
-    chunked.loss_fn = loss
-    chunked.set_lm_head(model.lm_head)
-    return chunked(hidden_BAD, F.pad(labels_BAC, (0, 0, 0, padding)))[0]
+    labels_BAC = F.pad(labels_BAC, (0, 0, 0, padding))
+
+    def run_head(loss_fn: Any, hidden_BAD: torch.Tensor) -> torch.Tensor:
+        chunked = ChunkedLossWrapper(ChunkedLossWrapper.Config(num_chunks=chunks))
+        chunked.loss_fn = loss_fn
+        chunked.set_lm_head(model.lm_head)
+        return chunked(hidden_BAD, labels_BAC)[0]
+
+    if isinstance(loss, PolicyLoss) and loss.objective.sequence_level:
+        # A sample can span chunks, so its ratio takes a pass of the output layer of its own.
+        recorder = _Logprobs(loss.tempered)
+        with torch.no_grad():
+            run_head(recorder, hidden_BAD.detach())
+        labels_BAC[0, :, SAMPLE_LOG_RATIO] = _sample_log_ratios(
+            torch.cat(recorder.chunks), labels_BAC[0], [*row.answer_lengths, padding]
+        )
+    return run_head(loss, hidden_BAD)
+
+
+class _Logprobs:
+    """A loss of 0 that keeps the log-probs of each chunk's targets."""
+
+    def __init__(self, tempered: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        self._tempered = tempered
+        self.chunks: list[torch.Tensor] = []
+
+    def __call__(
+        self, logits_BAV: torch.Tensor, labels_BAC: torch.Tensor, _: None
+    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        logprobs_BA = compute_logprobs(self._tempered(logits_BAV), labels_BAC[..., TARGET].long())
+        self.chunks.append(logprobs_BA[0])
+        return labels_BAC.new_zeros(()), {}
+
+
+def _sample_log_ratios(
+    logprobs_A: torch.Tensor, labels_AC: torch.Tensor, lengths: list[int]
+) -> torch.Tensor:
+    """For each token, the mean of log pi - log mu over the trained tokens of its sample."""
+    trained_A = labels_AC[:, WEIGHT] > 0
+    log_ratios_A = torch.where(trained_A, logprobs_A - labels_AC[:, BEHAVIOUR_LOGPROB], 0.0)
+    lengths_N = torch.tensor(lengths, device=labels_AC.device)
+    # Unlike index_add on a GPU, this sums in a fixed order, so that a rerun gives the same bits.
+    sums_N, counts_N = (
+        torch.segment_reduce(values_A.double(), "sum", lengths=lengths_N, unsafe=True)
+        for values_A in (log_ratios_A, trained_A)
+    )
+    means_N = (sums_N / counts_N.clamp(min=1)).float()
+    return means_N.repeat_interleave(lengths_N, output_size=len(labels_AC))
 
 
 def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.Tensor:

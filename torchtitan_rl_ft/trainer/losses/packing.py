@@ -76,6 +76,7 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         labels_BAC=torch.from_numpy(token_labels(batch, tokens_A)[None]),
         tokens_A=tokens_A,
         samples=np.array([b.sample for b in branches], np.int64),
+        answer_lengths=[len(answer) for answer in targets[1:]],
         n_tokens=used,
     )
 

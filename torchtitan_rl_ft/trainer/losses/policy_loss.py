@@ -13,6 +13,7 @@ from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
     BEHAVIOUR_LOGPROB,
     REFERENCE_LOGPROB,
+    SAMPLE_LOG_RATIO,
     TARGET,
     WEIGHT,
 )
@@ -48,6 +49,8 @@ class PolicyLoss(BaseLoss):
     l is the objective. k is the k3 estimate of the KL divergence, exp(d) - d - 1 with
     d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are normalized over the global
     batch when it is sealed, so the loss does not depend on the number of replica groups.
+
+    A sequence-level objective reads the channel SAMPLE_LOG_RATIO, which `packed_loss` fills.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -76,7 +79,7 @@ class PolicyLoss(BaseLoss):
     def __init__(self, config: Config, *, compile_config: CompileConfig | None = None) -> None:
         if config.kind not in OBJECTIVES:
             raise ValueError(f"loss {config.kind!r} is not one of {', '.join(OBJECTIVES)}")
-        self.config, self._objective = config, OBJECTIVES[config.kind]
+        self.config, self.objective = config, OBJECTIVES[config.kind]
         self.fn = self._token_losses  # type: ignore[assignment]  # typed for one loss tensor
         self._maybe_compile(compile_config)
         self._stats: torch.Tensor | None = None
@@ -112,22 +115,31 @@ class PolicyLoss(BaseLoss):
         """Drop the accumulated sums and the recorded log-probs."""
         self._stats, self._logprobs = None, []
 
+    def tempered(self, pred: torch.Tensor) -> torch.Tensor:
+        """The logits of the distribution that the engine sampled from."""
+        temperature = self.config.temperature
+        return pred if temperature == 1.0 else pred.float() / temperature
+
     def _token_losses(
         self, pred: torch.Tensor, labels: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         c = self.config
         targets = labels[..., TARGET].long()
         weight, advantage = labels[..., WEIGHT], labels[..., ADVANTAGE]
-        if c.temperature != 1.0:
-            pred = pred.float() / c.temperature
-        logprob, entropy = compute_logprobs(pred, targets, return_entropy=True)
+        logprob, entropy = compute_logprobs(self.tempered(pred), targets, return_entropy=True)
         trained = weight > 0
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.
         behaviour = torch.where(trained, labels[..., BEHAVIOUR_LOGPROB], logprob.detach())
-        log_ratio = (logprob - behaviour).clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
-        ratio = log_ratio.exp().clamp(max=c.ratio_cap)
-        clipped = ratio.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
-        token_loss = self._objective(TokenInputs(logprob, advantage, ratio, clipped))
+        if self.objective.sequence_level:
+            # The sample's value with the token's gradient (arXiv 2507.18071, eq. 14). The trained
+            # tokens of a sample have equal weights, so their sum has the gradient of the mean.
+            log_ratio = labels[..., SAMPLE_LOG_RATIO] + (logprob - logprob.detach())
+        else:
+            log_ratio = logprob - behaviour
+        unbounded = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
+        ratio = unbounded.clamp(max=c.ratio_cap)
+        clipped = unbounded.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
+        token_loss = self.objective.token_loss(TokenInputs(logprob, advantage, ratio, clipped))
         kl = torch.zeros_like(logprob)
         if c.kl_coef > 0:
             gap = torch.where(trained, labels[..., REFERENCE_LOGPROB] - logprob, 0.0)
@@ -141,7 +153,7 @@ class PolicyLoss(BaseLoss):
                     torch.ones_like(ratio),
                     (logprob - behaviour).abs(),
                     ratio,
-                    (ratio != clipped).to(ratio.dtype),
+                    (unbounded != clipped).to(ratio.dtype),
                     kl,
                     entropy,
                 ]

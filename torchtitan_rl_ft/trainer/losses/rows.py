@@ -15,8 +15,8 @@ from torchtitan_rl_ft.trainer.titan import IGNORE_INDEX
 
 # Channels of the labels. Everything the loss needs travels in that one tensor, which TorchTitan
 # cuts into chunks along with the logits. float32 holds token ids exactly up to 2**24.
-TARGET, WEIGHT, ADVANTAGE, BEHAVIOUR_LOGPROB, REFERENCE_LOGPROB = range(5)
-CHANNELS = 5
+CHANNELS = 6
+TARGET, WEIGHT, ADVANTAGE, BEHAVIOUR_LOGPROB, REFERENCE_LOGPROB, SAMPLE_LOG_RATIO = range(CHANNELS)
 
 
 @dataclass(frozen=True)
@@ -34,6 +34,9 @@ class MicroBatch:
     """For each answer token, its index in the batch's token arrays."""
 
     samples: np.ndarray
+    answer_lengths: list[int]
+    """The number of answer tokens of each sample. They follow each other in the labels."""
+
     n_tokens: int
     """Positions that are not padding."""
 

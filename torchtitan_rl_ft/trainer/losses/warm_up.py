@@ -34,5 +34,6 @@ def _dummy_row(length: int) -> MicroBatch:
         labels_BAC=torch.zeros(1, answers, CHANNELS),
         tokens_A=np.zeros(0, np.int64),
         samples=np.zeros(0, np.int64),
+        answer_lengths=[answers],
         n_tokens=0,
     )
