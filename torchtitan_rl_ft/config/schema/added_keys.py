@@ -20,6 +20,7 @@ _KEYS = frozenset(
         "rl.reward_timeout_s",
         "rl.reward_weights",
         "rl.reward_workers",
+        "rl.skip_zero_gradient",
     }
 )
 

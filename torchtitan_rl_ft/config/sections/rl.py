@@ -63,6 +63,11 @@ class RLSection:
     """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
     sample's tokens, then over the samples."""
 
+    skip_zero_gradient: bool = True
+    """Leave out the forward and backward pass of samples whose advantage is 0. The gradient is the
+    same, but the ratio, entropy and log-prob metrics cover only the other samples. No effect with
+    kl_coef or train dumps."""
+
     data_source: str = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
     """Plug-in that supplies prompts, as module:name or file.py:name (docs/rollout.md). Ignored when
     data.path is set."""
