@@ -63,6 +63,7 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
         "ettr_fault_free": figures(found, "fault_free"),
         "lost_slot_s": figures(found, "lost_s"),
         "slot_s": found.slot_s,
+        "fork_server_bytes": ran.fork_server_bytes,
         "recovery": {role: medians(each) for role, each in recoveries.items()},
         "recovery_s": {
             role: statistics.median(map(back_s, each)) for role, each in recoveries.items()

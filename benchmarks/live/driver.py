@@ -15,6 +15,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm
 from benchmarks.live.arms import PRETRAINED as PRETRAINED
 from benchmarks.live.trace import TraceFault
@@ -38,7 +40,7 @@ from job_run import Job as TestJob  # noqa: E402
 POLL_S = 0.01
 """The longest delay in noticing an exit, which matches our supervisor's."""
 
-FINISH_POLL_S = 0.2
+STEP_POLL_S = 0.2
 
 DEATH_LIMIT_S, DEATH_POLL_S = 30.0, 0.005
 
@@ -46,6 +48,8 @@ STEP_LIMIT_S = 60.0
 """No arm may take longer than this for each of its steps, restarts included."""
 
 DISCARDED = "full restart"
+
+FORK_SERVER = "torchtitan_rl_ft.roles.fork_server"
 
 
 class Job(TestJob):
@@ -93,6 +97,7 @@ class Ran:
 
     folder: Path
     restarts: list[Restart]
+    fork_server_bytes: int | None
 
 
 class _OneRun(InjectionLog):
@@ -196,24 +201,39 @@ def run(arm: Arm, trace: Sequence[TraceFault], folder: Path) -> Ran:
                 _restarting(job, arm, restarts, end)
             else:
                 job.start(*arm.keys)
-            _finish(job, arm.steps, end)
+            _wait_for_step(job, arm.steps, end)
+            fork_server_bytes = _fork_server_bytes(job)
+            _stop(job)
         except AssertionError as e:  # raised by the test harness
             raise ArmFailed(str(e)) from None
         if job.step() != arm.steps:
             raise ArmFailed(f"ended at step {job.step()} of {arm.steps}\n{job.story()}")
-        return Ran(job.folder.path, restarts)
+        return Ran(job.folder.path, restarts, fork_server_bytes)
 
 
-def _finish(job: Job, steps: int, end_mono_s: float) -> None:
-    """Stop the job after its last step. Its final checkpoint is not part of the measurement."""
+def _wait_for_step(job: Job, step: int, end_mono_s: float) -> None:
+    """Also returns if the job ends."""
     rows = JsonlTail(job.folder.metrics)
     while job.processes[SUPERVISOR].poll() is None:
-        if any(row["step"] >= steps for row in rows.read()):
-            job.interrupt()
-            break
+        if any(row["step"] >= step for row in rows.read()):
+            return
         if time.monotonic() > end_mono_s:
             raise ArmFailed(f"did not finish in time\n{job.story()}")
-        time.sleep(FINISH_POLL_S)
+        time.sleep(STEP_POLL_S)
+
+
+def _fork_server_bytes(job: Job) -> int | None:
+    """The proportional set size of the trainers' pre-imported process, if the job has one."""
+    with contextlib.suppress(psutil.Error):
+        for child in psutil.Process(job.processes[SUPERVISOR].pid).children():
+            if FORK_SERVER in child.cmdline():
+                return child.memory_full_info().pss
+    return None
+
+
+def _stop(job: Job) -> None:
+    """Do not wait for the final checkpoint, which is not part of the measurement."""
+    job.interrupt()
     # The signal itself ends a supervisor that was exiting already.
     if (code := job.end()) not in (ExitCode.DONE, ExitCode.INTERRUPTED, -signal.SIGINT):
         raise ArmFailed(f"exit code {code}\n{job.story()}")
