@@ -180,7 +180,7 @@ class GroupRollout:
             starvation.flat(float(rewards[0]))
             raise GroupDropped(FLAT_GROUP)
         # Dropped groups reach no batch, so the next one that is kept logs their rewards.
-        group.reward_log["reward/unfiltered"] = [*starvation.flat_rewards, float(rewards.mean())]
+        group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), float(rewards.mean())]
 
     def _penalize_overlong(self, group: ScoredGroup) -> None:
         rl, limit = self._context.config.rl, self._context.config.rollout.max_response_tokens

@@ -58,8 +58,7 @@ class Starvation:
         self._drops = self._flat_batches = 0
         self._warn_flat_batches = 1
         self._max_drops = config.rl.max_dropped_batches * self._batch_groups
-        self.flat_rewards: list[float] = []
-        """The reward of each flat group that was dropped since the last accepted group."""
+        self._flat_rewards: list[float] = []  # one for each flat group in a row
 
     @property
     def reason(self) -> str | None:
@@ -69,7 +68,7 @@ class Starvation:
     @property
     def no_signal(self) -> str | None:
         """Why no more prompts should be drawn, or None."""
-        if len(self.flat_rewards) < self._max_drops:
+        if len(self._flat_rewards) < self._max_drops:
             return None
         return f"{self._describe_flat_groups()} (rl.max_dropped_batches)"
 
@@ -95,14 +94,18 @@ class Starvation:
 
     def flat(self, reward: float) -> None:
         """Record a group whose samples all got `reward`. Warns halfway to the limit."""
-        self._working()
-        self.flat_rewards.append(reward)
-        if len(self.flat_rewards) == self._max_drops // 2:
+        self.accepted()  # the pipeline works
+        self._flat_rewards.append(reward)
+        if len(self._flat_rewards) == self._max_drops // 2:
             self._warn(f"{self._describe_flat_groups()}; the job ends at {self._max_drops}")
 
+    def not_flat(self) -> list[float]:
+        """Record a group with a signal. Returns the rewards of the flat groups before it."""
+        rewards, self._flat_rewards = self._flat_rewards, []
+        return rewards
+
     def accepted(self) -> None:
-        self._working()
-        self.flat_rewards = []
+        self._drops, self._silent_since_s, self._failure = 0, None, ""
 
     def failed(self, reason: str) -> None:
         """Record a failed attempt to roll out a group."""
@@ -135,9 +138,6 @@ class Starvation:
                 f"{self._flat_batches} batches in a row {_EQUAL_REWARDS} (rl.max_flat_batches)"
             )
 
-    def _working(self) -> None:
-        self._drops, self._silent_since_s, self._failure = 0, None, ""
-
     def _check_silence(self, in_flight: int) -> None:
         if not in_flight:
             self._silent_since_s = None
@@ -160,8 +160,8 @@ class Starvation:
 
     def _describe_flat_groups(self) -> str:
         return (
-            f"dynamic sampling dropped {len(self.flat_rewards)} prompt groups in a row for equal "
-            f"rewards, {statistics.fmean(self.flat_rewards):.3g} on average, so the task is "
+            f"dynamic sampling dropped {len(self._flat_rewards)} prompt groups in a row for equal "
+            f"rewards, {statistics.fmean(self._flat_rewards):.3g} on average, so the task is "
             "mastered or too hard"
         )
 
