@@ -12,6 +12,7 @@ from torchtitan_rl_ft.host import phase_file
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
+from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, SAMPLE_LOG_RATIO, TARGET, WEIGHT
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 pytestmark = pytest.mark.timeout(240)
@@ -51,7 +52,12 @@ def assert_first_step_is_that_of_padded_rows(run, path, tolerance=1e-5, kind="gr
     loss = PolicyLoss.Config(kind=kind, temperature=0.6, record=True).build()
     logprobs = np.zeros(batch.n_tokens)
     (rows,) = micro_batches(batch, np.arange(3), rows=3, length=row_length(batch), count=1)
-    loss(model(rows.input_BS), rows.labels_BSC)[0].backward()
+    logits, labels = model(rows.input_BS), rows.labels_BSC
+    targets, mask = labels[..., [TARGET]].long().clamp(min=0), labels[..., WEIGHT] > 0
+    own = (logits.detach() / 0.6).log_softmax(-1).gather(-1, targets)[..., 0]
+    log_ratios = mask * (own - labels[..., BEHAVIOUR_LOGPROB])
+    labels[..., SAMPLE_LOG_RATIO] = (log_ratios.sum(1) / mask.sum(1))[:, None]
+    loss(logits, labels)[0].backward()
     rows.scatter(batch, loss.take_logprobs(), logprobs)
     norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     expected = torch.cat([p.grad.flatten() for p in model.parameters()]).numpy()
@@ -104,6 +110,21 @@ def test_other_settings_give_the_same_gradient(tmp_path, name):
     run = train(tmp_path / "run", model, **SETTINGS[name])
     comparison = {"tolerance": 4e-2, "kind": "tis"} if "bfloat16" in name else {}
     assert_first_step_is_that_of_padded_rows(run, model, **comparison)
+
+
+GSPO_LAYOUTS = {
+    "fsdp": FSDP,
+    "fsdp_tied": {"groups": 1, "ranks": 2},
+    "tp": TP,
+    **{name: SETTINGS[name] for name in ("partial_dtensor", "full_dtensor", "compiled")},
+}
+
+
+@pytest.mark.parametrize("name", GSPO_LAYOUTS)
+def test_gspo_has_the_ratios_of_whole_samples_in_any_layout(tmp_path, name):
+    model = tiny(tmp_path, tied=name == "fsdp_tied")
+    run = train(tmp_path / "run", model, rl__loss="gspo", **GSPO_LAYOUTS[name])
+    assert_first_step_is_that_of_padded_rows(run, model, kind="gspo")
 
 
 def test_a_standby_has_warmed_up_before_it_is_promoted(tmp_path):
