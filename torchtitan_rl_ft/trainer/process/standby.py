@@ -8,6 +8,7 @@ on a store, because a collective would time out.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 from datetime import timedelta
@@ -16,6 +17,7 @@ import msgspec
 import torch.distributed as dist
 from aiohttp import web
 
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.rpc import server
@@ -116,6 +118,10 @@ async def _serve(name: str, run: RunFolder) -> Promotion:
     url, runner = await server.start(app, own_address())
     try:
         run.register(name, url)
+        attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+        events = EventLog(run.events, run=run.path.name, role="standby", name=name, attempt=attempt)
+        with contextlib.closing(events):
+            events.emit(Kind.READY, url=url)
         return await accepted
     finally:
         await runner.cleanup()
