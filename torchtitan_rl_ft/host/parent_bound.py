@@ -15,13 +15,18 @@ import sys
 PR_SET_PDEATHSIG = 1
 
 
-def main(argv: list[str]) -> None:
-    parent, command = int(argv[0]), argv[1:]
+def die_with(parent: int) -> None:
+    """Have the kernel kill this process when `parent` dies. Exits if that is not its parent."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:  # it died before the line above
         os._exit(128 + signal.SIGKILL)
+
+
+def main(argv: list[str]) -> None:
+    die_with(int(argv[0]))
+    command = argv[1:]
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray's processes block SIGINT
     try:
         os.execvp(command[0], command)

@@ -17,7 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple, Protocol
 
 from torchtitan_rl_ft.host import held_start, parent_bound
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -41,10 +41,23 @@ def describe(returncode: int | None) -> str:
 # Starting -----------------------------------------------------------------------------------
 
 
+class Handle(Protocol):
+    """The part of `subprocess.Popen` that `Child` needs."""
+
+    pid: int
+    stdin: IO[bytes] | None
+
+    def poll(self) -> int | None: ...
+
+    def wait(self) -> int: ...
+
+    def send_signal(self, sig: int) -> None: ...
+
+
 class Child:
     """A child process that leads its own Unix session."""
 
-    def __init__(self, popen: subprocess.Popen[bytes], log: Path) -> None:
+    def __init__(self, popen: Handle, log: Path) -> None:
         self._popen = popen
         self.log = log
         self.id = ProcessId.of(popen.pid)
@@ -77,7 +90,7 @@ class Child:
 
     def end(self) -> int:
         """Kill the process and block until it has exited. Returns its return code."""
-        self._popen.kill()
+        self.send(signal.SIGKILL)
         return self._popen.wait()
 
 
@@ -93,12 +106,13 @@ def spawn(
     env: Mapping[str, str],
     outlives_parent: bool = False,
     held: bool = False,
+    fds: Sequence[int] = (),
 ) -> Child:
     """Start `argv` in a new Unix session, and append its stdout and stderr to `log`.
 
     Unless `outlives_parent` is set, the kernel kills the child when this process dies, and the
     caller must be the main thread (see parent_bound.py). With `held`, the program runs only after
-    `Child.resume` (see held_start.py). Raises OSError.
+    `Child.resume` (see held_start.py). The child inherits the descriptors `fds`. Raises OSError.
     """
     command = list(argv)
     if held:
@@ -115,6 +129,7 @@ def spawn(
             stderr=subprocess.STDOUT,
             env=dict(env),
             start_new_session=True,
+            pass_fds=fds,
         )
     return Child(popen, log)
 

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,6 +21,8 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.forking.client import ForkServer
+from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
@@ -29,7 +31,7 @@ from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render
-from torchtitan_rl_ft.roles import cluster, job, launchers, ray_job, transport
+from torchtitan_rl_ft.roles import cluster, fork_server, job, launchers, ray_job, transport
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
@@ -40,6 +42,7 @@ from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 from torchtitan_rl_ft.supervisor.outcome import Outcome
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
@@ -98,7 +101,11 @@ def run_job(
         folder.register(NAME, "", attempt)
         phase = "start" if start is start_state.Start.FRESH else start.value
         ranks = slot_ranks(resolved.sections.fault_tolerance, resolved.sections.rollout)
-        events.emit(Kind.RUN, phase=phase, roles=[s.name for s in specs], ranks=ranks)
+        recovery, rollout = resolved.sections.recovery, resolved.sections.rollout
+        spares = recovery.standby_groups if recovery.standby == "spare" else 0
+        held = spares * ranks["trainer"] + rollout.standby_engines * ranks["engine"]
+        roles = [s.name for s in specs]
+        events.emit(Kind.RUN, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
         outcome = asyncio.run(_supervise(resolved, specs, session, events))
         try:
             events.emit(Kind.RUN, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)
@@ -138,6 +145,7 @@ async def _supervise(
         standbys=Standbys(folder, events, _borrowed_slots(resolved, session, events)),
         devices=TrainerDevices(sections, () if nodes else visible_gpus()),
         cluster=nodes,
+        forks=None if nodes else _fork_server(resolved, specs, env, events),
         graceful=exits.graceful_exit(resolved, env[TOKEN_ENV]),
     )
     minimums = Minimums(ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s)
@@ -162,6 +170,19 @@ async def _supervise(
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
+
+
+def _fork_server(
+    resolved: Resolved, specs: Sequence[RoleSpec], env: Mapping[str, str], events: EventLog
+) -> ForkServer | None:
+    """Returns None if it is turned off, or if no trainer could use it."""
+    folder, name = resolved.run_folder, fork_server.NAME
+    trainers = [s for s in specs if s.kind is RoleKind.WORKER and runs_module(s.argv)]
+    if not (trainers and resolved.sections.recovery.fork_server):
+        return None
+    return fork_server.client(
+        {**env, **trainers[0].env}, lambda: folder.log_file(name, folder.next_attempt(name)), events
+    )
 
 
 def _borrowed_slots(resolved: Resolved, session: Session, events: EventLog) -> BorrowedSlots | None:

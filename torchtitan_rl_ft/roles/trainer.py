@@ -24,11 +24,14 @@ from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup
+from torchtitan_rl_ft.host.forking.client import ForkServer
+from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_ports
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.platform.loopback import advertised_host
 from torchtitan_rl_ft.reports.otel import export_events
+from torchtitan_rl_ft.roles import fork_server, library_env
 from torchtitan_rl_ft.roles.devices import trainer_env
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
@@ -58,9 +61,6 @@ RANK_EXIT_TIMEOUT_S = 10.0
 """The time between SIGTERM and SIGKILL for the remaining ranks of a failed group."""
 
 RANK_COMMAND = ("-m", "torchtitan_rl_ft.trainer.entry")
-
-TORCHFT_DIAGNOSTICS = ("TORCHFT_USE_OTEL", "TORCHFT_OTEL_", "TORCHFT_TRIGGER_FR_ON_ABORT")
-"""Prefixes of the only TORCHFT_* variables that reach the ranks of a supervised job."""
 
 _POLL_S = 0.1
 
@@ -103,7 +103,7 @@ def group_env(
 ) -> dict[str, str]:
     """Environment that the ranks of one group on this node share (torchrun's names)."""
     master_port, standby_port = span.ports
-    env = dict(base)
+    env = library_env.with_defaults(base)
     env |= {
         RUN_ENV: str(folder.path),
         TOKEN_ENV: folder.token(),
@@ -117,10 +117,6 @@ def group_env(
     }
     if STANDBY_ENV in base:
         env[STANDBY_PORT_ENV] = str(standby_port)
-    env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: ranks share the cores
-    if "PYTORCH_CUDA_ALLOC_CONF" not in env:  # the older name of the same setting
-        # Micro-batches differ in length, which fragments segments of a fixed size.
-        env.setdefault("PYTORCH_ALLOC_CONF", "expandable_segments:True")
     if lighthouse_url is not None:
         env[LIGHTHOUSE_ENV] = lighthouse_url
     return env
@@ -164,12 +160,15 @@ def main(resolved: Resolved) -> int:
         env |= trainer_env(resolved.sections)
     command = [sys.executable, *RANK_COMMAND]
     if len(ranks := local_ranks(env)) == 1:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os.execve(command[0], command, rank_env(env, ranks[0]))
+        execute(command, rank_env(env, ranks[0]))
+    inherited = fork_own_server()  # before this process has threads or open files
     recovery = resolved.sections.recovery
     with contextlib.closing(_events(folder, name)) as events:
         export_events(events, resolved.sections.otel, folder.token())
+        forks = None
+        if inherited is not None:
+            log = folder.log_file(name, int(env[ATTEMPT_ENV]))
+            forks = fork_server.client(env, lambda: log, events, inherited)
         group = RankGroup(
             folder,
             name,
@@ -178,20 +177,21 @@ def main(resolved: Resolved) -> int:
             graceful=recovery.exit_signal_handler,
             # A restarted rank of a standby would come up as a standby again.
             regrouping=None if standby else _regrouping(folder, name, recovery, events),
+            forks=forks,
         )
         detector = None
         if ATTEMPT_ENV not in os.environ:  # started by hand: no supervisor watches the ranks
             detector = HangDetector(folder, events, job_limits(resolved), only=name)
-        return asyncio.run(_launch(group, detector))
+        return asyncio.run(_launch(group, detector, forks))
 
 
-async def _launch(group: RankGroup, detector: HangDetector | None) -> int:
-    detecting = asyncio.create_task(detector.run()) if detector is not None else None
+async def _launch(group: RankGroup, *helpers: HangDetector | ForkServer | None) -> int:
+    tasks = [asyncio.create_task(helper.run()) for helper in helpers if helper is not None]
     try:
         return await group.run()
     finally:
-        if detecting is not None:
-            detecting.cancel()
+        for task in tasks:
+            task.cancel()
 
 
 def _events(folder: RunFolder, name: str) -> EventLog:
@@ -210,13 +210,7 @@ def _regrouping(
 
 
 def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
-    """torchft prefers its variables to the lighthouse and the limits that the job gives it."""
-    stale = sorted(
-        key
-        for key in os.environ
-        if key.startswith("TORCHFT_") and not key.startswith(TORCHFT_DIAGNOSTICS)
-    )
-    if not stale:
+    if not (stale := library_env.torchft_overrides(os.environ)):
         return
     for key in stale:
         del os.environ[key]
@@ -245,12 +239,13 @@ class RankGroup:
         *,
         graceful: bool = False,
         regrouping: Regrouping | None = None,
+        forks: ForkServer | None = None,
     ) -> None:
         """With `graceful`, SIGTERM asks the ranks to exit at a step boundary, and SIGINT stops
         them. With `regrouping`, a dead rank is restarted alone."""
         self._folder, self._name, self._command, self._env = folder, name, command, env
         self._graceful, self._regrouping = graceful, regrouping
-        self._launcher = LocalLauncher()
+        self._launcher = LocalLauncher(forks)
         self._ranks: dict[int, Process] = {}
 
     async def run(self) -> int:

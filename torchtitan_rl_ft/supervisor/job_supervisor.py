@@ -51,6 +51,9 @@ class JobSupervisor:
             if graceful or signal.getsignal(signum) is not signal.SIG_IGN:  # nohup, background jobs
                 loop.add_signal_handler(signum, self._on_signal, signum)
         fatal.clear(job.folder)
+        if job.forks is not None:
+            forking = self.start_task(job.forks.run())
+            job.outcome.add_done_callback(lambda _: forking.cancel())
         for spec in specs:
             self.add(spec)
         self.start_task(self._inspect_roles())

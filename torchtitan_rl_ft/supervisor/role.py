@@ -10,6 +10,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.plugins.call_log import died_in_call
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     ProcessSpec,
     how_it_ended,
 )
+from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.spanning import SpanningProcess
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, Action, RoleKind, Verdict, after_exit
 from torchtitan_rl_ft.supervisor.outcome import Outcome
@@ -68,6 +70,8 @@ class Job:
     """Handles SIGTERM. Without it, SIGTERM ends the job at once."""
 
     cluster: Cluster | None = None
+    forks: ForkServer | None = None
+    """Starts replica groups and standbys on this host."""
 
     roles: dict[str, Role] = field(default_factory=dict)
     outcome: asyncio.Future[Outcome] = field(default_factory=asyncio.Future)
@@ -103,8 +107,12 @@ class Job:
 class Role(SupervisedProcess):
     def __init__(self, spec: RoleSpec, job: Job) -> None:
         launcher, needs = job.launcher, None
-        if job.cluster is not None and spec.kind in (RoleKind.WORKER, RoleKind.STANDBY):
+        trains = spec.kind in (RoleKind.WORKER, RoleKind.STANDBY)
+        self._forks = job.forks if trains else None
+        if trains and job.cluster is not None:
             launcher, needs = job.cluster.launcher, replace(job.cluster.needs, role=spec.name)
+        elif self._forks is not None:
+            launcher = LocalLauncher(self._forks)
         super().__init__(
             spec.name, launcher, lambda: job.folder, job.events, lambda: job.limits, needs
         )
@@ -169,6 +177,15 @@ class Role(SupervisedProcess):
         self.attach(standby.process)
         self.spawned("promoted")
         return True
+
+    async def start(self) -> Process | None:
+        if self._forks is not None:
+            await self._forks.wait_for_imports()
+            outcome = self._job.outcome
+            # A job that completes still waits for its trainers (see `JobSupervisor.run`).
+            if self.leaving or (outcome.done() and outcome.result().exit_code not in COMPLETE):
+                return None
+        return await super().start()
 
     async def launch(self, log: Path) -> Process:
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}

@@ -10,6 +10,7 @@ but sets up the CPU platform before TorchTitan is imported, and prints expected 
 from __future__ import annotations
 
 import gc
+import importlib
 import logging
 import os
 import sys
@@ -23,24 +24,33 @@ from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 from torchtitan_rl_ft.trainer.process import heartbeat
 
 
-def main() -> int:
-    heartbeat.begin_early()
+def import_libraries(*more: str) -> None:
+    """Import what every rank needs, and the modules `more`. In a fork of the fork server, that has
+    already happened."""
     # Huge pages for large host tensors, which are otherwise faulted in 4 kB at a time each step.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     # Imports create no garbage, yet the collector would take a quarter of their time.
     gc.disable()
-    from torchtitan_rl_ft.platform import loopback, torchtitan_cpu
+    from torchtitan_rl_ft.platform import torchtitan_cpu
 
     torchtitan_cpu.install()
+    for name in ("torchtitan.train", "torchtitan_rl_ft.trainer.rl_trainer", *more):
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+
+
+def main() -> int:
+    heartbeat.begin_early()
+    import_libraries()
     import torchtitan.train
 
-    from torchtitan_rl_ft.trainer import errors, rl_trainer  # noqa: F401  before gc.freeze()
+    from torchtitan_rl_ft.platform import loopback
+    from torchtitan_rl_ft.trainer import errors
     from torchtitan_rl_ft.trainer.process import standby
 
     # httpx logs every request, which would drown out the trainer's own log.
     logging.getLogger("httpx").setLevel(logging.WARNING)
-    gc.freeze()
-    gc.enable()
     sys.argv = [sys.argv[0], "--module", "torchtitan_rl_ft", "--config", "from_run", *sys.argv[1:]]
     try:
         standby.wait_for_promotion(standby.IMPORTED)

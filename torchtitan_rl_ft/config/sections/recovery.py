@@ -57,6 +57,11 @@ class RecoverySection:
     """Write unfinished samples to the journal at least every this many tokens, so that a restarted
     rollout role can continue them. 0: do not keep unfinished samples."""
 
+    fork_server: bool = True
+    """Import torch and TorchTitan once, and start every trainer as a fork of that process. False:
+    each rank imports them itself, as it always does on Ray and in a role that is started by hand
+    (docs/faults.md)."""
+
     # Standby trainers -------------------------------------------------------------------
     standby: Literal["none", "spare", "from_rollout"] = "none"
     """How a failed replica group is replaced. none: by a new process. spare: by a standby group

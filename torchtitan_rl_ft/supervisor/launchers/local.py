@@ -12,6 +12,7 @@ from typing import Any
 
 from torchtitan_rl_ft.host import ports, process
 from torchtitan_rl_ft.host.footprint import mapped_shared_memory
+from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import boot_s
 from torchtitan_rl_ft.supervisor.launchers.base import (
@@ -118,6 +119,10 @@ class LocalPlace:
 class LocalLauncher:
     """Use it from the main thread: the kernel ties a child to the thread that started it."""
 
+    def __init__(self, forks: ForkServer | None = None) -> None:
+        """With `forks`, processes are forked by that server whenever it is available."""
+        self._forks = forks
+
     async def reserve(self, needs: Needs) -> list[Place]:
         return [LocalPlace(needs.role) for _ in range(needs.nodes)]
 
@@ -130,7 +135,10 @@ class LocalLauncher:
 
     async def start(self, place: Place, spec: ProcessSpec) -> Process:
         own = _local(place)
-        child = process.spawn(
+        child = None
+        if self._forks is not None and not (spec.outlives_parent or spec.held):
+            child = await self._forks.fork(spec.argv, log=spec.log, env=spec.env)
+        child = child or process.spawn(
             spec.argv,
             log=spec.log,
             env=spec.env,

@@ -1,0 +1,76 @@
+"""The trainers' fork server (`recovery.fork_server`): imports their libraries once for a job.
+
+The supervisor starts trainer roles as forks of it. A role with one rank becomes that rank, and a
+larger group forks its ranks in turn. The server is not a role: nothing waits for it to recover.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.forking import server
+from torchtitan_rl_ft.host.forking.client import ForkServer
+from torchtitan_rl_ft.roles import library_env
+
+NAME = "fork-server"
+COMMAND = (sys.executable, "-m", "torchtitan_rl_ft.roles.fork_server")
+
+LATE_IMPORTS = (
+    "torchtitan_rl_ft.cli",
+    "torchtitan_rl_ft.roles.trainer",
+    "torchtitan_rl_ft.config_registry",
+    "torchtitan_rl_ft.trainer.process.inprocess",
+)
+"""What a trainer imports apart from `entry.import_libraries`, up to its first step."""
+
+FORK_SAFE_IMPORTS = {
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # look for GPUs without initializing the driver
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's allocator starts a thread
+}
+"""Set during the imports only."""
+
+
+def client(
+    env: Mapping[str, str],
+    next_log: Callable[[], Path],
+    events: EventSink,
+    inherited: server.OwnServer | None = None,
+) -> ForkServer:
+    """A server for trainers that start with `env`."""
+
+    def warn(problem: str) -> None:
+        with contextlib.suppress(OSError):  # a full disk
+            events.emit(Kind.WARN, cause=f"the trainers' fork server {problem}")
+
+    return ForkServer(COMMAND, library_env.supervised(env), next_log, warn, inherited)
+
+
+def preload() -> None:
+    from torchtitan_rl_ft.trainer import entry
+
+    given = {key: os.environ[key] for key in FORK_SAFE_IMPORTS if key in os.environ}
+    os.environ.update(FORK_SAFE_IMPORTS)
+    entry.import_libraries(*LATE_IMPORTS)
+    for key in FORK_SAFE_IMPORTS:
+        del os.environ[key]
+    os.environ.update(given)
+
+
+def reseed() -> None:
+    """Python's own generator is reseeded by the fork."""
+    import numpy
+    import torch
+
+    numpy.random.seed()
+    torch.default_generator.seed()
+
+
+if __name__ == "__main__":
+    control = socket.socket(fileno=int(sys.argv[1]))
+    server.run(control, preload, library_env.read_at_import, reseed)

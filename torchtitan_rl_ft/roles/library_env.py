@@ -1,0 +1,54 @@
+"""The variables that a trainer's libraries read when they are imported."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+TORCHFT_DIAGNOSTICS = ("TORCHFT_USE_OTEL", "TORCHFT_OTEL_", "TORCHFT_TRIGGER_FR_ON_ABORT")
+"""Prefixes of the only TORCHFT_* variables that reach the ranks of a supervised job."""
+
+PER_PROCESS = frozenset(
+    {
+        "CUDA_VISIBLE_DEVICES",
+        "GROUP_RANK",
+        "LOCAL_RANK",
+        "LOCAL_WORLD_SIZE",
+        "MASTER_ADDR",
+        "MASTER_PORT",
+        "RANK",
+        "WORLD_SIZE",
+    }
+)
+"""They differ between the ranks of a job, and no import reads them. The same holds for this
+package's own variables."""
+
+
+def with_defaults(base: Mapping[str, str]) -> dict[str, str]:
+    env = dict(base)
+    env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: ranks share the cores
+    if "PYTORCH_CUDA_ALLOC_CONF" not in env:  # the older name of the same setting
+        # Micro-batches differ in length, which fragments segments of a fixed size.
+        env.setdefault("PYTORCH_ALLOC_CONF", "expandable_segments:True")
+    return env
+
+
+def torchft_overrides(env: Mapping[str, str]) -> list[str]:
+    """The variables that torchft would prefer to the job's lighthouse and limits."""
+    return sorted(
+        k for k in env if k.startswith("TORCHFT_") and not k.startswith(TORCHFT_DIAGNOSTICS)
+    )
+
+
+def supervised(base: Mapping[str, str]) -> dict[str, str]:
+    """`base` as the libraries of a supervised rank see it."""
+    dropped = torchft_overrides(base)
+    return {key: value for key, value in with_defaults(base).items() if key not in dropped}
+
+
+def read_at_import(env: Mapping[str, str]) -> dict[str, str]:
+    """The variables that must be equal for two supervised ranks to share their imports."""
+    return {
+        key: value
+        for key, value in supervised(env).items()
+        if key not in PER_PROCESS and not key.startswith("TORCHTITAN_RL_FT_")
+    }
