@@ -30,7 +30,7 @@ from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
-from torchtitan_rl_ft.reports.summary import Summary, render
+from torchtitan_rl_ft.reports.summary import Summary, render_brief
 from torchtitan_rl_ft.roles import cluster, fork_server, job, launchers, ray_job, transport
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
@@ -200,7 +200,7 @@ def _report(resolved: Resolved, outcome: Outcome) -> None:
     summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
     if summary.steps or outcome.exit_code == ExitCode.DONE:
         with ignore_broken_pipe():
-            for line in render(summary, str(folder.path)):
+            for line in render_brief(summary, str(folder.path)):
                 print(line)
         _save_curve(folder, summary)
     if outcome.exit_code != ExitCode.DONE:
