@@ -1,6 +1,6 @@
 """How soon a lost trainer group commits again, by how it is replaced.
 
-    python benchmarks/trainer_recovery.py [--repeats 3] [--quick] [--arms ARM ...] [--verify]
+    python benchmarks/trainer_recovery.py [--repeats N] [--quick] [--arms ARM ...] [--verify]
                                           [--out FILE]
 
 Real jobs of the debug configuration, with real SGLang. One group of two is killed with SIGKILL;
@@ -10,15 +10,19 @@ clocked from the signal until its replacement reports its first commit. Arms:
     from_rollout  the same in the place of an engine, which is drained and lent
     inprocess     its step fails instead (by an order to a probe of it): it starts again inside its
                   process (recovery.inprocess_restart), clocked from the failure
-    cold          the supervisor starts the group anew, alone
+    forked        the default: the supervisor starts the group anew, from its fork server
+    cold          the same without a fork server (recovery.fork_server = false)
     job_kept      the whole job is killed and started again; its engines were kept (a session)
     job           the whole job is killed, engines too, and started again, all roles at once
 
 All in one run, on the same machine, with the same files in its caches; a job that is started again
 reads the checkpoint that it saves every other step. A restarted job is clocked until any group
-commits. Phases are read from the run's events and the group's log. --quick: one repeat. Aims: a
-spare at least 5 times faster than a restart of the whole job, and in less than half of the time of
-a cold start.
+commits. Phases are read from the run's events and the group's log. Each kill counts as a first
+fault, so no back-off precedes the restart.
+
+By default, spare and forked get five kills each, and cold and job one. --quick: one each. Aims: the
+default within twice a spare's time; a spare at least 5 times faster than a restart of the whole
+job, and in less than half of the time of a cold start.
 """
 
 from __future__ import annotations
@@ -56,7 +60,7 @@ SETTLE_STEPS = 5
 
 JOB = (
     *("--training.steps", "100000", "--recovery.role_max_restarts", "1000"),
-    *("--checkpoint.keep_latest_k", "2"),
+    *("--checkpoint.keep_latest_k", "2", "--recovery.role_restart_window_s", "0.1"),
 )
 LOG_TIME = re.compile(r"\[titan\] (\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3})")
 
@@ -204,8 +208,8 @@ def engines_serve(job: Job) -> bool:
     return sum(s in busy for n, s in states.items() if n.startswith("engine-")) == 2
 
 
-def without(folder: Path, repeats: int) -> tuple[list[float], list[Figures]]:
-    with running(folder) as job:
+def without(folder: Path, repeats: int, *, forks: bool) -> tuple[list[float], list[Figures]]:
+    with running(folder, "--recovery.fork_server", str(forks).lower()) as job:
         return kills(job, repeats)
 
 
@@ -240,19 +244,19 @@ def restarts(folder: Path, repeats: int, *, engines: bool) -> list[float]:
         return seconds
 
 
-def measure(arms: list[str], repeats: int) -> tuple[dict[str, Any], dict[str, Aim]]:
+def measure(arms: dict[str, int]) -> tuple[dict[str, Any], dict[str, Aim]]:
     seconds: dict[str, list[float]] = {}
     phases: dict[str, list[Figures]] = {}
     transports: set[str] = set()
     with tempfile.TemporaryDirectory() as temp:
-        for arm in arms:
+        for arm, repeats in arms.items():
             folder = Path(temp) / arm
             if arm in ("spare", "from_rollout"):
                 seconds[arm], phases[arm] = with_standby(folder, arm, repeats)
             elif arm == "inprocess":
                 seconds[arm], phases[arm] = in_process(folder, repeats)
-            elif arm == "cold":
-                seconds[arm], phases[arm] = without(folder, repeats)
+            elif arm in ("forked", "cold"):
+                seconds[arm], phases[arm] = without(folder, repeats, forks=arm == "forked")
             else:
                 seconds[arm] = restarts(folder, repeats, engines=arm == "job")
             transports.add(transport_of(read_events(RunFolder(folder / "run").events)))
@@ -263,10 +267,12 @@ def measure(arms: list[str], repeats: int) -> tuple[dict[str, Any], dict[str, Ai
         "seconds": seconds,
         "medians_s": medians,
         "phases_s": {arm: median_phases(p) for arm, p in phases.items()},
-        "repeats": repeats,
+        "repeats": min(arms.values()),
         "transport": ", ".join(sorted(transports)),
     }
     aims = {}
+    if {"spare", "forked"} <= medians.keys():
+        aims["forked_to_spare"] = Aim(medians["forked"] / medians["spare"], 2.0)
     if {"spare", "job"} <= medians.keys():
         aims["job_to_spare"] = Aim(medians["job"] / medians["spare"], 5.0, at_most=False)
     if {"spare", "cold"} <= medians.keys():
@@ -289,18 +295,20 @@ def show_phases(phases: dict[str, list[Figures]]) -> None:
         print(f"{name:18}{cells}")
 
 
-ARMS = ("spare", "from_rollout", "inprocess", "cold", "job_kept", "job")
+ARMS = ("spare", "from_rollout", "inprocess", "forked", "cold", "job_kept", "job")
+DEFAULT_KILLS = {"spare": 5, "forked": 5, "cold": 1, "job": 1}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--repeats", type=int, help="kills in every arm")
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(DEFAULT_KILLS))
     parser.add_argument("--verify", action="store_true")
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
-    figures, aims = measure(args.arms, 1 if args.quick else args.repeats)
+    repeats = 1 if args.quick else args.repeats
+    figures, aims = measure({arm: repeats or DEFAULT_KILLS.get(arm, 1) for arm in args.arms})
     return finish("trainer_recovery", figures, aims, verify=args.verify, out=args.out)
 
 

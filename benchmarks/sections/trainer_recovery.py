@@ -9,19 +9,21 @@ REPLACEMENTS = {
     "spare": "with a warm standby",
     "from_rollout": "with a standby in an engine's slot",
     "inprocess": "with an in-process restart after a failed step",
-    "cold": "with a new process",
+    "forked": "with a fork of the pre-imported process, the default",
+    "cold": "with a new process that imports everything",
     "job_kept": "with a job restart that keeps the engines",
     "job": "with a full job restart",
 }
 
 
 def trainer_recovery(r: Result) -> list[str]:
-    medians = r.figures["medians_s"]
-    times = ", ".join(
-        f"{medians[a]:.1f} s {how}" for a, how in REPLACEMENTS.items() if a in medians
+    medians, seconds = r.figures["medians_s"], r.figures["seconds"]
+    times = "; ".join(
+        f"{medians[a]:.1f} s {how} ({count(len(seconds[a]), 'fault')})"
+        for a, how in REPLACEMENTS.items()
+        if a in medians
     )
     return [
-        f"""Time from killing one of two groups to its replacement's first commit
-        ({count(r.figures["repeats"], "run")} each): {times}. A restarted job is timed until any
-        group commits."""
+        f"""Median time from killing one of two groups to its replacement's first commit, without
+        restart back-off: {times}. A restarted job is timed until any group commits."""
     ]
