@@ -59,7 +59,7 @@ def ettr_live(r: Result) -> list[str]:
         f"""Jobs on {_model(ours)} with two groups and two engines run {calm.steps} steps of
         {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A trainer is killed once in every ten
         steps: {count(ours.faults, "kill")} over {count(len(ours.seeds), "seed")}, the same for
-        each arm. The default recovery holds no standby{_memory(r, ours.load)}. A job restart pays
+        each strategy. The default recovery holds no standby{_memory(r, ours.load)}. A job restart pays
         for its own checkpoints and loses the work since the last one, but pays nothing for
         scheduling.""",
         "\n".join(markdown_table(HEAD, [_cells(row) for row in rows.values()])),
