@@ -223,7 +223,7 @@ def _wait_for_step(job: Job, step: int, end_mono_s: float) -> None:
 
 
 def _fork_server_bytes(job: Job) -> int | None:
-    """The proportional set size of the trainers' pre-imported process, if the job has one."""
+    """The proportional set size of the trainers' fork server, if the job has one."""
     with contextlib.suppress(psutil.Error):
         for child in psutil.Process(job.processes[SUPERVISOR].pid).children():
             if FORK_SERVER in child.cmdline():

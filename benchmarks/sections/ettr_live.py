@@ -34,7 +34,7 @@ def ettr_live_headline(r: Result) -> str:
 def _memory(r: Result, load: str) -> str:
     sizes = [a.get("fork_server_bytes") for a in r.data["arms"] if a["load"] == load]
     most = max(filter(None, sizes), default=None)
-    return f", only a pre-imported process of at most {most / 1e6:.0f} MB (PSS)" if most else ""
+    return f", only a fork server of at most {most / 1e6:.0f} MB (PSS)" if most else ""
 
 
 def _cells(row: live.Row) -> tuple[str, ...]:
@@ -59,9 +59,9 @@ def ettr_live(r: Result) -> list[str]:
         f"""Jobs on {_model(ours)} with two groups and two engines run {calm.steps} steps of
         {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A trainer is killed once in every ten
         steps: {count(ours.faults, "kill")} over {count(len(ours.seeds), "seed")}, the same for
-        each strategy. The default recovery holds no standby{_memory(r, ours.load)}. A job restart pays
-        for its own checkpoints and loses the work since the last one, but pays nothing for
-        scheduling.""",
+        each strategy. The default recovery holds no standby{_memory(r, ours.load)}. A job
+        restart pays for its own checkpoints and loses the work since the last one, but pays nothing
+        for scheduling.""",
         "\n".join(markdown_table(HEAD, [_cells(row) for row in rows.values()])),
         """The share kept compares trained samples per second and held slot with the fault-free run
         of the same seed. It leaves out the first start-up, which would dilute the loss. It needs
