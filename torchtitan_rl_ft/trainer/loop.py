@@ -134,7 +134,7 @@ class Loop:
         record = commit_record(work, outcome)
         self.state.advance(record, work.batch.n_tokens)
 
-        metrics = step_metrics(outcome, result.grad_norm, learning_rates, self.phases.lap())
+        metrics = step_metrics(work, outcome, result.grad_norm, learning_rates, self.phases.lap())
         metrics |= guard_metrics
         self.trainer.committed(metrics)
         if self.dumps is not None:

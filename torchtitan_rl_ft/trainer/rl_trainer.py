@@ -290,6 +290,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 config.recovery, dp, self.model_parts, self._replicated_tensors, self.events
             ),
             phases=phases,
+            skip_zero_gradient=config.rl.skip_zero_gradient,
         )
 
     def _bind_checkpoints(self) -> None:

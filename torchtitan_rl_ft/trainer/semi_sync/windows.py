@@ -25,7 +25,6 @@ import torch
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.rerun import fingerprint
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
@@ -140,7 +139,7 @@ class WindowAttempt:
             self._stream.reset()
         non_finite = ""
         for samples in batches:
-            non_finite = self._inner_step(work.batch, samples) or non_finite
+            non_finite = self._inner_step(work, samples) or non_finite
         return self._sync(work, plan, non_finite)
 
     def _train_streamed(
@@ -154,7 +153,7 @@ class WindowAttempt:
                 result = self._attempt.vote(Result(cause=self._attempt.failure() or PEERS_LOST))
                 break
             if i < len(batches):
-                non_finite = self._inner_step(work.batch, batches[i]) or non_finite
+                non_finite = self._inner_step(work, batches[i]) or non_finite
             self._attempt.phases.enter("reduce")
         else:
             result = self._sync(work, plan, non_finite)
@@ -187,10 +186,10 @@ class WindowAttempt:
             return None, cause or PEERS_LOST
         return window_plan.plan(status, work.batch.lengths()), ""
 
-    def _inner_step(self, batch: SealedBatch, samples: np.ndarray) -> str:
+    def _inner_step(self, work: Work, samples: np.ndarray) -> str:
         """Train on `samples`. If the loss or gradients are not finite, change nothing and return a
         description; the samples then remain to be trained."""
-        attempt, totals = self._attempt, self._window.totals
+        attempt, totals, batch = self._attempt, self._window.totals, work.batch
         weight = float(_sum_by_sample(batch, batch.arrays["weights"])[samples].sum())
         if weight > 0:  # otherwise all their tokens are masked
             attempt.model.seed_step(totals.inner_steps)
@@ -198,7 +197,7 @@ class WindowAttempt:
             attempt.phases.enter("forward_backward")
             # Weights that sum to 1 give the gradient the same scale as in synchronous training.
             arrays = {**batch.arrays, "weights": batch.arrays["weights"] / weight}
-            views = prefix_views(batch, samples, attempt.dp.degree)
+            views = work.views(samples, attempt.dp.degree)
             loss, logprobs = attempt.accumulate(dataclasses.replace(batch, arrays=arrays), views)
             stats = attempt.loss.take_stats()
             assert stats is not None

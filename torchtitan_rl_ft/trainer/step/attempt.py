@@ -16,6 +16,7 @@ from torchtitan_rl_ft.trainer.guards.rerun import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -23,6 +24,8 @@ from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError, Outcome
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.version import Version
+
+NO_SAMPLES = np.empty(0, np.int64)
 
 
 class Model(Protocol):
@@ -42,6 +45,7 @@ class Work:
     batch: SealedBatch
     quorum: Quorum
     nonce: int
+    skipped: np.ndarray = field(default_factory=lambda: NO_SAMPLES)  # trained without a pass
 
     @property
     def step(self) -> int:
@@ -53,6 +57,10 @@ class Work:
         """This group's rank in the quorum."""
         assert self.quorum.rank is not None
         return self.quorum.rank
+
+    def views(self, samples: np.ndarray, shards: int) -> list[np.ndarray]:
+        """Split those of `samples` that are not skipped."""
+        return prefix_views(self.batch, samples[~np.isin(samples, self.skipped)], shards)
 
 
 @dataclass(frozen=True)
@@ -87,13 +95,17 @@ class Attempt:
     dp: DataParallel
     guards: NumericGuards
     phases: PhaseClock
+    skip_zero_gradient: bool = False
 
     def plan(
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
     ) -> Work:
         table = self.guards.table_shape(quorum)
         claim = Claim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
-        return Work(claim, batch, quorum, nonce)
+        config = self.loss.config
+        skips = self.skip_zero_gradient and config.kl_coef == 0 and not config.record
+        skipped = without_gradient(batch) if skips else NO_SAMPLES
+        return Work(claim, batch, quorum, nonce, skipped)
 
     def forward_backward(self, work: Work) -> Local:
         """Compute the gradients of this rank's samples."""
@@ -106,7 +118,11 @@ class Attempt:
             self.model.discard()
             self.model.seed_step()
         views = self._views(work, work.rank)
-        return Local(views[self.dp.rank], *self.accumulate(work.batch, views), reruns)
+        # The coverage proof needs an owner for the skipped samples too.
+        shard = work.rank * self.dp.degree + self.dp.rank
+        skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
+        samples = np.concatenate([views[self.dp.rank], skipped])
+        return Local(samples, *self.accumulate(work.batch, views), reruns)
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
         """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
@@ -206,8 +222,8 @@ class Attempt:
 
     def _views(self, work: Work, rank: int) -> list[np.ndarray]:
         """The samples of each data-parallel rank of the group with this rank in the quorum."""
-        batch, degree = work.batch, self.dp.degree
-        views = prefix_views(batch, np.arange(batch.n_samples), work.quorum.participants * degree)
+        degree = self.dp.degree
+        views = work.views(np.arange(work.batch.n_samples), work.quorum.participants * degree)
         return views[rank * degree : (rank + 1) * degree]
 
     def _n_logprobs(self, batch: SealedBatch) -> int:

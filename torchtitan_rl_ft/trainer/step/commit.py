@@ -6,6 +6,7 @@ import numpy as np
 
 from torchtitan_rl_ft.journal.records import CommitRecord, Share, next_token
 from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
+from torchtitan_rl_ft.trainer.losses.skipping import trained_tokens
 from torchtitan_rl_ft.trainer.replica.group import Quorum, trainer_name
 from torchtitan_rl_ft.trainer.step.attempt import Work
 from torchtitan_rl_ft.trainer.step.coverage import Outcome
@@ -41,11 +42,16 @@ def shares(quorum: Quorum, owners: np.ndarray, lengths: np.ndarray) -> tuple[Sha
 
 
 def step_metrics(
-    outcome: Outcome, grad_norm: float, rates: dict[str, float], seconds: dict[str, float]
+    work: Work,
+    outcome: Outcome,
+    grad_norm: float,
+    rates: dict[str, float],
+    seconds: dict[str, float],
 ) -> dict[str, float]:
     """The trainer's keys of `metrics.jsonl`; the ledger adds those of the batch.
 
-    Means are over the trained tokens of the whole batch. Times are those of this group.
+    Means are over the trained tokens of the whole batch, except those of skipped samples. Times are
+    those of this group.
     """
     tokens = outcome.stats[Stat.TOKENS]
     mean = outcome.stats / tokens if tokens else outcome.stats * 0.0
@@ -59,7 +65,8 @@ def step_metrics(
         "ratio/clipped": float(mean[Stat.CLIPPED]),
         "kl/mean": float(mean[Stat.KL]),
         "entropy/mean": float(mean[Stat.ENTROPY]),
-        "trained_tokens": float(tokens),
+        "trained_tokens": float(tokens + trained_tokens(work.batch)[work.skipped].sum()),
+        "skipped_samples": float(len(work.skipped)),
         "participants": float(outcome.groups),
         "lr": next(iter(rates.values()), 0.0),
         "time/step_s": sum(seconds.values()),
