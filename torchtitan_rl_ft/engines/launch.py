@@ -181,6 +181,7 @@ class SGLangCommands:
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
         if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
+            env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores
         env |= host.variables
         if self._rollout.placement == "colocated":  # torch_memory_saver cannot free such segments
             for name in {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & env.keys():

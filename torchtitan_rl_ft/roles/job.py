@@ -23,12 +23,12 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_of, without_locks
 from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.roles import transport
 from torchtitan_rl_ft.roles.session import SERVING, Session
+from torchtitan_rl_ft.roles.threads import thread_env
 from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
@@ -179,13 +179,15 @@ def _refuse_stranger(folder: RunFolder, session: Session) -> None:
 
 def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     """The roles that `torchtitan run` keeps up, each as its own command."""
-    trainers = [trainer_spec(folder, g) for g in range(sections.fault_tolerance.replica_groups)]
+    groups = range(sections.fault_tolerance.replica_groups)
+    trainers = [trainer_spec(sections, folder, g) for g in groups]
     mode = debug_mode(sections.rollout)
     specs = [_spec(folder, "rollout", "rollout", RoleKind.DRIVER)]
     if mode is not DebugMode.TRAIN_ONLY:
-        specs.insert(0, _spec(folder, "serving", "serving", RoleKind.SERVICE))
+        serving = _spec(folder, "serving", "serving", RoleKind.SERVICE)
+        specs.insert(0, replace(serving, env=thread_env(sections, "engine")))
     if mode is not DebugMode.ROLLOUT_ONLY:
-        specs += [*trainers, *_standby_specs(sections.recovery, folder)]
+        specs += [*trainers, *_standby_specs(sections, folder)]
         if sections.fault_tolerance.enable:
             specs.insert(0, _spec(folder, "lighthouse", "lighthouse", RoleKind.SERVICE))
     if sections.recovery.run_workload_inspector_server:
@@ -195,13 +197,15 @@ def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     return specs
 
 
-def trainer_spec(folder: RunFolder, replica_id: int) -> RoleSpec:
+def trainer_spec(sections: Sections, folder: RunFolder, replica_id: int) -> RoleSpec:
     keys: list[str | int] = ["--fault_tolerance.replica_id", replica_id]
-    return _spec(folder, f"trainer-{replica_id}", "trainer", RoleKind.WORKER, keys)
+    spec = _spec(folder, f"trainer-{replica_id}", "trainer", RoleKind.WORKER, keys)
+    return replace(spec, env=thread_env(sections, "trainer"))
 
 
-def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpec]:
+def _standby_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     """Trainer processes that wait to replace a lost group."""
+    recovery = sections.recovery
     if recovery.standby == "none":
         return []
     spare = recovery.standby == "spare"
@@ -209,7 +213,7 @@ def _standby_specs(recovery: RecoverySection, folder: RunFolder) -> list[RoleSpe
     return [
         replace(
             _spec(folder, f"standby-{n}", "trainer", RoleKind.STANDBY),
-            env={STANDBY_ENV: f"standby-{n}:{form}"},
+            env={**thread_env(sections, "trainer"), STANDBY_ENV: f"standby-{n}:{form}"},
         )
         for n in range(count)
     ]
@@ -240,5 +244,5 @@ def role_env(
         env |= session.owner.environment()
     env["PYTHONUNBUFFERED"] = "1"  # so that a SIGKILL loses no log lines
     env.setdefault("PYTHONFAULTHANDLER", "1")
-    env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: the roles share the cores
+    env.setdefault("OMP_NUM_THREADS", "1")  # trainers and engines get more (threads.py)
     return env

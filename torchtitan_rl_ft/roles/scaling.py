@@ -154,7 +154,7 @@ class Scaler:
         }
         free = (n for n in itertools.count() if n not in used)
         for _ in range(len(groups), count):
-            spec = trainer_spec(self._job.run_folder, next(free))
+            spec = trainer_spec(self._job.sections, self._job.run_folder, next(free))
             self._devices.add(spec.name)
             self._supervisor.add(spec).emit(Kind.SCALE, phase="added", count=count)
 
