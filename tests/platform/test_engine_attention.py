@@ -1,9 +1,13 @@
-"""The batched attention of CPU engines against one causal attention per request."""
+"""The kernels of CPU engines against plain torch."""
 
 import pytest
 import torch
 
-from torchtitan_rl_ft.platform.sglang_cpu import ATTENTION_BATCH_TOKENS, batched_attention
+from torchtitan_rl_ft.platform.sglang_cpu_kernels import (
+    ATTENTION_BATCH_TOKENS,
+    BatchedAttention,
+    thin_linear,
+)
 
 
 @pytest.mark.parametrize(
@@ -29,5 +33,16 @@ def test_each_request_attends_to_its_own_tokens_only(requests):
         )
         queries.append(q[-n:])
         expected.append(whole.transpose(0, 1)[-n:])
-    found = batched_attention(torch.cat(queries), keys, values, slots, lengths, new, 0.3)
+    found = BatchedAttention(slots, lengths, new)(torch.cat(queries), keys, values, 0.3)
     torch.testing.assert_close(found, torch.cat(expected))
+
+
+@pytest.mark.parametrize("rows", [1, 2, 7, 32])
+@pytest.mark.parametrize("biased", [False, True])
+def test_the_product_for_few_rows_is_a_linear_layer(rows, biased):
+    torch.manual_seed(0)
+    x, weight = torch.randn(rows, 2, 48)[:, 0], torch.randn(100, 48)
+    bias = torch.randn(100) if biased else None
+    found = thin_linear(x, weight, bias)
+    torch.testing.assert_close(found, torch.nn.functional.linear(x, weight, bias))
+    assert found.is_contiguous()

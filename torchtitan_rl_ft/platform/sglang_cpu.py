@@ -11,7 +11,7 @@
   is removed with the engine.
 * `--enable-deterministic-inference` makes SGLang honor a request's `sampling_seed`. SGLang
   refuses it for the CPU's attention backend, and it installs Triton kernels. Both are patched out.
-* The `torch_native` attention backend loops over requests in Python. It is batched here.
+* Attention and the matrix products of decoding are slow. sglang_cpu_kernels.py replaces them.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
@@ -28,7 +28,7 @@ import os
 import sys
 import tempfile
 import types
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +39,7 @@ else:  # run by path, by an interpreter that may lack this package
 
 ENVIRONMENT = {
     "SGLANG_USE_CPU_ENGINE": "1",
-    "OMP_NUM_THREADS": "1",  # 7 times faster than the default with two engines on two cores
+    "THP_MEM_ALLOC_ENABLE": "1",  # huge pages for the weights, which every token reads
     # Seeded sampling is wrapped in torch.compile; without a C++ compiler that ends the scheduler.
     "TORCHDYNAMO_DISABLE": "1",
     "TOKENIZERS_PARALLELISM": "false",  # the library warns after a fork otherwise
@@ -60,9 +60,6 @@ ARGUMENTS = (
 
 MODEL_MODULES = "sglang/srt/models"
 
-ATTENTION_BATCH_TOKENS = 8192
-"""Cached tokens, padding included, that one attention call gathers for its requests."""
-
 SHARED_PREFIX_TOKENS = 8
 """A shorter uncached common prefix is not worth another forward pass."""
 
@@ -78,7 +75,7 @@ def main(argv: Sequence[str]) -> None:
     _define_seed_hash()
     _allow_deterministic_sampling()
     _keep_out_of_shared_memory()
-    _batch_attention()
+    _install_kernels()
     _prefill_shared_prefixes_once()
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
     # Everything that the children need, before they are forked.
@@ -91,6 +88,14 @@ def main(argv: Sequence[str]) -> None:
     # modules would add half a second to each weight update.
     gc.freeze()
     serve(argv)
+
+
+def _install_kernels() -> None:
+    if __package__:
+        from torchtitan_rl_ft.platform.sglang_cpu_kernels import install
+    else:
+        from sglang_cpu_kernels import install  # type: ignore[import-not-found]
+    install()
 
 
 def _stub_kernel_loader() -> None:
@@ -185,75 +190,7 @@ def _architectures(argv: Sequence[str]) -> list[str]:
     return []
 
 
-# Attention and prefill ------------------------------------------------------------------------
-
-
-def _batch_attention() -> None:
-    """Use `batched_attention` for causal self-attention without a sliding window."""
-    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend as Backend
-
-    def batched(loop: Callable[..., Any], *, decoding: bool) -> Callable[..., Any]:
-        def run(self: Any, *args: Any, **options: Any) -> Any:
-            query, output, keys, values, slots, requests, lengths, *extend, encoder_lens = args
-            causal = decoding or options["causal"]
-            if not causal or encoder_lens is not None or options["sliding_window_size"] is not None:
-                return loop(self, *args, **options)
-            new = lengths.new_ones(len(lengths)) if decoding else extend[-1]
-            slots = slots[requests, : int(lengths.max())]
-            return output.copy_(
-                batched_attention(query, keys, values, slots, lengths, new, options["scaling"])
-            )
-
-        return run
-
-    Backend._run_sdpa_forward_decode = batched(Backend._run_sdpa_forward_decode, decoding=True)
-    Backend._run_sdpa_forward_extend = batched(Backend._run_sdpa_forward_extend, decoding=False)
-
-
-def batched_attention(
-    query: Any, keys: Any, values: Any, slots: Any, lengths: Any, new: Any, scale: float
-) -> Any:
-    """Causal attention of R requests over a KV cache; returns [T, heads, dim].
-
-    Request r has `lengths[r]` tokens, stored at `slots[r]` of `keys` and `values` [slots, KV heads,
-    dim]. `query` [T, heads, dim] holds the last `new[r]` tokens of each request in turn.
-    """
-    import torch
-
-    output = query.new_empty(*query.shape[:2], values.shape[-1])
-    query_ends = new.cumsum(0)
-    for n, requests in _attention_batches(lengths, new):
-        from_end, length = torch.arange(-n, 0), lengths[requests, None]
-        columns = torch.arange(int(length.max()))
-        # Pad with the request's own last token: a stale slot may hold a NaN, which no mask hides.
-        cached = slots[requests[:, None], columns.minimum(length - 1)]
-        k, v = (
-            cache.index_select(0, cached.flatten()).unflatten(0, cached.shape).double()
-            for cache in (keys, values)
-        )
-        rows = query_ends[requests, None] + from_end
-        # In float64, so that rounding does not depend on the padding that other requests cause.
-        attended = torch.nn.functional.scaled_dot_product_attention(
-            query[rows].double().transpose(1, 2),
-            k.transpose(1, 2),
-            v.transpose(1, 2),
-            attn_mask=columns <= (length + from_end)[:, None, :, None],
-            scale=scale,
-            enable_gqa=True,
-        )
-        output[rows] = attended.transpose(1, 2).to(output.dtype)
-    return output
-
-
-def _attention_batches(lengths: Any, new: Any) -> Iterator[tuple[int, Any]]:
-    """Yield a number of new tokens and the indices of requests that have it, longest first."""
-    longest_first = lengths.argsort(descending=True, stable=True)
-    for n in new.unique().tolist():
-        requests = longest_first[new[longest_first] == n]
-        while len(requests):
-            size = max(1, ATTENTION_BATCH_TOKENS // int(lengths[requests[0]]))
-            yield n, requests[:size]
-            requests = requests[size:]
+# Prefill --------------------------------------------------------------------------------------
 
 
 def _prefill_shared_prefixes_once() -> None:

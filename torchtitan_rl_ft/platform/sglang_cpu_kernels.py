@@ -1,0 +1,138 @@
+"""Faster attention and matrix products for SGLang on a CPU. sglang_cpu.py installs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+
+ATTENTION_BATCH_TOKENS = 8192
+"""Cached tokens, padding included, that one attention call gathers for its requests."""
+
+THIN_ROWS = range(2, 33)
+LARGE_WEIGHT = 2**18
+"""The rows of an input, and the least elements of a weight, for which `thin_linear` is faster."""
+
+
+def install() -> None:
+    _batch_attention()
+    if torch.backends.mkldnn.is_available() and "AuthenticAMD" in Path("/proc/cpuinfo").read_text():
+        _use_thin_linear()  # measured only on AMD's CPUs, for which MKL is not tuned
+
+
+class BatchedAttention:
+    """Causal attention of R requests over a KV cache, for all layers of one forward pass.
+
+    Request r has `lengths[r]` tokens, stored at `slots[r]` of the cache. The last `new[r]` of them
+    are queries.
+    """
+
+    def __init__(self, slots: torch.Tensor, lengths: torch.Tensor, new: torch.Tensor) -> None:
+        self._calls: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
+        query_ends = new.cumsum(0)
+        for n, requests in _attention_batches(lengths, new):
+            from_end, length = torch.arange(-n, 0), lengths[requests, None]
+            columns = torch.arange(int(length.max()))
+            # Pad with the request's last token: a stale slot may hold a NaN, which no mask hides.
+            cached = slots[requests[:, None], columns.minimum(length - 1)]
+            mask = columns <= (length + from_end)[:, None, :, None]
+            self._calls.append((query_ends[requests, None] + from_end, cached, mask))
+
+    def __call__(
+        self, query: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, scale: float
+    ) -> torch.Tensor:
+        """`query` [T, heads, dim] holds the queries of each request in turn. `keys` and `values`
+        are [slots, KV heads, dim]. Returns [T, heads, dim]."""
+        output = query.new_empty(*query.shape[:2], values.shape[-1])
+        for rows, cached, mask in self._calls:
+            # In float64, so that rounding does not depend on the padding that other requests cause.
+            k, v = (
+                cache.index_select(0, cached.flatten()).view(*cached.shape, *cache.shape[1:])
+                for cache in (keys, values)
+            )
+            q, k, v = (x.double().transpose(1, 2) for x in (query[rows], k, v))
+            shape = q.shape[:3]
+            if rows.shape[1] == 1:  # the heads that share a KV head become its queries
+                q = q.reshape(*k.shape[:2], -1, q.shape[-1])
+            attended = F.scaled_dot_product_attention(q, k, v, mask, scale=scale, enable_gqa=True)
+            output[rows] = attended.reshape(*shape, -1).transpose(1, 2).to(output.dtype)
+        return output
+
+
+def _attention_batches(
+    lengths: torch.Tensor, new: torch.Tensor
+) -> Iterator[tuple[int, torch.Tensor]]:
+    """Yield a number of new tokens and the indices of requests that have it, longest first."""
+    longest_first = lengths.argsort(descending=True, stable=True)
+    for n in new.unique().tolist():
+        requests = longest_first[new[longest_first] == n]
+        while len(requests):
+            size = max(1, ATTENTION_BATCH_TOKENS // int(lengths[requests[0]]))
+            yield n, requests[:size]
+            requests = requests[size:]
+
+
+def _batch_attention() -> None:
+    """The `torch_native` backend loops over requests in Python. Replace that loop for causal
+    self-attention without a sliding window."""
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend as Backend
+
+    begin_pass = Backend.init_forward_metadata
+
+    def init_forward_metadata(self: Any, forward_batch: Any) -> None:
+        self.batched = None
+        begin_pass(self, forward_batch)
+
+    def batched(loop: Callable[..., Any], *, decoding: bool) -> Callable[..., Any]:
+        def run(self: Any, *args: Any, **options: Any) -> Any:
+            query, output, keys, values, slots, requests, lengths, *extend, encoder_lens = args
+            causal = decoding or options["causal"]
+            if not causal or encoder_lens is not None or options["sliding_window_size"] is not None:
+                return loop(self, *args, **options)
+            if self.batched is None:
+                new = lengths.new_ones(len(lengths)) if decoding else extend[-1]
+                self.batched = BatchedAttention(slots[requests, : int(lengths.max())], lengths, new)
+            return output.copy_(self.batched(query, keys, values, options["scaling"]))
+
+        return run
+
+    Backend.init_forward_metadata = init_forward_metadata
+    Backend._run_sdpa_forward_decode = batched(Backend._run_sdpa_forward_decode, decoding=True)
+    Backend._run_sdpa_forward_extend = batched(Backend._run_sdpa_forward_extend, decoding=False)
+
+
+def thin_linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
+    """`F.linear` for an input of few rows. oneDNN computes the transposed product, so that it
+    repacks the small input instead of the large weight."""
+    product = torch.ops.mkldnn._linear_pointwise(weight, x.T.contiguous().T, None, "none", [], "")
+    output = product.T.contiguous()
+    return output if bias is None else output.add_(bias)
+
+
+def _is_thin(x: torch.Tensor, weight: torch.Tensor) -> bool:
+    fits = x.dim() == 2 and len(x) in THIN_ROWS and weight.numel() >= LARGE_WEIGHT
+    return fits and x.dtype == weight.dtype == torch.float32
+
+
+def _use_thin_linear() -> None:
+    from sglang.srt.layers.logits_processor import LogitsProcessor
+    from sglang.srt.layers.quantization.unquant import UnquantizedLinearMethod
+    from sglang.srt.layers.vocab_parallel_embedding import VocabParallelEmbedding
+
+    linear, head = UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head
+
+    def apply(self: Any, layer: Any, x: torch.Tensor, bias: torch.Tensor | None = None) -> Any:
+        if _is_thin(x, layer.weight):
+            return thin_linear(x, layer.weight, bias)
+        return linear(self, layer, x, bias)
+
+    def compute_lm_head(self: Any, hidden_states: Any, lm_head: Any, *args: Any, **kw: Any) -> Any:
+        weight = lm_head.weight if isinstance(lm_head, VocabParallelEmbedding) else None
+        if weight is not None and _is_thin(hidden_states, weight):
+            return thin_linear(hidden_states, weight, None)
+        return head(self, hidden_states, lm_head, *args, **kw)
+
+    UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head = apply, compute_lm_head
