@@ -130,7 +130,7 @@ def _use_thin_linear() -> None:
         return linear(self, layer, x, bias)
 
     def compute_lm_head(self: Any, hidden_states: Any, lm_head: Any, *args: Any, **kw: Any) -> Any:
-        weight = lm_head.weight if isinstance(lm_head, VocabParallelEmbedding) else None
+        weight: Any = lm_head.weight if isinstance(lm_head, VocabParallelEmbedding) else None
         if weight is not None and _is_thin(hidden_states, weight):
             return thin_linear(hidden_states, weight, None)
         return head(self, hidden_states, lm_head, *args, **kw)

@@ -1,7 +1,7 @@
 """Finds the samples that need no forward and backward pass.
 
-Every objective is zero at an advantage of 0, and so is its gradient. The loss weights were normalized
-over the whole batch when it was sealed, so leaving such samples out changes neither.
+Every objective is zero at an advantage of 0, and so is its gradient. The loss weights were
+normalized over the whole batch when it was sealed, so leaving such samples out changes neither.
 """
 
 from __future__ import annotations
