@@ -18,6 +18,7 @@ from torchtitan_rl_ft.engines.launch import (
 )
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.platform import sglang_cpu
+from torchtitan_rl_ft.roles.serving import IDLE_CONNECTION_S
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 
@@ -43,6 +44,7 @@ def test_an_engine_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert launch.url == f"http://127.0.0.1:{port}"
     assert port != torch_port
     assert launch.envs[0]["OMP_NUM_THREADS"] == "1"
+    assert float(launch.envs[0]["SGLANG_TIMEOUT_KEEP_ALIVE"]) > 100 * IDLE_CONNECTION_S
     assert (
         launch.envs[0]["TMPDIR"]
         == str(launch.scratch[""])

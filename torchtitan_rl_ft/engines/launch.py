@@ -193,6 +193,8 @@ class SGLangCommands:
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")
+        # A busy server that closes idle connections after 5 s can close one with a request in it.
+        env.setdefault("SGLANG_TIMEOUT_KEEP_ALIVE", "600")
         env.setdefault("HF_HUB_OFFLINE", "1")  # everything that it loads is a folder here
         env.setdefault("GLOO_SOCKET_IFNAME", host.interface if spans_hosts else "lo")
         return env

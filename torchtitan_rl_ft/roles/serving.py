@@ -72,6 +72,10 @@ GRACE_S = 0.2
 SESSION_ERRORS = (NotOwner, SessionBusy, SessionUnreadable)
 """Errors that a restart would hit again, such as a session that another job owns."""
 
+IDLE_CONNECTION_S = 3.0
+"""SGLang closes an idle connection after 5 s by default. A request on it at that moment would fail
+as if the engine had died, so the client must give the connection up first."""
+
 
 def main(resolved: Resolved) -> int:
     """Serve until /v1/shutdown, SIGTERM, SIGINT or the session's expiry. Returns the exit code."""
@@ -136,7 +140,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             return ExitCode.FAILED
         beats = await stack.enter_async_context(contextlib.AsyncExitStack())
         await beats.enter_async_context(beating(folder.phases, NAME))
-        connector = aiohttp.TCPConnector(limit=0)
+        connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_CONNECTION_S)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
         scaled = with_scaled_limits(resolved)
         setup = server_setup(scaled, session)
