@@ -8,7 +8,7 @@ from journal_cases import issue, record, seal
 
 from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
-from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.journal.store import FinishedGroup, Journal
 
 WRITES = {
     "accept": lambda j: j.accept(*issue(j, 1), {"t": np.arange(3)}, event_data={"took_s": 1.0}),
@@ -56,6 +56,18 @@ def test_the_next_writer_emits_a_lost_event_once(tmp_path, write):
     for field in ("kind", "cause", "step", "version"):
         assert getattr(event, field) == getattr(lost, field)
     assert event.data == lost.data | {"late": True}
+    assert restart(tmp_path) == []
+
+
+@pytest.mark.parametrize("emitted", range(4))
+def test_a_kill_between_the_events_of_one_transaction(tmp_path, emitted):
+    with open_log(tmp_path) as log, Journal.open(tmp_path / "journal", events=log) as journal:
+        ids = issue(journal, 3)
+        journal.accept_all([FinishedGroup(i, {"t": np.arange(3)}, event_data={}) for i in ids])
+    log.path.write_bytes(b"".join(log.path.read_bytes().splitlines(keepends=True)[:emitted]))
+    assert [e.data for e in restart(tmp_path)] == [
+        {"group": i, "late": True} for i in ids[emitted:]
+    ]
     assert restart(tmp_path) == []
 
 

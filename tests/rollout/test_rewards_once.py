@@ -20,7 +20,7 @@ from torchtitan_rl_ft.rollout.tasks.sorting import reward
 
 STEPS, GROUPS, SAMPLES = 4, 3, 4
 POINTS = {  # where the role is killed: (method, call, before or after it)
-    "samples and rewards accepted": ("accept", GROUPS + 2, "after"),
+    "samples and rewards accepted": ("accept_all", 2, "after"),
     "batch made": ("seal", 2, "before"),
     "batch in the journal": ("seal", 2, "after"),
     "reply to the trainer lost": ("commit", 2, "after"),

@@ -466,7 +466,7 @@ async def test_full_disk_ends_the_loop(tmp_path, monkeypatch):
         raise JournalWriteError("cannot write the journal: No space left on device")
 
     host = Host(tmp_path, ScriptedServing())
-    monkeypatch.setattr(Journal, "accept", full)
+    monkeypatch.setattr(Journal, "accept_all", full)
     async with Running(host) as ended:
         host.publish()
         with pytest.raises(JournalWriteError, match="No space left"):
@@ -512,3 +512,24 @@ async def test_rewind_makes_the_next_policy_count(tmp_path):
         batch = await host.batch()
         assert batch.meta["policy_age/max"] == 0
         assert np.isfinite(batch.arrays["logprobs"]).all()
+
+
+async def test_finished_groups_are_accepted_while_another_is_slow(tmp_path):
+    release = asyncio.Event()
+
+    class OneSlowGroup(ScriptedServing):
+        async def generate(self, request, on_chunks=None):
+            if request.request_id.startswith("group-4."):
+                await release.wait()
+            return await super().generate(request, on_chunks)
+
+    host = Host(tmp_path, OneSlowGroup(), groups=4)
+    async with Running(host):
+        host.publish()
+        async with asyncio.timeout(5):
+            while len(host.kinds("accept")) < 3:
+                await asyncio.sleep(0.01)
+        assert [g.group_id for g in host.journal.accepted()] == [1, 2, 3]
+        assert len(host.serving.requests) == 3  # no prompt was drawn in their place
+        release.set()
+        assert (await host.batch()).n_samples == 16

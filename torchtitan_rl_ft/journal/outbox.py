@@ -6,7 +6,7 @@ import functools
 import itertools
 import json
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torchtitan_rl_ft.events.jsonl import JsonlTail
@@ -15,9 +15,10 @@ from torchtitan_rl_ft.journal.database import Database
 
 
 class Outbox:
-    """Keeps the newest event in the journal, with the size of the event log before it.
+    """Keeps the events of the newest transaction in the journal, with the size of the event log
+    before them.
 
-    One entry is enough, because the journal's writer emits each event before its next write.
+    One entry is enough, because the journal's writer emits these events before its next write.
     """
 
     def __init__(self, db: Database, events: EventSink) -> None:
@@ -27,10 +28,14 @@ class Outbox:
 
     def put(self, db: sqlite3.Connection, kind: Kind, **fields: Any) -> None:
         """Store an event in the open transaction. `Tables._change` emits it after the commit."""
+        self.put_all(db, kind, [fields])
+
+    def put_all(self, db: sqlite3.Connection, kind: Kind, events: Sequence[dict[str, Any]]) -> None:
+        """Like `put`, for the fields of several events of one kind."""
         if self._log is not None:
-            entry = json.dumps([JsonlTail(self._log.path).size(), kind, fields])
+            entry = json.dumps([JsonlTail(self._log.path).size(), kind, *events])
             db.execute("INSERT OR REPLACE INTO meta VALUES ('outbox', ?)", (entry,))
-        self._pending.append(functools.partial(self._events.emit, kind, **fields))
+        self._pending += [functools.partial(self._events.emit, kind, **each) for each in events]
 
     def take(self) -> list[Callable[[], None]]:
         """Remove and return the calls that emit the stored events."""
@@ -38,7 +43,7 @@ class Outbox:
         return pending
 
     def recover(self) -> None:
-        """Emit the stored event if the previous writer did not.
+        """Emit the stored events that the previous writer did not.
 
         An event from before the job's latest start is not emitted: it would count as work of
         this start.
@@ -46,11 +51,14 @@ class Outbox:
         row = self._db.one("SELECT value FROM meta WHERE key = 'outbox'")
         if row is None or self._log is None:
             return
-        offset, kind, fields = json.loads(row[0])
+        offset, kind, *missing = json.loads(row[0])
         tail = JsonlTail(self._log.path, offset=offset, parse=read_event)
         if tail.size() < offset:  # the log was replaced
             return
-        emitted = (kind, self._log.about["name"])
-        later = itertools.chain.from_iterable(tail.blocks())
-        if not any(e["kind"] == Kind.RUN or (e["kind"], e["name"]) == emitted for e in later):
+        for later in itertools.chain.from_iterable(tail.blocks()):
+            if (later["kind"], later["name"]) == (kind, self._log.about["name"]):
+                del missing[:1]
+            if later["kind"] == Kind.RUN or not missing:
+                return
+        for fields in missing:
             self._log.emit(Kind(kind), late=True, **fields)

@@ -55,6 +55,18 @@ class PromptGroup:
 
 
 @dataclass(frozen=True)
+class FinishedGroup:
+    """A group to accept. With `event_data`, the journal emits an ACCEPT event that carries it."""
+
+    group_id: int
+    samples: Mapping[str, np.ndarray]
+    meta: Mapping[str, Any] | None = None
+    min_version: int | None = None
+    max_version: int | None = None
+    event_data: Mapping[str, Any] | None = None
+
+
+@dataclass(frozen=True)
 class SealedInfo:
     batch_id: int
     step: int  # the step it is planned for
@@ -167,26 +179,23 @@ class Journal(History, Partials):
     ) -> None:
         """Store the samples of a pending group, together with `cursor` if given. With `event_data`,
         also emit an ACCEPT event that carries it."""
-        payload = save({k: np.ascontiguousarray(v) for k, v in samples.items()})
+        group = FinishedGroup(group_id, samples, meta, min_version, max_version, event_data)
+        self.accept_all([group], cursor=cursor)
+
+    def accept_all(self, groups: Sequence[FinishedGroup], *, cursor: Any | None = None) -> None:
+        """Like `accept`, for several groups in one transaction."""
+        events = [
+            {"version": g.min_version, "group": g.group_id, **g.event_data}
+            for g in groups
+            if g.event_data is not None
+        ]
         with self._change(), self._db.write() as db:
-            _require(db, group_id, "pending")
-            db.execute(
-                "UPDATE groups SET state = 'accepted', samples = ?, meta = ?, min_version = ?,"
-                " max_version = ?, changed_wall_s = ? WHERE id = ?",
-                (
-                    payload,
-                    json.dumps(dict(meta or {})),
-                    min_version,
-                    max_version,
-                    self._wall_s(),
-                    group_id,
-                ),
-            )
-            forget(db, group_id)
+            for group in groups:
+                _accept_group(db, group, self._wall_s())
             if cursor is not None:
                 _save_cursor(db, cursor)
-            if event_data is not None:
-                self._outbox.put(db, Kind.ACCEPT, version=min_version, group=group_id, **event_data)
+            if events:
+                self._outbox.put_all(db, Kind.ACCEPT, events)
 
     def accepted(self, limit: int | None = None) -> list[PromptGroup]:
         """Accepted groups, oldest first, with their samples."""
@@ -440,6 +449,23 @@ def _insert_group(db: sqlite3.Connection, group: NewGroup, now_wall_s: float) ->
     ).lastrowid
     assert group_id is not None
     return group_id
+
+
+def _accept_group(db: sqlite3.Connection, group: FinishedGroup, now_wall_s: float) -> None:
+    _require(db, group.group_id, "pending")
+    db.execute(
+        "UPDATE groups SET state = 'accepted', samples = ?, meta = ?, min_version = ?,"
+        " max_version = ?, changed_wall_s = ? WHERE id = ?",
+        (
+            save({k: np.ascontiguousarray(v) for k, v in group.samples.items()}),
+            json.dumps(dict(group.meta or {})),
+            group.min_version,
+            group.max_version,
+            now_wall_s,
+            group.group_id,
+        ),
+    )
+    forget(db, group.group_id)
 
 
 def _insert_batch(

@@ -25,7 +25,7 @@ class Tables:
     @contextlib.contextmanager
     def _change(self) -> Generator[None]:
         """Hold the mutex for one transaction and the update of the copies in memory. If the block
-        succeeds, emit the event that it put in the outbox and call the listeners."""
+        succeeds, emit the events that it put in the outbox and call the listeners."""
         with self._mutex:
             try:
                 yield

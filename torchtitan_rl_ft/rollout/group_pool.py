@@ -6,12 +6,13 @@ import asyncio
 import logging
 import time
 from collections import Counter, deque
+from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG
 from torchtitan_rl_ft.journal.errors import JournalError
-from torchtitan_rl_ft.journal.store import NewGroup, PromptGroup
+from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -25,6 +26,10 @@ logger = logging.getLogger(__name__)
 
 FATAL_ERRORS = (ConfigError, JournalError, RolloutStalled, OSError)
 """Errors that no single group causes. An OSError means that events cannot be written."""
+
+COMMIT_DELAY_S = 0.1
+"""How long a finished group may wait for others, to share their transaction and its fsync. It does
+not wait if it completes a batch, or if no other group is running."""
 
 
 class GroupPool:
@@ -45,6 +50,8 @@ class GroupPool:
         self.partials = PartialWriter(self._journal, context.events, interval)
         self.queue: deque[PromptGroup] = deque(self._journal.pending())
         self._tasks: dict[asyncio.Task[None], PromptGroup] = {}
+        self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []  # with their event data
+        self._commit_due_s = 0.0
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
@@ -52,15 +59,16 @@ class GroupPool:
 
     @property
     def in_flight(self) -> int:
-        return len(self._tasks)
+        return len(self._tasks) + len(self._finished)
 
     @property
     def exhausted(self) -> bool:
         """Whether the data has run out and its last group is accepted or dropped."""
-        return self._source_ended and not self._tasks and not self.queue
+        return self._source_ended and not self.in_flight and not self.queue
 
     def fill(self, wanted: int) -> None:
         """Draw prompts and start tasks until `wanted` groups are in progress."""
+        wanted -= len(self._finished)
         self._draw_prompts(wanted - len(self._tasks) - len(self.queue))
         max_tokens = self._config.rollout.max_prompt_tokens
         limit = min(wanted, self._config.rollout.max_concurrent_groups)
@@ -75,13 +83,39 @@ class GroupPool:
                 self._tasks[task] = group
 
     def collect_finished(self) -> None:
-        """Remove the finished tasks. Raises FATAL_ERRORS; other errors affect only their group."""
+        """Remove the finished tasks, and accept their groups once that is due. Raises FATAL_ERRORS;
+        other errors affect only their group."""
         for task in [task for task in self._tasks if task.done()]:
             group, error = self._tasks.pop(task), task.exception()
             if isinstance(error, FATAL_ERRORS):
                 raise error
             if error is not None:
                 self._retry_or_drop(group, error)
+        if self._finished and self._commit_is_due():
+            self._accept_finished()
+
+    def _commit_is_due(self) -> bool:
+        batches = self._batches
+        fills_batch = len(batches.accepted) + len(self._finished) >= batches.rules.groups_per_step
+        return fills_batch or not self._tasks or time.monotonic() >= self._commit_due_s
+
+    def _accept_finished(self) -> None:
+        finished, self._finished, now_s = self._finished, [], time.monotonic()
+        self._journal.accept_all(
+            [
+                FinishedGroup(
+                    group.group_id,
+                    group.arrays,
+                    meta={"reward_log": group.reward_log},
+                    min_version=group.min_version,
+                    max_version=group.max_version,
+                    event_data={"took_s": round(now_s - (group.started_s or now_s), 3), **data},
+                )
+                for group, data in finished
+            ]
+        )
+        self._batches.accepted.update((group.group_id, group) for group, _ in finished)
+        self._context.starvation.accepted()
 
     def _draw_prompts(self, count: int) -> None:
         """Journal new prompts as pending, in one transaction with the source's position."""
@@ -118,17 +152,10 @@ class GroupPool:
             scored.reward_log,
             started_s,
         )
-        trace = {} if scored.trace is None else {"trace": scored.trace}
-        self._journal.accept(
-            group_id,
-            group.arrays,
-            meta={"reward_log": group.reward_log},
-            min_version=group.min_version,
-            max_version=group.max_version,
-            event_data={"took_s": round(time.monotonic() - started_s, 3), **trace},
-        )
-        self._batches.accepted[group_id] = group
-        self._context.starvation.accepted()
+        if not self._finished:
+            self._commit_due_s = time.monotonic() + COMMIT_DELAY_S
+            asyncio.get_running_loop().call_later(COMMIT_DELAY_S, self._context.background.wake)
+        self._finished.append((group, {} if scored.trace is None else {"trace": scored.trace}))
 
     def _retry_or_drop(self, group: PromptGroup, error: BaseException) -> None:
         """Handle a crashed task. Its prompt is still pending in the journal."""
