@@ -15,6 +15,7 @@ from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, seal
+from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
 
 class BatchBuilder:
@@ -77,16 +78,22 @@ class BatchBuilder:
             self._seal(choice.seal)
 
     def shorten_run_to_data(self) -> None:
-        """The data has run out: if no further batch can be filled, make the last sealed step the
-        run's last. Raises ConfigError if the data does not fill a single batch."""
+        """The data, or its signal, has run out: if no further batch can be filled, make the last
+        sealed step the run's last. Raises ConfigError or NothingToLearn if there is none."""
         sealed, rules = len(self._journal.plan), self.rules
         if self._policy().step < sealed or sealed >= rules.total_steps or self._choose().seal:
             return
         rest = f"{len(self.accepted)} prompts do not fill a batch of {rules.groups_per_step}"
+        no_signal = self._context.starvation.no_signal
+        if sealed == 0 and no_signal:
+            raise NothingToLearn(f"no batch was filled: {no_signal}; check the data and the reward")
         if sealed == 0:
             raise ConfigError(f"the data ran out: {rest}; add data or lower rl.groups_per_step")
-        cause = f"the data ran out after step {sealed} of {rules.total_steps}, so the job ends"
-        if self.accepted:
+        what = "the signal" if no_signal else "the data"
+        cause = f"{what} ran out after step {sealed} of {rules.total_steps}, so the job ends"
+        if no_signal:
+            cause += f": {no_signal}"
+        elif self.accepted:
             cause += f"; the last {rest}"
         self._context.events.emit(Kind.WARN, cause=cause)
         self.rules = replace(rules, total_steps=sealed)

@@ -63,8 +63,12 @@ class GroupPool:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the data has run out and its last group is accepted or dropped."""
-        return self._source_ended and not self.in_flight and not self.queue
+        """Whether the useful data has run out and its last group is accepted or dropped."""
+        return self._out_of_prompts and not self.in_flight and not self.queue
+
+    @property
+    def _out_of_prompts(self) -> bool:
+        return self._source_ended or self._context.starvation.no_signal is not None
 
     def fill(self, wanted: int) -> None:
         """Draw prompts and start tasks until `wanted` groups are in progress."""
@@ -119,7 +123,7 @@ class GroupPool:
 
     def _draw_prompts(self, count: int) -> None:
         """Journal new prompts as pending, in one transaction with the source's position."""
-        if count <= 0 or self._source_ended:
+        if count <= 0 or self._out_of_prompts:
             return
         try:
             prompts = list(self._source.next(count))
