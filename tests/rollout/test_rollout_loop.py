@@ -22,6 +22,12 @@ async def settle() -> None:
     await asyncio.sleep(0.1)
 
 
+async def accepts(host: Host, n: int) -> None:
+    async with asyncio.timeout(5):
+        while len(host.kinds("accept")) < n:
+            await asyncio.sleep(0.01)
+
+
 async def test_sync_run_to_the_end(tmp_path):
     host = Host(tmp_path, ScriptedServing(), steps=3, eval_prompts=5)
     async with Running(host) as ended:
@@ -172,7 +178,7 @@ async def test_restart_reuses_accepted_and_rolls_out_pending(tmp_path):
     host = Host(tmp_path, serving)
     async with Running(host):
         host.publish()
-        await settle()
+        await accepts(host, 1)
         assert len(host.journal.accepted()) == 1 and len(host.journal.pending()) == 2
     again = ScriptedServing()
     again.served = serving.served
@@ -526,9 +532,7 @@ async def test_finished_groups_are_accepted_while_another_is_slow(tmp_path):
     host = Host(tmp_path, OneSlowGroup(), groups=4)
     async with Running(host):
         host.publish()
-        async with asyncio.timeout(5):
-            while len(host.kinds("accept")) < 3:
-                await asyncio.sleep(0.01)
+        await accepts(host, 3)
         assert [g.group_id for g in host.journal.accepted()] == [1, 2, 3]
         assert len(host.serving.requests) == 3  # no prompt was drawn in their place
         release.set()
