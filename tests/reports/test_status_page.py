@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
+from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.reports import status_page
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.status_page import is_loopback, page, page_of, served
@@ -181,6 +182,18 @@ async def test_metrics_of_a_run(client, log, resolved):
     assert found[("rl_ft_run_info", "run")] == 1
     assert not [name for name in found if not name[0].startswith("rl_ft_")]
     assert len([name for name in found if name[0] == "rl_ft_ettr_strict"]) == 1
+
+
+async def test_ettr_is_measured_again_after_a_commit_only(client, log, monkeypatch):
+    measured, measure = [], RunModel.measure
+    monkeypatch.setattr(RunModel, "measure", lambda m: measured.append(m.step) or measure(m))
+    monkeypatch.setattr("torchtitan_rl_ft.reports.status_page.CHEAP_S", float("inf"))
+    for step in (1, 2):
+        log.emit(Kind.COMMIT, step=step)
+        for group in range(3):
+            log.emit(Kind.ACCEPT, group=group)
+            await metrics(client)
+    assert measured == [1, 2]
 
 
 async def test_metrics_of_a_run_that_has_done_nothing(client):

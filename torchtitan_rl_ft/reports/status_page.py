@@ -59,6 +59,7 @@ class StatusPage:
         self._follower, self._model = follower, follower.model
         self._limits, self._events = limits, events
         self._measured, self._measure_at_s = Measured(), 0.0
+        self._measured_state: tuple[int, float | None] | None = None
         self._failed = False
 
     def app(self) -> web.Application:
@@ -145,9 +146,14 @@ class StatusPage:
         return health(self._model, time.monotonic(), self._limits)
 
     def _measure(self) -> Measured:
-        if time.monotonic() >= self._measure_at_s:
+        """ETTR ends at the last commit or outage, so the frequent events of a step in progress
+        do not call for a new measurement."""
+        model = self._model
+        in_outage = any(role["open"] for role in model.outages.totals().values())
+        state = model.last_number, model.last_mono_s if in_outage else None
+        if state != self._measured_state and time.monotonic() >= self._measure_at_s:
             began_s = time.thread_time()
-            self._measured = self._model.measure()
+            self._measured, self._measured_state = model.measure(), state
             if (took_s := time.thread_time() - began_s) > CHEAP_S:
                 self._measure_at_s = time.monotonic() + REST * took_s
         return self._measured
