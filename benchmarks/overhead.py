@@ -1,19 +1,20 @@
-"""What it costs a step that a run is journaled, watched, told of and looked at.
+"""The time that the journal and monitoring add to a training step.
 
-    python -m benchmarks.overhead [--rounds 4] [--steps 16] [--quick] [--verify] [--out FILE]
+    python -m benchmarks.overhead [--rounds 2] [--steps N] [--quick] [--verify] [--out FILE]
 
-Real jobs of the debug configuration (real SGLang, real torchft), steps of over a second, two lives
-in turns, `on` and `off`, and in the next round the other way round:
+There are two loads: a toy model with 1,024 samples per step, and SmolLM2-135M. Each round runs one
+real job per arm, and the order of the arms alternates between rounds:
 
-    on   journal, trace of each sample, status page with /metrics scraped every second, inspector,
-         OpenTelemetry to a receiver on this machine, TensorBoard, numeric guards as shipped
+    on   journal, sample traces, status page with /metrics scraped every second, inspector,
+         OpenTelemetry to a receiver on this machine, TensorBoard, the default numeric guards
     off  none of these
 
-Not to be switched off, so in both: events, metrics.jsonl, the watcher of phases and beats, torchft,
-commit votes (benchmarks/train_throughput.py has these against plain TorchTitan). A step's time is
-that between two commits; of each round the difference of the two medians counts. Beside it the CPU
-time of all processes of the job per step, which other work on the machine does not change.
---quick: 2 rounds, and another file. Aim: less than 2 % at a step of at least 1 s.
+Both arms have what cannot be turned off: events, metrics.jsonl, hang detection, torchft and commit
+votes. benchmarks/train_throughput.py compares those with plain TorchTitan.
+
+A step's time is the interval between two commits. Both arms use the same seeds, so their steps are
+compared in pairs. The added CPU time of each role shows where a cost comes from. The aim is at most
+2 % of a step that takes at least 1 s. --quick runs one round and writes to outputs/.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ import statistics
 import sys
 import tempfile
 import threading
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -36,26 +38,29 @@ import httpx
 import psutil
 
 from benchmarks.live.arms import LOADS
-from benchmarks.live.driver import Job
+from benchmarks.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job
 from benchmarks.report import Aim, finish, transport_of
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.processes import role_of
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results" / "overhead.json"
 QUICK = ROOT / "outputs" / "overhead_quick.json"
 
-WARM_UP_STEPS = 4
-"""Both groups train by then, and nothing is compiled or read for the first time any more."""
+AIM_PERCENT = 2.0
 
-STEP_LIMIT_S = 30.0
-START_LIMIT_S = 180.0
+WARM_UP_STEPS = 2
+"""Steps that are not measured. The measurement also waits until all groups train."""
+
+STEP_LIMIT_S = 60.0
+START_LIMIT_S = 300.0
 SCRAPE_INTERVAL_S = 1.0
 
 COMMON = (
     *("--training.steps", "100000"),
-    *("--optimizer.lr", "1e-9"),  # answers keep their length, and steps their time
+    *("--optimizer.lr", "1e-9"),  # responses keep their length, and steps their time
     *("--rollout.retain_ttl", "0"),
-    *LOADS["sync"].keys,  # nothing hides behind anything
+    *("--rl.eval_prompts", "0"),
 )
 OFF = (
     *("--rollout.journal", "false"),
@@ -67,20 +72,35 @@ ON = ("--metrics.enable_tensorboard", "--recovery.run_workload_inspector_server"
 
 
 @dataclass(frozen=True)
+class Workload:
+    """A job file, its arguments, and the default number of measured steps."""
+
+    config: str
+    keys: tuple[str, ...]
+    steps: int
+
+
+# Both are synchronous, so no cost hides behind the overlap of generation and training.
+WORKLOADS = {
+    "toy": Workload(CONFIG, LOADS["sync"].keys, 12),
+    "pretrained": Workload(PRETRAINED, LOADS["pretrained"].keys, 6),
+}
+
+
+@dataclass(frozen=True)
 class Life:
-    """One job: seconds between commits after the warm-up, CPU seconds of all its processes per
-    step, how often it was scraped and has exported, and how its policies travelled."""
+    """The measurements of one job. CPU times are per step."""
 
     step_s: list[float]
     cpu_s: float
     scrapes: int
     exports: int
     transport: str = ""
+    cpu_by_role_s: dict[str, float] = field(default_factory=dict)
 
 
 class Sink(ThreadingHTTPServer):
-    """An OTLP/HTTP receiver that takes everything and keeps nothing: its own work is no cost of the
-    job."""
+    """An OTLP/HTTP receiver that only counts requests, so that it takes little CPU from the job."""
 
     daemon_threads = True
 
@@ -143,11 +163,11 @@ class Scraper(threading.Thread):
         self.join()
 
 
-def live(folder: Path, steps: int, *, on: bool) -> Life:
-    """One life of so many counted steps. Raises SystemExit: what is on did not work."""
+def live(folder: Path, load: Workload, steps: int, *, on: bool) -> Life:
+    """Run one job and measure `steps` steps. Raises SystemExit if monitoring did not work."""
     folder.mkdir(parents=True)
     with ExitStack() as stack:
-        job = stack.enter_context(Job(folder / "run"))
+        job = stack.enter_context(Job(folder / "run", load.config))
         keys = OFF
         sink = scraper = None
         if on:
@@ -156,13 +176,13 @@ def live(folder: Path, steps: int, *, on: bool) -> Life:
             scraper = Scraper(job)
             scraper.start()
             stack.callback(scraper.end)
-        job.start(*COMMON, *keys)
+        job.start(*load.keys, *COMMON, *keys)
         job.wait_step(WARM_UP_STEPS, START_LIMIT_S)
-        job.wait_for(lambda: _both(job), "both groups to train", START_LIMIT_S)
-        first, cpu_s = job.step(), _cpu_s(job)
+        job.wait_for(lambda: _all_train(job), "all groups to train", START_LIMIT_S)
+        first, before_s = job.step(), _cpu_s(job)
         job.wait_step(first + steps, STEP_LIMIT_S * steps)
         last = job.step()
-        cpu_s = (_cpu_s(job) - cpu_s) / (last - first)
+        cpu_s = {role: (s - before_s[role]) / (last - first) for role, s in _cpu_s(job).items()}
         commits = [e.mono_s for e in job.events(Kind.COMMIT) if first <= (e.step or 0) <= last]
         transport = transport_of(job.events())
         job.interrupt()
@@ -170,86 +190,121 @@ def live(folder: Path, steps: int, *, on: bool) -> Life:
     scrapes = scraper.scrapes if scraper is not None else 0
     exports = sink.requests if sink is not None else 0
     if on and not (scrapes and exports):
-        raise SystemExit(f"{scrapes} scrapes and {exports} exports: what is measured is not on")
+        raise SystemExit(f"{scrapes} scrapes and {exports} exports: monitoring did not run")
     step_s = [b - a for a, b in itertools.pairwise(commits)]
-    return Life(step_s, cpu_s, scrapes, exports, transport)
+    return Life(step_s[:steps], sum(cpu_s.values()), scrapes, exports, transport, cpu_s)
 
 
-def _both(job: Job) -> bool:
-    rows = job.metrics()
-    return bool(rows) and rows[-1]["participants"] == 2
+def _all_train(job: Job) -> bool:
+    started = {e.data["subject"] for e in job.events(Kind.SPAWN)}
+    return job.metrics()[-1]["participants"] == sum(role_of(s) == "trainer" for s in started)
 
 
-def _cpu_s(job: Job) -> float:
-    """Of all living processes of the job, since their starts."""
-    total = 0.0
+def _cpu_s(job: Job) -> dict[str, float]:
+    """The CPU time of the job's live processes, by role. A child counts for its parent's role."""
+    roles = {e.data["pid"]: role_of(e.data["subject"]) for e in job.events(Kind.SPAWN)}
+    totals: dict[str, float] = defaultdict(float)
     for member in job.alive():
         try:
-            times = psutil.Process(member.pid).cpu_times()
+            process = psutil.Process(member.pid)
+            times, lineage = process.cpu_times(), [process, *process.parents()]
         except psutil.NoSuchProcess:
             continue
-        total += times.user + times.system
-    return total
+        role = next((roles[p.pid] for p in lineage if p.pid in roles), SUPERVISOR)
+        totals[role] += times.user + times.system
+    return totals
 
 
-def measure(rounds: int, steps: int) -> list[dict[str, Life]]:
+def measure(load: Workload, rounds: int, steps: int) -> list[dict[str, Life]]:
+    """The jobs of each round, by arm."""
     found = []
-    with tempfile.TemporaryDirectory() as temp:
-        for i in range(rounds):
-            order = ("on", "off") if i % 2 == 0 else ("off", "on")
-            lives = {w: live(Path(temp) / f"{i}-{w}", steps, on=w == "on") for w in order}
-            found.append(lives)
-            medians = ", ".join(
-                f"{w} {1000 * statistics.median(lives[w].step_s):.1f}" for w in lives
-            )
-            print(f"round {i + 1}: median ms per step: {medians}", flush=True)
+    for i in range(rounds):
+        lives = {}
+        for arm in ("on", "off") if i % 2 == 0 else ("off", "on"):
+            with tempfile.TemporaryDirectory() as temp:
+                lives[arm] = live(Path(temp) / arm, load, steps, on=arm == "on")
+            each = " ".join(f"{1000 * s:.0f}" for s in lives[arm].step_s)
+            print(f"{load.config}, round {i + 1}, {arm}: ms per step: {each}", flush=True)
+        found.append(lives)
     return found
 
 
+def _standard_error(values: list[float]) -> float | None:
+    return statistics.stdev(values) / math.sqrt(len(values)) if len(values) > 1 else None
+
+
 def figures(found: list[dict[str, Life]]) -> dict[str, Any]:
-    """Pure. Milliseconds per step; `added` of each round is the difference of its medians, and
-    `added_error_ms` the standard error of their mean."""
-    on, off = ([1000 * statistics.median(r[w].step_s) for r in found] for w in ("on", "off"))
-    added = [a - b for a, b in zip(on, off, strict=True)]
-    cpu_on, cpu_off = (statistics.median(1000 * r[w].cpu_s for r in found) for w in ("on", "off"))
-    error = statistics.stdev(added) / math.sqrt(len(added)) if len(added) > 1 else None
+    """Times are in milliseconds per step. `added_ms` is the mean difference of paired steps.
+
+    Its error is the standard error over the pairs, or over the rounds if that is larger: the steps
+    of one job share the machine's state, so they are not independent.
+    """
+    on, off = ([1000 * statistics.fmean(r[w].step_s) for r in found] for w in ("on", "off"))
+    rounds = [
+        [1000 * (a - b) for a, b in zip(r["on"].step_s, r["off"].step_s, strict=True)]
+        for r in found
+    ]
+    pairs = list(itertools.chain.from_iterable(rounds))
+    errors = _standard_error(pairs), _standard_error([statistics.fmean(r) for r in rounds])
+    error = max((e for e in errors if e is not None), default=None)
+    cpu_on, cpu_off = (statistics.fmean(1000 * r[w].cpu_s for r in found) for w in ("on", "off"))
+    by_role: dict[str, dict[str, float]] = defaultdict(lambda: {"on": 0.0, "off": 0.0})
+    for lives in found:
+        for arm, life in lives.items():
+            for role, cpu_s in life.cpu_by_role_s.items():
+                by_role[role][arm] += 1000 * cpu_s / len(found)
     return {
         "transport": found[0]["on"].transport,
         "rounds": len(found),
         "steps_per_life": len(found[0]["on"].step_s),
         "on_ms": on,
         "off_ms": off,
-        "added_ms": statistics.fmean(added),
+        "added_ms": statistics.fmean(pairs),
         "added_error_ms": error,
-        "added_percent": 100 * statistics.fmean(added) / statistics.fmean(off),
+        "added_percent": 100 * statistics.fmean(pairs) / statistics.fmean(off),
+        "added_error_percent": None if error is None else 100 * error / statistics.fmean(off),
         "cpu_on_ms": cpu_on,
         "cpu_off_ms": cpu_off,
         "cpu_added_percent": 100 * (cpu_on - cpu_off) / cpu_off,
+        "cpu_by_role_ms": dict(sorted(by_role.items())),
         "scrapes": sum(r["on"].scrapes for r in found),
         "exports": sum(r["on"].exports for r in found),
     }
 
 
+def describe(name: str, found: dict[str, Any]) -> str:
+    error = "" if found["added_error_ms"] is None else f" +- {found['added_error_ms']:.1f}"
+    roles = (f"{r} {ms['on'] - ms['off']:+.0f}" for r, ms in found["cpu_by_role_ms"].items())
+    return (
+        f"{name}: added {found['added_ms']:.1f}{error} ms to a step of "
+        f"{statistics.fmean(found['off_ms']):.1f} ms, and {found['cpu_added_percent']:.1f} % of "
+        f"CPU time (ms per step: {', '.join(roles)})"
+    )
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=4)
-    parser.add_argument("--steps", type=int, default=16)
+    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--steps", type=int, help="measured steps per job (toy: 12, pretrained: 6)")
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--verify", action="store_true")
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     out = args.out or (QUICK if args.quick else RESULTS)
-    told = figures(measure(2 if args.quick else args.rounds, args.steps))
-    error = "" if told["added_error_ms"] is None else f" +- {told['added_error_ms']:.1f}"
-    print(
-        f"added {told['added_ms']:.1f}{error} ms of {statistics.fmean(told['off_ms']):.1f} ms per "
-        f"step, {told['cpu_on_ms'] - told['cpu_off_ms']:.0f} of {told['cpu_off_ms']:.0f} ms of CPU"
-    )
+    if args.rounds < 1 or (args.steps is not None and args.steps < 1):
+        parser.error("--rounds and --steps must be at least 1")
+    found = {}
+    for name, load in WORKLOADS.items():
+        lives = measure(load, 1 if args.quick else args.rounds, args.steps or load.steps)
+        found[name] = figures(lives)
+        print(describe(name, found[name]), flush=True)
+    toy, pretrained = found["toy"], found["pretrained"]
     aims = {
-        "added_percent": Aim(told["added_percent"], 2.0),
-        "off_ms": Aim(statistics.fmean(told["off_ms"]), 1000.0, at_most=False),
+        "added_percent": Aim(toy["added_percent"], AIM_PERCENT),
+        "off_ms": Aim(statistics.fmean(toy["off_ms"]), 1000.0, at_most=False),
+        "pretrained_added_percent": Aim(pretrained["added_percent"], AIM_PERCENT),
     }
-    return finish("overhead", told, aims, verify=args.verify, out=out)
+    return finish("overhead", toy | {"pretrained": pretrained}, aims, verify=args.verify, out=out)
 
 
 if __name__ == "__main__":
