@@ -26,6 +26,7 @@ LATE_IMPORTS = (
     "torchtitan_rl_ft.roles.trainer",
     "torchtitan_rl_ft.config_registry",
     "torchtitan_rl_ft.trainer.process.inprocess",
+    "typeguard",  # by tyro, when TorchTitan parses its arguments
 )
 """What a trainer imports apart from `entry.import_libraries`, up to its first step."""
 
