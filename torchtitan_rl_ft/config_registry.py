@@ -53,7 +53,9 @@ def base() -> RLFaultTolerantTrainer.Config:
     )
 
 
-def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTolerantTrainer.Config:
+def finished(
+    config: RLFaultTolerantTrainer.Config, job: Resolved, *, random_init: bool = True
+) -> RLFaultTolerantTrainer.Config:
     """`config` with the job's sections, the loss that they imply, and the model."""
     config = overlay.apply(config, job)
     if replica := os.environ.get(REPLICA_ENV):
@@ -69,7 +71,7 @@ def finished(config: RLFaultTolerantTrainer.Config, job: Resolved) -> RLFaultTol
         config,
         dump_folder=str(job.run_folder.path),
         hf_assets_path=assets,
-        model_spec=build_model_spec(model.name, model.flavor, assets),
+        model_spec=build_model_spec(model.name, model.flavor, assets, random_init=random_init),
         loss=dataclasses.replace(
             config.loss,
             kind=rl.loss,
@@ -124,7 +126,7 @@ def from_run() -> RLFaultTolerantTrainer.Config:
     if not folder:
         raise RunNotUp(f"{RUN_ENV} is not set: name the folder of the run to join")
     job = Resolved.read(folder)
-    return finished(_base_of(job), job)
+    return finished(_base_of(job), job, random_init=False)  # it will load or heal its weights
 
 
 def _base_of(job: Resolved) -> RLFaultTolerantTrainer.Config:

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torchtitan.models.common import Embedding, TransformerBlock
 from torchtitan.models.common.attention import QKVLinear
 from torchtitan.models.common.config_utils import make_ffn_config, make_gqa_config
 from torchtitan.models.common.nn_modules import RMSNorm
-from torchtitan.models.qwen3 import _EMBEDDING_INIT, _EMBEDDING_SKIP_INIT, _LINEAR_INIT, _NORM_INIT
+from torchtitan.models.qwen3 import _EMBEDDING_SKIP_INIT, _LINEAR_INIT, _NORM_INIT
 from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
 
@@ -22,8 +23,12 @@ from torchtitan_rl_ft.models.float32_head import Float32Head
 from torchtitan_rl_ft.models.titan_rope import rope_config
 from torchtitan_rl_ft.platform import torchtitan_cpu
 
+_ZEROS: dict[str, Any] = {"weight": torch.nn.init.zeros_, "bias": torch.nn.init.zeros_}
 
-def model_config(arch: Architecture) -> Qwen3Model.Config:
+
+def model_config(arch: Architecture, *, random_init: bool = True) -> Qwen3Model.Config:
+    """Without `random_init` the matrices start as zeros, which is faster."""
+    init = _LINEAR_INIT if random_init else _ZEROS
     return Qwen3Model.Config(
         vocab_size=arch.vocab_size,
         dim=arch.dim,
@@ -32,23 +37,23 @@ def model_config(arch: Architecture) -> Qwen3Model.Config:
         tok_embeddings=Embedding.Config(
             num_embeddings=arch.vocab_size,
             embedding_dim=arch.dim,
-            param_init=_EMBEDDING_SKIP_INIT if arch.tied_embeddings else _EMBEDDING_INIT,
+            param_init=_EMBEDDING_SKIP_INIT if arch.tied_embeddings else init,
         ),
         lm_head=Float32Head.Config(
-            in_features=arch.dim, out_features=arch.vocab_size, param_init=_LINEAR_INIT
+            in_features=arch.dim, out_features=arch.vocab_size, param_init=init
         ),
-        layers=[_layer(arch) for _ in range(arch.layers)],
+        layers=[_layer(arch, init) for _ in range(arch.layers)],
     )
 
 
-def _layer(arch: Architecture) -> TransformerBlock.Config:
+def _layer(arch: Architecture, init: dict[str, Any]) -> TransformerBlock.Config:
     attention = make_gqa_config(
         dim=arch.dim,
         n_heads=arch.heads,
         n_kv_heads=arch.kv_heads,
         head_dim=arch.head_dim,
-        wqkv_param_init=_LINEAR_INIT,
-        wo_param_init=_LINEAR_INIT,
+        wqkv_param_init=init,
+        wo_param_init=init,
         inner_attention=torchtitan_cpu.attention_config(),
         # Fused QKV deadlocks the first sync of a sharded replica group.
         fuse_qkv=False,
@@ -65,8 +70,8 @@ def _layer(arch: Architecture) -> TransformerBlock.Config:
         feed_forward=make_ffn_config(
             dim=arch.dim,
             hidden_dim=arch.hidden_dim,
-            w1_param_init=_LINEAR_INIT,
-            w2w3_param_init=_LINEAR_INIT,
+            w1_param_init=init,
+            w2w3_param_init=init,
         ),
     )
 

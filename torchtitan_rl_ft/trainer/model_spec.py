@@ -12,7 +12,9 @@ from torchtitan_rl_ft.trainer.titan import ModelSpec, Qwen3Model, parallelize_qw
 __all__ = ["ModelConfigError", "build_model_spec"]
 
 
-def build_model_spec(name: str, flavor: str, hf_assets_path: str) -> ModelSpec:
+def build_model_spec(
+    name: str, flavor: str, hf_assets_path: str, *, random_init: bool = True
+) -> ModelSpec:
     """The model of `[model] name/flavor/hf_assets_path`. Raises ModelConfigError.
 
     The directory's config.json describes the model, and a registry flavor must match it in size.
@@ -26,7 +28,7 @@ def build_model_spec(name: str, flavor: str, hf_assets_path: str) -> ModelSpec:
     directory = Path(hf_assets_path) if hf_assets_path else None
     if directory is not None and (directory / "config.json").exists():
         hf = read_hf_config(directory)
-        model, name = model_config(architecture_of(hf)), hf["model_type"]
+        model, name = model_config(architecture_of(hf), random_init=random_init), hf["model_type"]
         if flavor not in ("tiny", "hf"):
             _require_same_size(model, _registry_model(flavor), flavor, directory)
     elif flavor in ("tiny", "hf"):
