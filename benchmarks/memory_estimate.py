@@ -31,6 +31,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.models.families import read_architecture  # noqa: E402
 from torchtitan_rl_ft.models.size import ModelSize  # noqa: E402
+from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.run_folder import REPLICA_ENV  # noqa: E402
 
 JOB = """--training.steps 2 --rl.groups_per_step 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0
@@ -67,6 +68,8 @@ def sample(job: psutil.Process, shared: Path) -> collections.Counter[str]:
     used: collections.Counter[str] = collections.Counter()
     for process in (job, *job.children(recursive=True)):
         with contextlib.suppress(psutil.Error, OSError):
+            if fork_server.COMMAND[-1] in process.cmdline():
+                continue  # the trainers share its pages, and count them
             role = role_of(process)
             used[role] += anonymous_bytes(process, forked=role == "engine-0")
     with contextlib.suppress(OSError):
