@@ -10,6 +10,8 @@ EXTENDED = [
     # Whole jobs.
     "test_smoke.py::test_every_check_passes_and_leaves_no_files",
     "test_poisoned_job.py",
+    "test_forked_job.py",
+    "test_recipes_job.py",
     "test_elastic_job.py::test_below_a_minimum_the_job_saves_and_ends",
     "test_elastic_job.py::test_a_repeated_error_ends_the_job_which_resumes_from_its_last_commit",
     "test_model_families_real.py",
