@@ -8,7 +8,6 @@ import argparse
 import contextlib
 import json
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from peak_memory import PeakMemory
 
 TORCHTITAN = [sys.executable, "-m", "torchtitan_rl_ft"]
 FAULTS = ["kill trainer-1 at step 2", "kill engine-1 at step 6"]
@@ -27,27 +27,13 @@ def train(folder: Path, overrides: list[str]) -> int:
     """Run the job; returns its peak memory in bytes."""
     command = [*TORCHTITAN, "run", "smollm2_135m.toml", "--job.dump_folder", str(folder)]
     command += ["--chaos.enable", "--chaos.faults", json.dumps(FAULTS), *overrides]
-    shared_before, peak = shutil.disk_usage("/dev/shm").used, 0
-    with subprocess.Popen(command) as job:
+    with PeakMemory() as peak, subprocess.Popen(command) as job:
         while job.poll() is None:
             with contextlib.suppress(KeyboardInterrupt):  # the job gets it too, and cleans up
-                shared = shutil.disk_usage("/dev/shm").used - shared_before
-                peak = max(peak, process_memory() + shared)
-                time.sleep(1)
+                job.wait()
     if job.returncode:
         sys.exit(job.returncode)
-    return peak
-
-
-def process_memory() -> int:
-    """Proportional set size of all processes below this one, without shared memory."""
-    total = 0
-    for process in psutil.Process().children(recursive=True):
-        with contextlib.suppress(OSError, KeyError):  # it has ended
-            text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
-            kib = dict(re.findall(r"(\w+): +(\d+) kB", text))
-            total += 1024 * (int(kib["Pss"]) - int(kib["Pss_Shmem"]))
-    return total
+    return peak.bytes
 
 
 def accuracy(model_path: str, rows: list[dict[str, Any]], max_new_tokens: int) -> float:
