@@ -37,8 +37,8 @@ README_BLOCK = re.compile(r"(?<=<!-- benchmarks\.pages -->\n).*?(?=<!-- end -->)
 
 HEAD = """# Benchmarks
 
-Nothing here ran on a GPU or on several machines. Jobs use real TorchTitan, torchft and SGLang with
-a tiny model, so ratios say more than seconds do.
+Nothing here ran on a GPU or on several machines. Jobs use real TorchTitan, torchft and SGLang. They
+train a tiny model unless their section names another, so ratios say more than seconds do.
 """
 
 USAGE = """\

@@ -5,21 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from benchmarks.sections import (
+    accuracy_under_faults,
     ettr_live,
     faults,
     overhead,
     scale,
     trainer_recovery,
     training,
+    versus_trl,
     weights,
 )
 from benchmarks.sections.result import Result
 
 HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
+    "versus_trl": ("Speed against TRL", versus_trl.versus_trl_headline),
+    "accuracy_under_faults": (
+        "Accuracy under faults",
+        accuracy_under_faults.accuracy_under_faults_headline,
+    ),
     "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
     "host_loss": ("A lost host", faults.host_loss_headline),
     "soak": ("Random faults", faults.soak_headline),
-    "ettr_live": ("Effective training time", ettr_live.ettr_live_headline),
+    "ettr_live": ("Throughput under faults", ettr_live.ettr_live_headline),
     "weight_sync": ("Weight transfer", weights.weight_sync_headline),
     "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
     "overhead": ("Cost of recording", overhead.overhead_headline),
@@ -29,6 +36,8 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
 SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section
     for section in (
+        versus_trl.versus_trl,
+        accuracy_under_faults.accuracy_under_faults,
         faults.replica_loss,
         faults.host_loss,
         trainer_recovery.trainer_recovery,

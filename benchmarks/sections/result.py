@@ -36,6 +36,8 @@ class Result:
 
     def commits(self) -> str:
         """The commits that the file itself names. The soak's parts can run at different ones."""
+        if "commit" in self.data:
+            return self.data["commit"]
         return ", ".join(sorted({part["commit"] for part in self.data.get("parts", {}).values()}))
 
     def transports(self) -> str:

@@ -1,0 +1,1 @@
+"""Held-out accuracy of the example job with and without faults."""

@@ -1,0 +1,58 @@
+"""What a training run did, in the same form for every trainer. `at_s` counts from its launch."""
+
+from __future__ import annotations
+
+import statistics
+from itertools import pairwise
+from typing import Any
+
+import msgspec
+
+
+class Step(msgspec.Struct):
+    """The first completion of a step. Tokens are totals over its samples, and `skipped` counts the
+    samples that needed no forward pass."""
+
+    step: int
+    at_s: float
+    samples: int
+    prompt_tokens: int
+    answer_tokens: int
+    skipped: int = 0
+
+
+class Evaluation(msgspec.Struct):
+    step: int
+    at_s: float
+    accuracy: float
+
+
+class Kill(msgspec.Struct):
+    """A SIGKILL whose victim was alive before it and dead after it."""
+
+    subject: str
+    at_s: float
+
+
+class Run(msgspec.Struct):
+    """`arguments` are the trainer's settings. `problems` lists an early end, a hang, findings of
+    the ledger's audit and leftover processes."""
+
+    arguments: list[str]
+    steps: list[Step]
+    evaluations: list[Evaluation]
+    kills: list[Kill]
+    peak_gb: float
+    problems: list[str]
+
+    def step_s(self) -> float:
+        """The median time between steps, or 0 with fewer than two."""
+        return statistics.median([b.at_s - a.at_s for a, b in pairwise(self.steps)] or [0.0])
+
+    def reached(self, accuracy: float) -> Evaluation | None:
+        return next((e for e in self.evaluations if e.accuracy >= accuracy), None)
+
+
+def stored_runs(figures: dict[str, Any]) -> dict[str, Run]:
+    """The runs in the figures of a result file, by name."""
+    return msgspec.convert(figures["runs"], dict[str, Run])

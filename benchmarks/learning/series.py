@@ -1,0 +1,94 @@
+"""The command line of a benchmark that consists of named runs, and the file that keeps them."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import tempfile
+import traceback
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from benchmarks.learning.example_job import resolved
+from benchmarks.learning.record import Run, stored_runs
+from torchtitan_rl_ft.config.errors import ConfigError
+
+
+def parser(description: str | None) -> argparse.ArgumentParser:
+    found = argparse.ArgumentParser(
+        description=description,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    found.add_argument("--quick", action="store_true", help="tiny runs that only test the script")
+    found.add_argument("--verify", action="store_true", help="exit with 1 if an aim is missed")
+    found.add_argument("--out", type=Path, help="the result file, written after every run")
+    found.add_argument(
+        "--resume", action="store_true", help="reuse the runs in --out that had no problem"
+    )
+    found.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
+    return found
+
+
+def parse(found: argparse.ArgumentParser) -> tuple[argparse.Namespace, list[str]]:
+    """The benchmark's options, and the remaining arguments, which are the job's."""
+    args, arguments = found.parse_known_args()
+    if args.resume and not (args.out and args.out.is_file()):
+        found.error("--resume needs an existing result file as --out")
+    if args.folder and args.folder.exists():
+        found.error(f"--folder {args.folder} exists: name a new folder")
+    try:
+        resolved(arguments)
+    except ConfigError as e:
+        found.error(str(e))
+    return args, arguments
+
+
+class Series:
+    """Runs one arm after the other. One that fails leaves the others, and the file, intact."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._out: Path | None = args.out
+        self._folder: Path | None = args.folder
+        self.runs: dict[str, Run] = {}
+        if args.resume:
+            self.runs = stored_runs(json.loads(args.out.read_bytes())["figures"])
+
+    def measure(self, name: str, arm: Callable[[Path], Run]) -> Run:
+        """`arm` gets a folder that does not exist yet."""
+        if name in self.runs and not self.runs[name].problems:
+            return self.runs[name]
+        print(f"{name}: running", flush=True)
+        with self._parent() as parent:
+            try:
+                run = arm(Path(parent).resolve() / name.replace("/", "-"))
+            except Exception as e:
+                traceback.print_exc()
+                run = Run([], [], [], [], 0.0, [repr(e)])
+        self.runs[name] = run
+        print(f"{name}: {'; '.join(_describe(run))}", flush=True)
+        if self._out is not None:
+            self._out.parent.mkdir(parents=True, exist_ok=True)
+            self._out.write_text(json.dumps({"figures": self.figures()}) + "\n")
+        return run
+
+    def figures(self) -> dict[str, Any]:
+        return {"runs": msgspec.to_builtins(self.runs)}
+
+    def _parent(self) -> contextlib.AbstractContextManager[str | Path]:
+        if self._folder is not None:
+            return contextlib.nullcontext(self._folder)
+        return tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+
+
+def _describe(run: Run) -> Sequence[str]:
+    return [
+        f"{len(run.steps)} steps of {run.step_s():.1f} s, {run.peak_gb:.1f} GB",
+        *(f"{e.accuracy:.0%} at step {e.step} ({e.at_s:.0f} s)" for e in run.evaluations),
+        *(f"killed {kill.subject} ({kill.at_s:.0f} s)" for kill in run.kills),
+        *(f"PROBLEM: {problem}" for problem in run.problems),
+    ]

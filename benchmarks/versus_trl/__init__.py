@@ -1,0 +1,1 @@
+"""The example job against TRL's GRPOTrainer."""

@@ -1,0 +1,98 @@
+"""The example job against TRL's GRPOTrainer, on the same cores.
+
+    python -m benchmarks.versus_trl [--out FILE] [--parts short long] [--section.key value]
+
+TRL is installed into a cache folder (--trl-folder) without its dependencies, so both sides use the
+same torch and transformers. Ours is smollm2_135m.toml, with its journal and fault tolerance.
+Further arguments go to that job. TRL takes these from the job's configuration: model, prompts and
+their order, reward, batch, length limit, temperature, AdamW and clipping. Both train in float32 at
+a constant learning rate, and average the loss over the batch's tokens.
+
+short, long: samples per second after a warm-up step, at a learning rate that changes nothing. The
+    short load is the example's. The long one asks for stories, and its reward differs within each
+    group, so that we cannot skip samples.
+no_faults: the time from launch to the first greedy evaluation that reaches --target.
+kills: the same, with a SIGKILL half a step after steps 1 and 3. We lose a trainer group and then an
+    engine. TRL loses its ranks, and resumes at once. It saves after every step here, which is its
+    cheapest interval, and never in the other parts.
+
+Peak memory is the proportional set size of all processes, plus /dev/shm.
+
+TRL's settings are in trl_side.py; --trl-ranks and --trl-config change them. We chose them from
+single timings on two busy AMD EPYC cores:
+
+    generating 48 short answers    generate() 13.7 s, with a static cache 14.2 s; continuous
+                                   batching of 256 tokens 14.5 s, of 64 tokens 9.1 s (chosen)
+    training on 16 samples         micro-batches of 4 take 6.6 s (chosen), of 8 8.9 s, of 16 9.9 s;
+                                   of 8 on one thread 9.8 s
+
+The larger micro-batches spent 4 s in the kernel, so glibc is told to keep the memory it frees.
+bfloat16 and gradient checkpointing, which TRL turns on, are off. We did not try vLLM or
+torch.compile.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+
+from benchmarks import report
+from benchmarks.learning import example_job, series
+from benchmarks.live.trace import TraceFault
+from benchmarks.sections import versus_trl as section
+from benchmarks.versus_trl import figures, install, loads, trl_side
+from benchmarks.versus_trl.figures import CALM, KILLED, LEARNING, OURS, SIDES, SPEEDUPS, TRL
+
+PARTS = (*SPEEDUPS, *LEARNING)
+
+
+def main() -> int:
+    parser = series.parser(__doc__)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES)
+    parser.add_argument("--target", type=float, default=0.6, help="a held-out accuracy, 0 to 1")
+    parser.add_argument("--trl-folder", type=Path, default=install.default_folder())
+    parser.add_argument("--trl-ranks", type=int, default=min(2, len(os.sched_getaffinity(0))))
+    parser.add_argument("--trl-config", type=json.loads, default={}, help="GRPOConfig fields, JSON")
+    args, overrides = series.parse(parser)
+    if not 0 < args.target <= 1 or args.trl_ranks < 1 or not isinstance(args.trl_config, dict):
+        parser.error("--target must be in (0, 1], --trl-ranks positive, --trl-config an object")
+    if TRL in args.sides:
+        try:
+            install.provide(args.trl_folder)
+        except ValueError as e:
+            parser.error(f"--trl-folder: {e}")
+    setup = trl_side.Setup(args.trl_folder.resolve(), args.trl_ranks, args.trl_config)
+    trainers = {OURS: example_job.run, TRL: partial(trl_side.run, setup)}
+
+    arms = series.Series(args)
+    with tempfile.TemporaryDirectory() as scratch:
+        for part in (p for p in PARTS if p in args.parts):
+            load = part if part in SPEEDUPS else "learn"
+            arguments = [*loads.arguments(load, Path(scratch), quick=args.quick), *overrides]
+            for side in args.sides:
+                trace = _kills(arms, side) if part == KILLED else []
+                arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
+                arms.measure(f"{part}/{side}", arm)
+
+    print(section.speed_table(arms.runs), section.time_table(arms.runs, args.target), sep="\n\n")
+    found = {"trl": install.PINS["trl"], "target": args.target, "overrides": overrides}
+    aims = figures.aims(arms.runs, args.target)
+    return report.finish(
+        "versus_trl", found | arms.figures(), aims, verify=args.verify, out=args.out
+    )
+
+
+def _kills(arms: series.Series, side: str) -> list[TraceFault]:
+    """Half-way through a step, as long as this side's steps took without faults."""
+    calm = arms.runs.get(f"{CALM}/{side}")
+    step_s = calm.step_s() if calm else 0.0
+    return [TraceFault(step, step_s / 2 or 3.0, victim) for step, victim in figures.KILLS]
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,133 @@
+"""The comparisons with TRL and under faults, without their jobs."""
+
+import json
+import runpy
+
+import msgspec
+import pytest
+
+from benchmarks import pages, report
+from benchmarks.accuracy_under_faults import comparison, kills, plot
+from benchmarks.learning import example_job, series
+from benchmarks.learning.record import Evaluation, Kill, Run, Step, stored_runs
+from benchmarks.versus_trl import figures, install, loads, trl_side
+from torchtitan_rl_ft.chaos import plan
+
+
+def learned(*percents, killed=0):
+    evaluations = [Evaluation(3 * i, 40.0 + 30 * i, p / 100) for i, p in enumerate(percents)]
+    return Run([], [], evaluations, [Kill("rollout", 50.0 + i) for i in range(killed)], 9.0, [])
+
+
+def stepped(step_s, answer_tokens=64):
+    steps = [Step(i, 60 + i * step_s, 16, 16 * 30, 16 * answer_tokens, 4) for i in (1, 2, 3)]
+    return Run([], steps, [], [], 5.0, [])
+
+
+def seeds(calm, killed):
+    return {f"no_faults/{i}": learned(*curve) for i, curve in enumerate(calm)} | {
+        f"kills/{i}": learned(*curve, killed=len(kills.ROLES)) for i, curve in enumerate(killed)
+    }
+
+
+def missed(aims):
+    return {name for name, aim in aims.items() if not aim.met}
+
+
+def page(results, name, found, runs, aims):
+    found |= {"runs": msgspec.to_builtins(runs)}
+    report.finish(name, found, aims, out=results / f"{name}.json")
+    return " ".join(pages.page(results).split())
+
+
+@pytest.mark.parametrize("steps", [3, 9, 20])
+def test_every_role_is_killed_once_and_before_the_last_steps(steps):
+    trace = kills.draw(1, steps)
+    assert sorted(plan.parse(fault.line).target for fault in trace) == sorted(kills.ROLES)
+    assert all(1 <= fault.step <= steps - 2 for fault in trace)
+    assert trace == kills.draw(1, steps) != kills.draw(2, steps)
+
+
+@pytest.mark.parametrize(
+    ("killed", "misses"),
+    [
+        ([(9, 55, 100), (9, 60, 99)], set()),
+        ([(9, 20, 100), (9, 30, 100)], {"steps_outside_spread"}),
+        ([(9, 50, 100), (9, 60, 90)], {"steps_outside_spread", "final_difference_points"}),
+        ([(9, 50, 100), (9, 60)], {"final_evaluation_compared"}),
+    ],
+)
+def test_accuracy_is_compared_within_the_spread_without_faults(killed, misses):
+    runs = seeds([(9, 50, 100), (9, 60, 100)], killed)
+    assert missed(comparison.aims(runs, prompts=100, steps=6)) == misses
+
+
+def test_a_kill_that_missed_and_a_finding_are_misses():
+    runs = seeds([(9, 100)], [(9, 100)])
+    runs["kills/0"].kills.pop()
+    runs["kills/0"].problems.append("a batch was trained twice")
+    assert missed(comparison.aims(runs, 100, 3)) == {"kills_that_missed", "problems"}
+
+
+def test_the_accuracy_section_and_plot_follow_from_the_file(tmp_path):
+    runs = seeds([(9, 98), (9, 100)], [(9, 90), (9, 94)])
+    found = {"arguments": ["--training.steps", "3"], "prompts": 100}
+    text = page(tmp_path, "accuracy_under_faults", found, runs, comparison.aims(runs, 100, 3))
+    assert "from 9 % to 90 to 94 %, against 98 to 100 % without faults" in text
+    assert "| 3 | 98, 100 | 90, 94 | -7.0 | 2 |" in text and "**outside**" in text
+
+    stored = json.loads((tmp_path / "accuracy_under_faults.json").read_text())
+    plot.save(stored_runs(stored["figures"]), tmp_path / "plot.png")
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_throughput_leaves_out_the_start_and_the_warm_up_step():
+    assert figures.throughput(stepped(4.0)) == figures.Throughput(4.0, 4.0, 30, 64, 0.25)
+    assert figures.throughput(learned(9)) is None
+
+
+def test_the_long_load_must_be_long_and_kills_must_precede_the_target():
+    runs = {"long/ours": stepped(4.0), "long/trl": stepped(8.0, answer_tokens=20)}
+    runs["kills/ours"] = learned(70, killed=2)
+    assert missed(figures.aims(runs, 0.6)) == {"long_answer_to_prompt_tokens", "kills_that_missed"}
+
+
+def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_path):
+    runs = {"short/ours": stepped(4.0), "short/trl": stepped(6.0)}
+    runs |= {"kills/ours": learned(9, 70, 90, killed=2), "kills/trl": learned(9, 40, killed=2)}
+    found = {"trl": "1.20.0", "target": 0.6, "overrides": []}
+    text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
+    assert "1.5 times on short answers (aim: 2, **missed**)" in text
+    assert "| this project | 2 | 70 | 3 | 70 % |" in text
+    assert "| TRL | 2 | not reached in 70 | 3 | 40 % |" in text
+
+
+@pytest.mark.parametrize("quick", [False, True])
+@pytest.mark.parametrize("load", loads.LOADS)
+def test_trl_gets_the_batch_and_the_optimizer_of_the_job(tmp_path, load, quick):
+    job = example_job.resolved(loads.arguments(load, tmp_path, quick=quick))
+    config = trl_side.grpo_config(job, trl_side.Setup(tmp_path, ranks=2), saves=False)
+    batch = 2 * config["per_device_train_batch_size"] * config["gradient_accumulation_steps"]
+    assert batch == job.get("rl.groups_per_step") * config["num_generations"]
+    assert config["learning_rate"] == job.get("optimizer.lr")
+    file, name = job.get("rl.reward").rsplit(":", 1)
+    assert runpy.run_path(file)[name]("", "Oslo", "Oslo", {})["score"] > 0
+
+
+def test_a_folder_without_the_pinned_trl_is_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"lacks trl==1\.20\.0"):
+        install.provide(tmp_path)
+
+
+def test_a_failed_arm_keeps_the_others_and_is_run_again_on_resume(tmp_path):
+    def fail(folder):
+        raise OSError("disk full")
+
+    out = ["--out", str(tmp_path / "result.json")]
+    first = series.Series(series.parser("").parse_args(out))
+    first.measure("a", lambda folder: learned(9))
+    assert "disk full" in first.measure("b", fail).problems[0]
+
+    second = series.Series(series.parser("").parse_args([*out, "--resume"]))
+    assert second.measure("a", fail) == learned(9)
+    assert second.measure("b", lambda folder: learned(50)) == learned(50)
