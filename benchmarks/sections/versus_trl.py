@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import markdown_table, span
+from benchmarks.sections.text import count, markdown_table, span
 from benchmarks.versus_trl import figures
 from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, TRL
 
@@ -69,12 +69,15 @@ def versus_trl(r: Result) -> list[str]:
     overrides = f" with `{' '.join(f['overrides'])}`" if f["overrides"] else ""
     return [
         f"""`smollm2_135m.toml`{overrides}, with its journal and fault tolerance, against
-        GRPOTrainer of TRL {f["trl"]} at the fastest CPU settings that we found. Both have the same
+        GRPOTrainer of TRL {f["trl"]} at the fastest CPU settings that we found, with
+        {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
         model, prompts, reward, batch, length limit, optimizer, precision and cores. Tokens are
         means per sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
         """On a CPU, TRL applies the output layer to prompt positions too, which its Triton path on
-        GPUs avoids, and it generates without vLLM here. These ratios do not predict a GPU's.""",
+        GPUs avoids, and it generates without vLLM here. It keeps torch's default matrix kernels,
+        while our engines decode with oneDNN on AMD processors. These ratios do not predict
+        a GPU's.""",
         """Times to a held-out accuracy include start-up and evaluations. They come from one seed,
         and the number of steps depends on what each side samples. Our kills hit a trainer group and
         an engine. TRL loses all its ranks, and resumes at once from its previous step.""",

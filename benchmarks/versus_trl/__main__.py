@@ -12,7 +12,7 @@ short, long: samples per second after a warm-up step, at a learning rate that ch
     short load is the example's. The long one asks for stories, and its reward differs within each
     group, so that we cannot skip samples.
 no_faults: the time from launch to the first greedy evaluation that reaches --target.
-kills: the same, with a SIGKILL half a step after steps 1 and 3. We lose a trainer group and then an
+kills: the same, with a SIGKILL half a step after steps 1 and 2. We lose a trainer group and then an
     engine. TRL loses its ranks, and resumes at once. It saves after every step here, which is its
     cheapest interval, and never in the other parts.
 
@@ -25,10 +25,12 @@ single timings on two busy AMD EPYC cores:
                                    batching of 256 tokens 14.5 s, of 64 tokens 9.1 s (chosen)
     training on 16 samples         micro-batches of 4 take 6.6 s (chosen), of 8 8.9 s, of 16 9.9 s;
                                    of 8 on one thread 9.8 s
+    a step of the short load       two ranks with one thread each 30.7 s and 9.8 GB (chosen); one
+                                   rank with two threads 33.3 s and 4.3 GB
 
 The larger micro-batches spent 4 s in the kernel, so glibc is told to keep the memory it frees.
 bfloat16 and gradient checkpointing, which TRL turns on, are off. We did not try vLLM or
-torch.compile.
+torch.compile, and did not tune the long load separately.
 """
 
 from __future__ import annotations
@@ -81,6 +83,7 @@ def main() -> int:
 
     print(section.speed_table(arms.runs), section.time_table(arms.runs, args.target), sep="\n\n")
     found = {"trl": install.PINS["trl"], "target": args.target, "overrides": overrides}
+    found["trl_ranks"] = args.trl_ranks
     aims = figures.aims(arms.runs, args.target)
     return report.finish(
         "versus_trl", found | arms.figures(), aims, verify=args.verify, out=args.out

@@ -13,8 +13,9 @@ SPEEDUPS = {"short": 2.0, "long": 1.2}
 """The aim of each load, as a multiple of TRL's samples per second."""
 
 LEARNING = CALM, KILLED = "no_faults", "kills"
-KILLS = ((1, "any trainer"), (3, "any engine"))
-"""The step after which each kill comes, and its victim on our side."""
+KILLS = ((1, "any trainer"), (2, "any engine"))
+"""The step after which each kill comes, and its victim on our side. Both precede the first
+evaluation of a trained model."""
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,10 @@ CONSTANT = "--optimizer.lr 1e-9 --rl.eval_prompts 0"
 """Nothing is learned, so answers keep their length."""
 
 LOADS = {
-    "short": f"{CONSTANT} --training.steps 5",
-    "long": f"{CONSTANT} --training.steps 5 --rl.groups_per_step 2 "
+    "short": f"{CONSTANT} --training.steps 4",
+    "long": f"{CONSTANT} --training.steps 4 --rl.groups_per_step 2 "
     "--rollout.max_response_tokens 64",
-    "learn": f"{' '.join(FAST_LEARNING)} --training.steps 10 --rl.eval_interval 2 "
+    "learn": f"{' '.join(FAST_LEARNING)} --training.steps 9 --rl.eval_interval 3 "
     "--rl.eval_prompts 50",
 }
 
@@ -23,7 +23,7 @@ TINY = "--rl.groups_per_step 2 --rl.samples_per_prompt 4"
 QUICK = {
     "short": f"{TINY} --training.steps 2 --rollout.max_response_tokens 8",
     "long": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40",
-    "learn": f"{TINY} --training.steps 4 --rollout.max_response_tokens 8 --rl.eval_prompts 10",
+    "learn": f"{TINY} --training.steps 3 --rollout.max_response_tokens 8 --rl.eval_prompts 10",
 }
 
 

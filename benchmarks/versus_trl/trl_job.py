@@ -60,7 +60,8 @@ class Progress(TrainerCallback):
     def _evaluate(self, step: int, control: Any, model: Any) -> None:
         """Greedy, in one batch per rank. GRPOTrainer.evaluate would also compute a loss."""
         held_out, ranks = self._task["held_out"], self.trainer.accelerator
-        if not held_out or step % self._task["eval_interval"]:
+        last = self._task["config"]["max_steps"]
+        if not held_out or (step % (self._task["eval_interval"] or last) and step != last):
             return
         rows = held_out[ranks.process_index :: ranks.num_processes]
         tokenizer, prompts = self.trainer.processing_class, [row["prompt"] for row in rows]

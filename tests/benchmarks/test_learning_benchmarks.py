@@ -95,7 +95,7 @@ def test_the_long_load_must_be_long_and_kills_must_precede_the_target():
 def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_path):
     runs = {"short/ours": stepped(4.0), "short/trl": stepped(6.0)}
     runs |= {"kills/ours": learned(9, 70, 90, killed=2), "kills/trl": learned(9, 40, killed=2)}
-    found = {"trl": "1.20.0", "target": 0.6, "overrides": []}
+    found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
     text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
     assert "1.5 times on short answers (aim: 2, **missed**)" in text
     assert "| this project | 2 | 70 | 3 | 70 % |" in text
