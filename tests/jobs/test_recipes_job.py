@@ -67,13 +67,14 @@ def test_each_group_is_trained_once_or_dropped(job):
 
 
 def test_batches_have_a_signal_before_the_penalty(job):
+    assert job.metrics()[0]["overlong/penalty"] < 0  # later, the model may have learned to be brief
     for row in job.metrics():
         arrays = load_dump(job.folder.path / f"rollouts/{row['step']}.safetensors").batch.arrays
         offsets = arrays["sample_offsets"]
         lengths = offsets[1:] - offsets[:-1] - arrays["prompt_lens"]
         penalties = -0.5 * (lengths - 4).clip(min=0) / 4
         assert all(set(group) == {0, 1} for group in (arrays["rewards"] - penalties).reshape(4, 4))
-        assert row["overlong/penalty"] == pytest.approx(penalties.mean()) and penalties.any()
+        assert row["overlong/penalty"] == pytest.approx(penalties.mean())
         assert 0 < row["reward/unfiltered"] < 1
 
 
