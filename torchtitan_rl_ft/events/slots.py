@@ -34,7 +34,7 @@ class Attempt:
 
 @dataclass
 class Generation:
-    """One engine's work on one sample, or the work of all engines on one prompt group."""
+    """The work of one engine, or of all engines, on one prompt group."""
 
     start_s: float
     end_s: float
@@ -202,10 +202,14 @@ class Slots:
         useful = self._unsealed[event.group] = []
         if trace is not None and any(trace.legs):
             asked_s = trace.started_s + trace.at_ms[0] / 1e3
+            spans: defaultdict[tuple[str, bool], list[Interval]] = defaultdict(list)
             for leg in (leg for sample in trace.legs for leg in sample):
                 start_s = asked_s + max(0.0, leg.sent_ms) / 1e3
                 end_s = asked_s + max(leg.sent_ms, leg.end_ms) / 1e3
-                (useful if leg.tokens else self.lost).append(Generation(start_s, end_s, leg.engine))
+                spans[leg.engine, bool(leg.tokens)].append(Interval(start_s, end_s))
+            for (engine, has_tokens), of_engine in spans.items():  # a group's samples overlap
+                merged = (Generation(a, b, engine) for a, b, _ in union(of_engine))
+                (useful if has_tokens else self.lost).extend(merged)
         else:
             start_s = issued_s if event.took_s is None else at_s - event.took_s
             useful.append(Generation(min(start_s, at_s), at_s))
