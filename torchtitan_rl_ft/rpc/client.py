@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import time
 from typing import Any
 
@@ -33,7 +34,9 @@ class RoleClient:
         self._find_url = find_url
         self._retry_delay_s = retry_delay_s
         headers = {"Authorization": f"Bearer {token}", **epochs.own_headers()}
-        self._http = httpx.Client(headers=headers, trust_env=False)
+        # Roles talk plain HTTP. The default context would load every CA certificate first.
+        trusts_nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._http = httpx.Client(headers=headers, trust_env=False, verify=trusts_nobody)
 
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
         return self._request("GET", path, deadline_s, params=params).json()
