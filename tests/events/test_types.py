@@ -39,11 +39,14 @@ def emitters() -> dict[Kind, dict[str, set[str | None]]]:
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
         nodes = ast.walk(ast.parse(source)) if "Kind." in source else ()
-        for call in (node for node in nodes if isinstance(node, ast.Call) and node.keywords):
+        for call in (node for node in nodes if isinstance(node, ast.Call)):
+            keywords = {keyword.arg for keyword in call.keywords}
+            if getattr(call.func, "attr", "") == "put_all":  # takes the fields as dictionaries
+                keywords.add(None)
             for owner, _, name in (ast.unparse(arg).partition(".") for arg in call.args):
-                if owner == "Kind" and name in Kind.__members__:
+                if keywords and owner == "Kind" and name in Kind.__members__:
                     where = f"{path.relative_to(PACKAGE)}:{call.lineno}"
-                    found[Kind[name]][where] = {keyword.arg for keyword in call.keywords}
+                    found[Kind[name]][where] = keywords
     return found
 
 
