@@ -40,6 +40,9 @@ else:  # run by path, by an interpreter that may lack this package
 ENVIRONMENT = {
     "SGLANG_USE_CPU_ENGINE": "1",
     "THP_MEM_ALLOC_ENABLE": "1",  # huge pages for the weights, which every token reads
+    # Reuse the temporaries of each pass, instead of faulting them in again.
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
+    "MALLOC_TRIM_THRESHOLD_": str(256 << 20),
     # Seeded sampling is wrapped in torch.compile; without a C++ compiler that ends the scheduler.
     "TORCHDYNAMO_DISABLE": "1",
     "TOKENIZERS_PARALLELISM": "false",  # the library warns after a fork otherwise

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.platform import torchtitan_cpu
-from torchtitan_rl_ft.platform.heap import trim_heap
+from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
 from torchtitan_rl_ft.trainer.checkpoint.last_save import save_after_failure
 from torchtitan_rl_ft.trainer.checkpoint.manager import OPTIMIZER, RLCheckpointManager
@@ -336,6 +336,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Train until the ledger ends the run. Raises SystemExit if it failed or is requeued."""
         self.loop.recovery.attach()
         trim_heap()  # initialization and loading have freed large buffers
+        if self.device.type == "cpu":
+            keep_heap()
         state = self.train_state
         self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
         self.ft_manager.before_overwrite = self.checkpointer.maybe_wait_for_staging
