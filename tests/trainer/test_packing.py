@@ -53,6 +53,12 @@ def packed(batch, capacity, fixed=False):
     )
 
 
+def distinct_tokens(batch, samples):
+    """The size of the samples' prefix tree."""
+    rows = np.split(batch.arrays["tokens"], batch.arrays["sample_offsets"][1:])
+    return len({rows[i][: n + 1].tobytes() for i in samples for n in range(len(rows[i]))})
+
+
 def model_in(folder, *, tied=False, flex=False):
     path = make_tiny_model(folder / "model", 0, TinySpec(tie_word_embeddings=tied))
     config = build_model_spec("qwen3", "tiny", str(path)).model
@@ -91,7 +97,17 @@ def test_views_cover_the_batch_and_are_balanced(batch, shards):
     views, lengths = prefix_views(batch, np.arange(batch.n_samples), shards), batch.lengths()
     assert len(views) == shards
     assert sorted(np.concatenate(views)) == list(range(batch.n_samples))
-    assert all(abs(lengths[v].sum() - lengths.sum() / shards) <= lengths.max() for v in views)
+    whole = distinct_tokens(batch, range(batch.n_samples))
+    # One sample for the cut, and one for the prefix that the view's first sample shared.
+    assert all(distinct_tokens(batch, v) <= whole / shards + 2 * lengths.max() for v in views)
+
+
+def test_views_count_a_shared_prompt_once():
+    """Halves with equally many tokens would have 50 and 120 to compute."""
+    groups = enumerate([1, 1, 1, 12])  # the length of each group's answers
+    batch = sealed([([g] * 10, [5 + i] * n, 1.0, [-1.0] * n) for g, n in groups for i in range(8)])
+    views = prefix_views(batch, np.arange(32), 2)
+    assert [distinct_tokens(batch, view) for view in views] == [76, 94]
 
 
 @pytest.mark.parametrize("shards", [2, 3, 5])

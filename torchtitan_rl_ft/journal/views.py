@@ -16,28 +16,33 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
     """Split `samples` into `shards` disjoint views that keep common prefixes together.
 
     The samples are sorted by their tokens and cut into consecutive runs, so at most `shards - 1`
-    prompt groups are split. A view's token count is within one sample's length of the mean. With
-    long answers that is too coarse, and the samples are dealt by length instead, if that leaves the
-    busiest shard fewer tokens to compute.
+    prompt groups are split. The runs are balanced by the tokens to compute, in which a shared
+    prefix counts once. With long answers that is too coarse, and the samples are dealt by length
+    instead, if that leaves the busiest shard fewer tokens to compute.
     """
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
+
+    def new_tokens(view: np.ndarray) -> np.ndarray:
+        """For each sample, the tokens that it does not share with the one before it."""
+        rows = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
+        return batch.lengths()[view] - [0, *map(common_prefix, rows, rows[1:])][: len(rows)]
+
+    def busiest(views: list[np.ndarray]) -> int:
+        return max(int(new_tokens(view).sum()) for view in views)
+
     by_tokens = sorted(
         samples.tolist(), key=lambda i: tokens[offsets[i] : offsets[i + 1]].tobytes()
     )
     order = np.array(by_tokens, dtype=np.int64)
-    lengths = batch.lengths()[order]
-    middles = np.cumsum(lengths) - lengths / 2
-    runs = np.split(order, np.searchsorted(middles, np.arange(1, shards) * lengths.sum() / shards))
-    if max(batch.lengths()[run].sum() for run in runs) <= UNEVEN * lengths.sum() / shards:
+    if shards == 1:
+        return [order]
+    costs = new_tokens(order)
+    middles, mean = np.cumsum(costs) - costs / 2, costs.sum() / shards
+    runs = np.split(order, np.searchsorted(middles, np.arange(1, shards) * mean))
+    if busiest(runs) <= UNEVEN * mean:
         return runs
-    owners = assignment(lengths, shards)
-    dealt = [order[owners == shard] for shard in range(shards)]
-
-    def distinct_tokens(view: np.ndarray) -> int:
-        rows = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
-        return sum(map(len, rows)) - sum(map(common_prefix, rows, rows[1:]))
-
-    return min(runs, dealt, key=lambda views: max(map(distinct_tokens, views)))
+    owners = assignment(batch.lengths()[order], shards)
+    return min(runs, [order[owners == shard] for shard in range(shards)], key=busiest)
 
 
 def common_prefix(a: np.ndarray, b: np.ndarray) -> int:
