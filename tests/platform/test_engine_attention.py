@@ -19,14 +19,15 @@ from torchtitan_rl_ft.platform.sglang_cpu_kernels import (
     ],
     ids=["decode", "prefill-after-cached-prefixes", "several-calls"],
 )
-def test_each_request_attends_to_its_own_tokens_only(requests):
+@pytest.mark.parametrize("dim", [8, 128], ids=["narrow", "wide"])
+def test_each_request_attends_to_its_own_tokens_only(requests, dim):
     torch.manual_seed(0)
     lengths, new = torch.tensor(requests).T
     slots = torch.randperm(len(lengths) * int(lengths.max())).view(len(lengths), -1).int()
-    keys, values = torch.full((2, slots.numel(), 2, 8), torch.nan)
+    keys, values = torch.full((2, slots.numel(), 2, dim), torch.nan)
     queries, expected = [], []
     for own, (length, n) in zip(slots, requests, strict=True):
-        q, k, v = (torch.randn(length, heads, 8) for heads in (4, 2, 2))
+        q, k, v = (torch.randn(length, heads, dim) for heads in (4, 2, 2))
         keys[own[:length]], values[own[:length]] = k, v
         whole = torch.nn.functional.scaled_dot_product_attention(
             *(x.transpose(0, 1) for x in (q, k, v)), is_causal=True, scale=0.3, enable_gqa=True

@@ -47,13 +47,15 @@ class BatchedAttention:
         """`query` [T, heads, dim] holds the queries of each request in turn. `keys` and `values`
         are [slots, KV heads, dim]. Returns [T, heads, dim]."""
         output = query.new_empty(*query.shape[:2], values.shape[-1])
+        # In float64, rounding does not depend on the padding that other requests cause. That is of
+        # no use to a wide model, whose matrix products round differently in each batch anyway.
+        dtype = torch.float32 if query[0].numel() ** 2 >= LARGE_WEIGHT else torch.float64
         for rows, cached, mask in self._calls:
-            # In float64, so that rounding does not depend on the padding that other requests cause.
             k, v = (
                 cache.index_select(0, cached.flatten()).view(*cached.shape, *cache.shape[1:])
                 for cache in (keys, values)
             )
-            q, k, v = (x.double().transpose(1, 2) for x in (query[rows], k, v))
+            q, k, v = (x.to(dtype).transpose(1, 2) for x in (query[rows], k, v))
             shape = q.shape[:3]
             if rows.shape[1] == 1:  # the heads that share a KV head become its queries
                 q = q.reshape(*k.shape[:2], -1, q.shape[-1])
