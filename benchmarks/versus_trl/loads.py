@@ -12,8 +12,8 @@ CONSTANT = "--optimizer.lr 1e-9 --rl.eval_prompts 0"
 """Nothing is learned, so answers keep their length."""
 
 LOADS = {
-    "short": f"{CONSTANT} --training.steps 4",
-    "long": f"{CONSTANT} --training.steps 4 --rl.groups_per_step 2 "
+    "short": f"{CONSTANT} --training.steps 6",
+    "long": f"{CONSTANT} --training.steps 6 --rl.groups_per_step 2 "
     "--rollout.max_response_tokens 64",
     "learn": f"{' '.join(FAST_LEARNING)} --training.steps 9 --rl.eval_interval 3 "
     "--rl.eval_prompts 50",
