@@ -51,7 +51,7 @@ def _time(run: Run, target: float) -> tuple[str, str, str]:
 
 def versus_trl_headline(r: Result) -> str:
     speedups = " and ".join(
-        f"{r.value(aim):.1f} times {ANSWERS[load]} ({r.verdict(aim)})"
+        f"{r.value(aim):.2f} times {ANSWERS[load]} ({r.verdict(aim)})"
         for load in SPEEDUPS
         if (aim := f"{load}_speedup") in r.aims
     )
@@ -74,6 +74,10 @@ def versus_trl(r: Result) -> list[str]:
         model, prompts, reward, batch, length limit, optimizer, precision and cores. Tokens are
         means per sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
+        """A step has 48 short or 16 long answers. Generation takes about half of our step, and
+        forward and backward a third or more, mostly in matrix products. Each decoding pass reads
+        all weights and runs SGLang's Python layers. Each step also sums the gradients, and then
+        publishes and verifies the weights. These fixed costs weigh most in a small batch.""",
         """On a CPU, TRL applies the output layer to prompt positions too, which its Triton path on
         GPUs avoids, and it generates without vLLM here. It keeps torch's default matrix kernels,
         while our engines decode with oneDNN on AMD processors. These ratios do not predict
