@@ -32,6 +32,9 @@ def test_ranks_return_without_imports_and_end_with_the_supervisor(tmp_path):
             *("--fault_tolerance.ranks_per_group", "2", "--recovery.inprocess_restart"),
         )
         job.wait_step(3)
+        # Before the kills, after which the supervisor has orphans to reap.
+        children = psutil.Process(job.processes[SUPERVISOR].pid).children()
+        (server,) = (p for p in children if "fork_server" in " ".join(p.cmdline()))
         first = ranks(job)
         assert first["1"].ppid() == first["launcher"].pid == job.process_of("trainer-0").pid
         assert first["1"].environ()["RANK"] == "1"
@@ -40,8 +43,6 @@ def test_ranks_return_without_imports_and_end_with_the_supervisor(tmp_path):
         kill_and_train_on(job, first["launcher"])
         assert job.attempts("trainer-0") == 2
 
-        children = psutil.Process(job.processes[SUPERVISOR].pid).children()
-        (server,) = (p for p in children if "fork_server" in " ".join(p.cmdline()))
         kill_and_train_on(job, server)
         assert job.attempts("trainer-0") == 2
         assert any("fork server has ended" in e.cause for e in job.events(Kind.WARN))
