@@ -5,8 +5,9 @@
 For each seed, smollm2_135m.toml trains once without faults and once while every role gets one
 SIGKILL: a trainer group, an engine, rollout, serving, the lighthouse, the weight server and the
 supervisor. The seed draws their order and moments. A job whose supervisor is killed is resumed at
-once. To be short, the job has a smaller batch, a higher learning rate and fewer steps than its file
-says. Further arguments go to the job.
+once. The job stops after 15 of its 20 steps, so that the six runs take about half an hour. Keep its
+batch and learning rate: with 4 prompts and 2e-5, seed 0 learns to repeat the prompt, with or
+without faults. Further arguments go to the job.
 
 The aim is that the arms' mean held-out accuracies differ by no more than the spread of the seeds,
 at the end and at every earlier evaluation. The spread is the range of the runs without faults, and
@@ -28,7 +29,7 @@ from benchmarks.accuracy_under_faults.comparison import CALM, KILLED
 from benchmarks.learning import example_job, series
 from benchmarks.learning.record import stored_runs
 
-FULL = "--training.steps 9 --rl.eval_interval 3"
+FULL = "--training.steps 15 --rl.eval_interval 5"
 QUICK = (
     "--training.steps 4 --rl.eval_interval 2 --rl.eval_prompts 10 --rl.groups_per_step 2 "
     "--rollout.max_response_tokens 8"
@@ -48,7 +49,7 @@ def main() -> int:
         plot.save(runs, args.out.with_suffix(".png"))
         return 0
 
-    arguments = [*example_job.FAST_LEARNING, *(QUICK if args.quick else FULL).split(), *overrides]
+    arguments = [*(QUICK if args.quick else FULL).split(), *overrides]
     job = example_job.resolved(arguments)
     steps, prompts = job.get("training.steps"), job.get("rl.eval_prompts")
     if steps < 3 or prompts < 1:

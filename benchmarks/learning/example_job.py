@@ -18,9 +18,6 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import ProcessId
 
-FAST_LEARNING = ("--rl.groups_per_step", "4", "--optimizer.lr", "2e-5")
-"""With these, the job learns its task in fewer and shorter steps."""
-
 NO_FINAL_FILES = ("--recovery.disable_last_saving", "--export.final", "false")
 
 STALL_S = 240.0

@@ -82,8 +82,9 @@ def versus_trl(r: Result) -> list[str]:
         GPUs avoids, and it generates without vLLM here. It keeps torch's default matrix kernels,
         while our engines decode with oneDNN on AMD processors. These ratios do not predict
         a GPU's.""",
-        """Times to a held-out accuracy include start-up and evaluations. They come from one seed,
-        and the number of steps depends on what each side samples. Our kills hit a trainer group and
+        """Times to a held-out accuracy include start-up, and an evaluation of 50 prompts every
+        third step. Both sides train on 4 prompts a step at a learning rate of 2e-5. That is one
+        seed, and other samples can need more steps or miss the target. Our kills hit a trainer group and
         an engine. TRL loses all its ranks, and resumes at once from its previous step.""",
         time_table(runs, f["target"]),
     ]

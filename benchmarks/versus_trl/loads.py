@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from benchmarks.learning.example_job import FAST_LEARNING
 from examples.make_destinations import CITIES
 
 CONSTANT = "--optimizer.lr 1e-9 --rl.eval_prompts 0"
@@ -15,7 +14,7 @@ LOADS = {
     "short": f"{CONSTANT} --training.steps 6",
     "long": f"{CONSTANT} --training.steps 6 --rl.groups_per_step 2 "
     "--rollout.max_response_tokens 64",
-    "learn": f"{' '.join(FAST_LEARNING)} --training.steps 9 --rl.eval_interval 3 "
+    "learn": "--rl.groups_per_step 4 --optimizer.lr 2e-5 --training.steps 9 --rl.eval_interval 3 "
     "--rl.eval_prompts 50",
 }
 
