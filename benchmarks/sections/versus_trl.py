@@ -84,7 +84,8 @@ def versus_trl(r: Result) -> list[str]:
         a GPU's.""",
         """Times to a held-out accuracy include start-up, and an evaluation of 50 prompts every
         third step. Both sides train on 4 prompts a step at a learning rate of 2e-5. That is one
-        seed, and other samples can need more steps or miss the target. Our kills hit a trainer group and
-        an engine. TRL loses all its ranks, and resumes at once from its previous step.""",
+        seed, and other samples can need more steps or miss the target. Our kills hit a trainer
+        group and an engine. TRL loses all its ranks, and resumes at once from its previous
+        step.""",
         time_table(runs, f["target"]),
     ]
