@@ -26,7 +26,7 @@ def ettr_live_headline(r: Result) -> str:
     ours, restart = rows[live.OURS], max(b.kept_per_slot for b in live.restarts(rows.values()))
     verdict = "met" if 100 * ours.kept_per_slot >= live.KEPT_PERCENT else "**missed**"
     note = count(len(ours.seeds), "seed")
-    if LOADS[ours.load].config == PRETRAINED:  # the aim is for a real model
+    if verdict != "met" or LOADS[ours.load].config == PRETRAINED:  # only a real model can meet it
         note += f"; aim: {live.KEPT_PERCENT:g} %, {verdict}"
     return f"""with a trainer killed every ten steps, a job on {_model(ours)} keeps
         {live.percent(ours.kept_per_slot)} % of its fault-free samples per second
