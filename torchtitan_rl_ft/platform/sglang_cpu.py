@@ -11,7 +11,7 @@
   is removed with the engine.
 * `--enable-deterministic-inference` makes SGLang honor a request's `sampling_seed`. SGLang
   refuses it for the CPU's attention backend, and it installs Triton kernels. Both are patched out.
-* Attention and the matrix products of decoding are slow. sglang_cpu_kernels.py replaces them.
+* The kernels of decoding are slow. sglang_cpu_kernels.py replaces them.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.

@@ -1,4 +1,4 @@
-"""Faster attention and matrix products for SGLang on a CPU. sglang_cpu.py installs them."""
+"""Faster decoding kernels for SGLang on a CPU. sglang_cpu.py installs them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 
@@ -16,9 +17,14 @@ THIN_ROWS = range(2, 33)
 LARGE_WEIGHT = 2**18
 """The rows of an input, and the least elements of a weight, for which `thin_linear` is faster."""
 
+COMMON_WORD, COMMON_NOISE = 2**32 - 2**22, 7.0
+"""1,023 of 1,024 random words are below the first, and their Gumbel noise is below the second."""
+
 
 def install() -> None:
     _batch_attention()
+    _use_short_rotation()
+    _use_pruned_sampling()
     if torch.backends.mkldnn.is_available() and "AuthenticAMD" in Path("/proc/cpuinfo").read_text():
         _use_thin_linear()  # measured only on AMD's CPUs, for which MKL is not tuned
 
@@ -104,6 +110,60 @@ def _batch_attention() -> None:
     Backend.init_forward_metadata = init_forward_metadata
     Backend._run_sdpa_forward_decode = batched(Backend._run_sdpa_forward_decode, decoding=True)
     Backend._run_sdpa_forward_extend = batched(Backend._run_sdpa_forward_extend, decoding=False)
+
+
+def rotate(cos_sin: torch.Tensor, *inputs: torch.Tensor) -> list[torch.Tensor]:
+    """Rotary embedding of whole heads, NeoX style. `cos_sin` is [T, dim], and each input is
+    [T, heads * dim] or [T, heads, dim]."""
+    cos, sin = cos_sin.view(len(cos_sin), 1, 2, -1).chunk(2, dim=2)
+    signed_sin = torch.cat((-sin, sin), dim=2)
+    halves = (x.view(len(x), -1, 2, cos.shape[-1]) for x in inputs)
+    rotated = ((h * cos).add_(h.flip(2).mul_(signed_sin)) for h in halves)
+    return [r.reshape(x.shape) for r, x in zip(rotated, inputs, strict=True)]
+
+
+def _use_short_rotation() -> None:
+    """The same result as SGLang's, with half of its operations."""
+    from sglang.srt.layers.rotary_embedding.base import RotaryEmbedding
+
+    native = RotaryEmbedding.forward_native
+
+    def forward_native(self: Any, positions: Any, q: Any, k: Any, *args: Any, **kw: Any) -> Any:
+        plain = type(self) is RotaryEmbedding and all(a is None for a in (*args, *kw.values()))
+        fits = plain and self.is_neox_style and self.rotary_dim == self.head_size
+        if not (fits and positions.dim() == 1 and len(positions) == len(q) > 0):
+            return native(self, positions, q, k, *args, **kw)
+        return tuple(rotate(self.cos_sin_cache.index_select(0, positions).to(q.dtype), q, k))
+
+    RotaryEmbedding.forward_native = forward_native
+
+
+def gumbel_argmax(logprobs: np.ndarray, words: np.ndarray) -> torch.Tensor:
+    """The column of each row with the highest sum of `logprobs` and the Gumbel noise of its random
+    32-bit word. Computes the noise only for columns that can beat a row's likeliest one."""
+
+    def scores(index: Any) -> torch.Tensor:
+        uniform = torch.from_numpy(words[index] / (2**32 - 1))
+        clamped = uniform.log_().clamp_(torch.finfo(torch.float64).min, -(2.0**-32))
+        return torch.from_numpy(logprobs[index]) - clamped.neg_().log_()
+
+    to_beat = scores((np.arange(len(logprobs)), logprobs.argmax(1)))
+    unlikely = logprobs < (to_beat - COMMON_NOISE).float().numpy()[:, None]
+    columns = np.flatnonzero(~(unlikely & (words < COMMON_WORD)).all(0))
+    return torch.from_numpy(columns)[scores(np.s_[:, columns]).argmax(1, keepdim=True)]
+
+
+def _use_pruned_sampling() -> None:
+    """SGLang's seeded sampler takes two float64 logarithms for each token of the vocabulary."""
+    from sglang.srt.layers import sampler
+
+    def multinomial_with_seed(logprobs: Any, seed: Any, positions: Any) -> torch.Tensor:
+        columns = torch.arange(logprobs.shape[1])
+        words = sampler.murmur_hash32(seed.to(torch.uint64), positions, columns)
+        exact = logprobs.to(torch.promote_types(logprobs.dtype, torch.float32))
+        return gumbel_argmax(exact.numpy(), words.numpy())
+
+    sampler.multinomial_with_seed = multinomial_with_seed
 
 
 def thin_linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:

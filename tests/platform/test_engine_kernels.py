@@ -1,4 +1,9 @@
-"""The kernels of CPU engines against plain torch."""
+"""The kernels of CPU engines against plain torch and SGLang's own."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -47,3 +52,13 @@ def test_the_product_for_few_rows_is_a_linear_layer(rows, biased):
     found = thin_linear(x, weight, bias)
     torch.testing.assert_close(found, torch.nn.functional.linear(x, weight, bias))
     assert found.is_contiguous()
+
+
+def test_tokens_and_rotations_are_exactly_sglangs():
+    script = Path(__file__).parents[1] / "fakes" / "sglang_decoding.py"
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=150)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout.splitlines()[-1]) == {
+        "patched": [thin_linear.__module__] * 2,
+        "different": [],
+    }
