@@ -31,7 +31,7 @@ class Footprint:
         for process in processes:
             if process.alive():
                 self.processes.add(process)
-                self.shared_memory |= mapped_shared_memory(process.pid) - self.before
+                self.shared_memory |= mapped_shared_memory(process.pid, self.before)
 
     def forget(self, processes: Iterable[ProcessId]) -> None:
         """Stop tracking `processes` and the shared memory that they map."""
@@ -61,17 +61,14 @@ class Footprint:
         return sorted(removed)
 
 
-def mapped_shared_memory(pid: int) -> set[Path]:
-    """The named IPC segments that process `pid` maps."""
-    found = set()
+def mapped_shared_memory(pid: int, ignored: frozenset[Path] = frozenset()) -> set[Path]:
+    """The named IPC segments that process `pid` maps, except the `ignored` ones."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
-            at = line.find(f"{SHM}/")
-            if at >= 0 and not line.endswith(" (deleted)"):
-                path = Path(line[at:])
-                if path.parent == SHM and path.name.startswith(IPC_PREFIXES):
-                    found.add(path)
-    return found
+        segments = {path for path in SHM.iterdir() if path.name.startswith(IPC_PREFIXES)} - ignored
+        if segments:  # the maps of a process that has imported torch take milliseconds to read
+            maps = Path(f"/proc/{pid}/maps").read_text(errors="replace")
+            return {path for path in segments if f" {path}\n" in maps}
+    return set()
 
 
 def listening_ports() -> list[tuple[int | None, int]]:
