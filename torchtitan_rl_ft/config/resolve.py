@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
 import json
 import typing
 from collections.abc import Callable, Sequence
@@ -266,9 +267,12 @@ class _Draft:
         return Resolved(self.values, self.origins)
 
 
+_type_hints = functools.cache(typing.get_type_hints)
+
+
 def _built(cls: type, values: dict[str, Any]) -> Any:
     """Build a section's dataclass. The tables in a list become their annotated dataclass."""
-    for name, hint in typing.get_type_hints(cls).items():
+    for name, hint in _type_hints(cls).items():
         item = next(iter(typing.get_args(hint)), None)
         is_list = typing.get_origin(hint) is list
         if is_list and isinstance(item, type) and dataclasses.is_dataclass(item):

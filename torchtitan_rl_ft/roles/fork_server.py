@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.forking import server
 from torchtitan_rl_ft.host.forking.client import ForkServer
@@ -26,7 +27,6 @@ LATE_IMPORTS = (
     "torchtitan_rl_ft.roles.trainer",
     "torchtitan_rl_ft.config_registry",
     "torchtitan_rl_ft.trainer.process.inprocess",
-    "typeguard",  # by tyro, when TorchTitan parses its arguments
 )
 """What a trainer imports apart from `entry.import_libraries`, up to its first step."""
 
@@ -58,6 +58,7 @@ def preload() -> None:
     given = {key: os.environ[key] for key in FORK_SAFE_IMPORTS if key in os.environ}
     os.environ.update(FORK_SAFE_IMPORTS)
     entry.import_libraries(*LATE_IMPORTS)
+    load_schema()  # cached; it searches all installed packages for sections
     for key in FORK_SAFE_IMPORTS:
         del os.environ[key]
     os.environ.update(given)

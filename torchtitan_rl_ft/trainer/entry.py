@@ -51,6 +51,8 @@ def main() -> int:
 
     # httpx logs every request, which would drown out the trainer's own log.
     logging.getLogger("httpx").setLevel(logging.WARNING)
+    if not sys.argv[1:]:
+        _skip_argument_parser()
     sys.argv = [sys.argv[0], "--module", "torchtitan_rl_ft", "--config", "from_run", *sys.argv[1:]]
     try:
         standby.wait_for_promotion(standby.IMPORTED)
@@ -77,6 +79,19 @@ def main() -> int:
         print(f"torchtitan: wrong results: {e}", file=sys.stderr)
         return ExitCode.WRONG_RESULT
     return ExitCode.DONE
+
+
+def _skip_argument_parser() -> None:
+    """Without arguments, TorchTitan's parser returns the config as it is. Building that parser
+    would take a third of a forked trainer's start."""
+    from torchtitan.config import ConfigManager
+
+    def parse_args(self: ConfigManager, args: list[str] | None = None) -> object:
+        self.config, _ = self._load_config(sys.argv[1:])
+        self._validate_config()
+        return self.config
+
+    ConfigManager.parse_args = parse_args
 
 
 def _train(train: Callable[[], None]) -> None:
