@@ -392,6 +392,26 @@ def test_numeric_refusals_drop_the_batch_if_configured(tmp_path: Path) -> None:
     run.journal.close()
 
 
+@pytest.mark.parametrize(("joiner", "first"), [("waits", "b"), ("has begun", "a"), ("died", "a")])
+async def test_a_joiner_learns_of_the_batch_first(run: Run, joiner: str, first: str) -> None:
+    run.ledger.attach(A)
+    seal(run.journal)
+    run.begin(A, START)
+    run.ledger.attach(B)
+    if joiner == "has begun":
+        run.begin(B, START)
+    elif joiner == "died":
+        run.dead.add("b")
+    told = []
+
+    async def ask(uuid):
+        assert isinstance(await run.ledger.next(0, uuid, 30.0), NextBatch)
+        told.append(uuid)
+
+    await asyncio.gather(ask("a"), ask("b"))
+    assert told[0] == first
+
+
 # The end ------------------------------------------------------------------------------------
 
 

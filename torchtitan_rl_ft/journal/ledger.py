@@ -54,6 +54,10 @@ from torchtitan_rl_ft.version import Version
 
 RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
 
+HEAD_START_S = 0.05
+"""How much earlier than the others a joiner learns of a batch. torchft forms a quorum as soon as
+the previous one's members have asked, so a joiner that asks at the same time would miss a step."""
+
 
 class Ledger:
     """The authority on the run's history."""
@@ -100,6 +104,7 @@ class Ledger:
         self._refusals = Refusals()
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
+        self._joiners: set[str] = set()  # have attached, and have not been in a quorum yet
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
@@ -263,6 +268,7 @@ class Ledger:
         self.journal.forget_members(self._members.forget_stale(member))
         self.journal.add_member(member)
         self._members.holds(member, INITIAL, "starting")
+        self._joiners.add(member.uuid)
         answer = protocol.decide_attach(self.view(), member.uuid)
         if protocol.members_ahead(self.view(), member.uuid, 0):
             return answer  # it heals from a peer
@@ -305,6 +311,9 @@ class Ledger:
                 self._told_progress[uuid] = self._progress
                 return Offer((), progressed=True)
             await self.changed(min(left, RECHECK_S))
+        self._joiners = set(filter(self._members.alive, self._joiners))
+        if isinstance(answer, NextBatch) and self._joiners and uuid not in self._joiners:
+            await asyncio.sleep(HEAD_START_S)
         return answer
 
     def _step_of(self, batch: BatchRef) -> int:
@@ -335,6 +344,7 @@ class Ledger:
         quorum_id: int,
     ) -> BeginAnswer:
         """Decide whether the member may train the next batch."""
+        self._joiners.discard(member.uuid)
         self._members.holds(member, state, "begin")
         answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
         for effect in answer.effects:
