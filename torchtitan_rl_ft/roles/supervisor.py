@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived import start_state
-from torchtitan_rl_ft.config.derived.placement import slot_ranks
+from torchtitan_rl_ft.config.derived.placement import slot_ranks, spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -101,9 +101,8 @@ def run_job(
         folder.register(NAME, "", attempt)
         phase = "start" if start is start_state.Start.FRESH else start.value
         ranks = slot_ranks(resolved.sections.fault_tolerance, resolved.sections.rollout)
-        recovery, rollout = resolved.sections.recovery, resolved.sections.rollout
-        spares = recovery.standby_groups if recovery.standby == "spare" else 0
-        held = spares * ranks["trainer"] + rollout.standby_engines * ranks["engine"]
+        held = spare_groups(resolved.sections) * ranks["trainer"]
+        held += resolved.sections.rollout.standby_engines * ranks["engine"]
         roles = [s.name for s in specs]
         events.emit(Kind.RUN, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
         outcome = asyncio.run(_supervise(resolved, specs, session, events))

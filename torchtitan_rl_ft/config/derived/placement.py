@@ -106,13 +106,17 @@ def _engines(sections: Sections) -> list[range]:
     return [engine_positions(rollout, slot) for slot in range(len(slot_groups(rollout)))]
 
 
+def spare_groups(sections: Sections) -> int:
+    """The standby groups that have devices of their own."""
+    return sections.recovery.standby_groups if sections.recovery.standby == "spare" else 0
+
+
 def trainer_names(sections: Sections) -> list[str]:
     """Replica groups, then spare standbys."""
     if debug_mode(sections.rollout) is DebugMode.ROLLOUT_ONLY:
         return []
-    spares = sections.recovery.standby_groups if sections.recovery.standby == "spare" else 0
     groups = [f"trainer-{n}" for n in range(sections.fault_tolerance.replica_groups)]
-    return groups + [f"standby-{n}" for n in range(spares)]
+    return groups + [f"standby-{n}" for n in range(spare_groups(sections))]
 
 
 def _colocated(sections: Sections) -> bool:
