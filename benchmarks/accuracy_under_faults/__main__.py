@@ -54,7 +54,7 @@ def main() -> int:
     steps, prompts = job.get("training.steps"), job.get("rl.eval_prompts")
     if steps < 3 or prompts < 1:
         parser.error("the job needs at least 3 steps and 1 held-out prompt")
-    arms = series.Series(args)
+    arms = series.Series(args, overrides)
     for seed in args.seeds or ([0] if args.quick else [0, 1, 2]):
         seeded = [*arguments, "--rl.seed", str(seed)]
         for part in args.parts:

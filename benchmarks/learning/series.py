@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import hashlib
 import json
 import tempfile
 import traceback
@@ -15,7 +16,13 @@ import msgspec
 
 from benchmarks.learning.example_job import resolved
 from benchmarks.learning.record import Run, stored_runs
+from benchmarks.live.results import commit_of
 from torchtitan_rl_ft.config.errors import ConfigError
+
+ROOT = Path(__file__).parents[2]
+
+SELECTORS = {"verify", "out", "resume", "folder", "parts", "sides", "seeds", "redraw"}
+"""The options that change no run."""
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
@@ -28,7 +35,9 @@ def parser(description: str | None) -> argparse.ArgumentParser:
     found.add_argument("--verify", action="store_true", help="exit with 1 if an aim is missed")
     found.add_argument("--out", type=Path, help="the result file, written after every run")
     found.add_argument(
-        "--resume", action="store_true", help="reuse the runs in --out that had no problem"
+        "--resume",
+        action="store_true",
+        help="reuse the runs in --out that had no problem, if commit and options are the same",
     )
     found.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
     return found
@@ -51,12 +60,22 @@ def parse(found: argparse.ArgumentParser) -> tuple[argparse.Namespace, list[str]
 class Series:
     """Runs one arm after the other. One that fails leaves the others, and the file, intact."""
 
-    def __init__(self, args: argparse.Namespace) -> None:
+    def __init__(self, args: argparse.Namespace, arguments: Sequence[str] = ()) -> None:
+        """`arguments` are the job's."""
         self._out: Path | None = args.out
         self._folder: Path | None = args.folder
         self.runs: dict[str, Run] = {}
+        options = sorted((k, v) for k, v in vars(args).items() if k not in SELECTORS)
+        inputs = json.dumps([commit_of(ROOT), options, arguments], default=str)
+        self._inputs = hashlib.sha256(inputs.encode()).hexdigest()[:16]
         if args.resume:
-            self.runs = stored_runs(json.loads(args.out.read_bytes())["figures"])
+            stored = json.loads(args.out.read_bytes())["figures"]
+            if stored.get("inputs") != self._inputs:
+                raise SystemExit(
+                    f"--resume: {args.out} is from another commit or other options: give the same "
+                    "ones, or leave out --resume to replace it"
+                )
+            self.runs = stored_runs(stored)
 
     def measure(self, name: str, arm: Callable[[Path], Run]) -> Run:
         """`arm` gets a folder that does not exist yet."""
@@ -77,7 +96,7 @@ class Series:
         return run
 
     def figures(self) -> dict[str, Any]:
-        return {"runs": msgspec.to_builtins(self.runs)}
+        return {"inputs": self._inputs, "runs": msgspec.to_builtins(self.runs)}
 
     def _parent(self) -> contextlib.AbstractContextManager[str | Path]:
         if self._folder is not None:

@@ -71,7 +71,7 @@ def main() -> int:
     setup = trl_side.Setup(args.trl_folder.resolve(), args.trl_ranks, args.trl_config)
     trainers = {OURS: example_job.run, TRL: partial(trl_side.run, setup)}
 
-    arms = series.Series(args)
+    arms = series.Series(args, overrides)
     with tempfile.TemporaryDirectory() as scratch:
         for part in (p for p in PARTS if p in args.parts):
             load = part if part in SPEEDUPS else "learn"

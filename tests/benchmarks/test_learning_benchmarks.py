@@ -131,3 +131,7 @@ def test_a_failed_arm_keeps_the_others_and_is_run_again_on_resume(tmp_path):
     second = series.Series(series.parser("").parse_args([*out, "--resume"]))
     assert second.measure("a", fail) == learned(9)
     assert second.measure("b", lambda folder: learned(50)) == learned(50)
+
+    for options, arguments in ([["--quick"], []], [[], ["--rl.seed", "1"]]):
+        with pytest.raises(SystemExit, match="another commit or other options"):
+            series.Series(series.parser("").parse_args([*out, "--resume", *options]), arguments)
