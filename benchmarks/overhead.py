@@ -38,7 +38,7 @@ import httpx
 import psutil
 
 from benchmarks.live.arms import LOADS
-from benchmarks.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job
+from benchmarks.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job, TimedJob
 from benchmarks.report import Aim, finish, transport_of
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.processes import role_of
@@ -167,7 +167,7 @@ def live(folder: Path, load: Workload, steps: int, *, on: bool) -> Life:
     """Run one job and measure `steps` steps. Raises SystemExit if monitoring did not work."""
     folder.mkdir(parents=True)
     with ExitStack() as stack:
-        job = stack.enter_context(Job(folder / "run", load.config))
+        job = stack.enter_context(TimedJob(folder / "run", load.config))
         keys = OFF
         sink = scraper = None
         if on:

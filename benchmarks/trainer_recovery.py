@@ -20,7 +20,7 @@ reads the checkpoint that it saves every other step. A restarted job is clocked 
 commits. Phases are read from the run's events and the group's log. Each kill counts as a first
 fault, so no back-off precedes the restart.
 
-By default, spare and forked get five kills each, and cold and job one. --quick: one each. Aims: the
+By default, spare and forked get 11 kills each, and cold and job one. --quick: one each. Aims: the
 default within twice a spare's time; a spare at least 5 times faster than a restart of the whole
 job, and in less than half of the time of a cold start.
 """
@@ -296,7 +296,7 @@ def show_phases(phases: dict[str, list[Figures]]) -> None:
 
 
 ARMS = ("spare", "from_rollout", "inprocess", "forked", "cold", "job_kept", "job")
-DEFAULT_KILLS = {"spare": 5, "forked": 5, "cold": 1, "job": 1}
+DEFAULT_KILLS = {"spare": 11, "forked": 11, "cold": 1, "job": 1}
 
 
 def main() -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.learning.record import Evaluation, Kill, Run, Step
-from benchmarks.live.driver import PRETRAINED, SUPERVISOR, Job, injecting
+from benchmarks.live.driver import PRETRAINED, SUPERVISOR, Job, TimedJob, injecting
 from benchmarks.live.trace import TraceFault
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
@@ -46,7 +46,7 @@ def run(
     folder.mkdir(parents=True)
     steps = resolved(arguments).get("training.steps")
     with (
-        Job(folder / "run", PRETRAINED) as job,
+        TimedJob(folder / "run", PRETRAINED) as job,
         PeakMemory(MEMORY_INTERVAL_S) as memory,
         injecting(job, trace),
     ):

@@ -31,6 +31,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import parent_bound, process
 from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
@@ -48,8 +49,6 @@ STEP_LIMIT_S = 60.0
 """No arm may take longer than this for each of its steps, restarts included."""
 
 DISCARDED = "full restart"
-
-FORK_SERVER = "torchtitan_rl_ft.roles.fork_server"
 
 
 class Job(TestJob):
@@ -69,8 +68,20 @@ class Job(TestJob):
         return self
 
     def spawn(self, name: str, *command: str, **env: str) -> subprocess.Popen[bytes]:
+        if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a background job of a script
+            signal.signal(signal.SIGINT, lambda *_: None)  # or the job would ignore `interrupt`
         bound = (sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()))
         return super().spawn(name, *bound, *command, **env)
+
+
+class TimedJob(Job):
+    """A job whose speed is measured. Looking for its processes takes CPU time from it."""
+
+    watch_interval_s = 5.0
+
+    def alive(self) -> list[ProcessId]:
+        self._observe()
+        return super().alive()
 
 
 class ArmFailed(Exception):
@@ -110,6 +121,9 @@ class _OneRun(InjectionLog):
 @contextlib.contextmanager
 def injecting(job: Job, trace: Sequence[TraceFault]) -> Iterator[None]:
     """Inject the faults of `trace` while the context lasts. Raises what the injector raised."""
+    if not trace:
+        yield
+        return
     folder = job.folder
     folder.path.mkdir(parents=True, exist_ok=True)
     events = EventLog(folder.events, run=folder.path.name, role="chaos", name="chaos")
@@ -195,7 +209,7 @@ def run(arm: Arm, trace: Sequence[TraceFault], folder: Path) -> Ran:
     """Raises ArmFailed."""
     end = time.monotonic() + STEP_LIMIT_S * arm.steps
     restarts: list[Restart] = []
-    with Job(folder / "run", LOADS[arm.load].config) as job, injecting(job, trace):
+    with TimedJob(folder / "run", LOADS[arm.load].config) as job, injecting(job, trace):
         try:
             if arm.strategy == "full_restart":
                 _restarting(job, arm, restarts, end)
@@ -226,7 +240,7 @@ def _fork_server_bytes(job: Job) -> int | None:
     """The proportional set size of the trainers' fork server, if the job has one."""
     with contextlib.suppress(psutil.Error):
         for child in psutil.Process(job.processes[SUPERVISOR].pid).children():
-            if FORK_SERVER in child.cmdline():
+            if tuple(child.cmdline()[:3]) == fork_server.COMMAND:
                 return child.memory_full_info().pss
     return None
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.learning.example_job import MEMORY_INTERVAL_S, STALL_S, resolved
 from benchmarks.learning.record import Evaluation, Kill, Run, Step
-from benchmarks.live.driver import PRETRAINED, Job
+from benchmarks.live.driver import PRETRAINED, Job, TimedJob
 from benchmarks.live.trace import TraceFault
 from benchmarks.soak.watch import POLL_S
 from examples.peak_memory import PeakMemory
@@ -121,7 +121,7 @@ def run(
         "log": str(folder / "log.jsonl"),
     }
     (folder / "task.json").write_text(json.dumps(task))
-    with Job(folder / "run", PRETRAINED) as processes, PeakMemory(MEMORY_INTERVAL_S) as memory:
+    with TimedJob(folder / "run", PRETRAINED) as processes, PeakMemory(MEMORY_INTERVAL_S) as memory:
         processes.import_from(setup.installed)
         processes.import_from(ROOT)
         driver = _Driver(processes, folder, setup.ranks)

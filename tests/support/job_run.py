@@ -36,7 +36,6 @@ COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 CONFIG = "rl_ft_debug.toml"
 SUPERVISOR = "supervisor"
 FAKES = Path(__file__).parents[1] / "fakes"
-WATCH_INTERVAL_S = 0.5
 WAIT_S = 150.0  # only guards against a hang: on a busy machine a start takes over a minute
 
 
@@ -47,6 +46,8 @@ class Job:
     All that these processes and their descendants hold is watched from a thread, so that
     `left()` can tell what they left behind, also after a SIGKILL.
     """
+
+    watch_interval_s = 0.5
 
     def __init__(self, path: Path) -> None:
         self.folder = RunFolder(path)
@@ -321,7 +322,7 @@ class Job:
         return found
 
     def _watch(self) -> None:
-        while not self._over.wait(WATCH_INTERVAL_S):
+        while not self._over.wait(self.watch_interval_s):
             self._observe()
 
     def _observe(self) -> None:
