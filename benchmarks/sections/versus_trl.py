@@ -11,7 +11,11 @@ from benchmarks.versus_trl import figures
 from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, TRL
 
 NAMES = {OURS: "this project", TRL: "TRL"}
-ANSWERS = {"short": "on short answers", "long": "on answers longer than their prompts"}
+ANSWERS = {
+    "short": "on short answers",
+    "long": "on answers longer than their prompts",
+    "long_small": "on those in a third of the batch",
+}
 
 
 def speed_table(runs: Mapping[str, Run]) -> str:
@@ -50,7 +54,7 @@ def _time(run: Run, target: float) -> tuple[str, str, str]:
 
 
 def versus_trl_headline(r: Result) -> str:
-    speedups = " and ".join(
+    speedups = ", ".join(
         f"{r.value(aim):.2f} times {ANSWERS[load]} ({r.verdict(aim)})"
         for load in SPEEDUPS
         if (aim := f"{load}_speedup") in r.aims
@@ -74,10 +78,10 @@ def versus_trl(r: Result) -> list[str]:
         model, prompts, reward, batch, length limit, optimizer, precision and cores. Tokens are
         means per sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
-        """A step has 48 short or 16 long answers. Generation takes about half of our step, and
-        forward and backward a third or more, mostly in matrix products. Each decoding pass reads
-        all weights and runs SGLang's Python layers. Each step also sums the gradients, and then
-        publishes and verifies the weights. These fixed costs weigh most in a small batch.""",
+        """A step has 48 answers, or 16 in `long_small`. Generation takes about half of our step,
+        and forward and backward a third or more, mostly in matrix products. Each decoding pass
+        reads all weights and runs SGLang's Python layers. Each step also sums the gradients, and
+        then publishes and verifies the weights. These fixed costs weigh most in a small batch.""",
         """On a CPU, TRL applies the output layer to prompt positions too, which its Triton path on
         GPUs avoids, and it generates without vLLM here. It keeps torch's default matrix kernels,
         while our engines decode with oneDNN on AMD processors. These ratios do not predict

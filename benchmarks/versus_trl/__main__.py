@@ -8,9 +8,9 @@ Further arguments go to that job. TRL takes these from the job's configuration: 
 their order, reward, batch, length limit, temperature, AdamW and clipping. Both train in float32 at
 a constant learning rate, and average the loss over the batch's tokens.
 
-short, long: samples per second after a warm-up step, at a learning rate that changes nothing. The
-    short load is the example's. The long one asks for stories, and its reward differs within each
-    group, so that we cannot skip samples.
+short, long, long_small: samples per second after a warm-up step, at a learning rate that changes
+    nothing. The short load is the example's. The long ones ask for stories, in the example's batch
+    and in a third of it. Their reward differs within each group, so that we cannot skip samples.
 no_faults: the time from launch to the first greedy evaluation that reaches --target.
 kills: the same, with a SIGKILL half a step after steps 1 and 2. We lose a trainer group and then an
     engine. TRL loses its ranks, and resumes at once. It saves after every step here, which is its
@@ -30,7 +30,7 @@ single timings on two busy AMD EPYC cores:
 
 The larger micro-batches spent 4 s in the kernel, so glibc is told to keep the memory it frees.
 bfloat16 and gradient checkpointing, which TRL turns on, are off. We did not try vLLM or
-torch.compile, and did not tune the long load separately.
+torch.compile, and did not tune the long loads separately.
 """
 
 from __future__ import annotations

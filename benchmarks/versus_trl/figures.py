@@ -9,7 +9,7 @@ from benchmarks.learning.record import Run
 from benchmarks.report import Aim
 
 SIDES = OURS, TRL = "ours", "trl"
-SPEEDUPS = {"short": 2.0, "long": 1.2}
+SPEEDUPS = {"short": 2.0, "long": 1.2, "long_small": 1.2}
 """The aim of each load, as a multiple of TRL's samples per second."""
 
 LEARNING = CALM, KILLED = "no_faults", "kills"

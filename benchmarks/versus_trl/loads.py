@@ -12,7 +12,8 @@ CONSTANT = "--optimizer.lr 1e-9 --rl.eval_prompts 0"
 
 LOADS = {
     "short": f"{CONSTANT} --training.steps 6",
-    "long": f"{CONSTANT} --training.steps 6 --rl.groups_per_step 2 "
+    "long": f"{CONSTANT} --training.steps 4 --rollout.max_response_tokens 64",
+    "long_small": f"{CONSTANT} --training.steps 6 --rl.groups_per_step 2 "
     "--rollout.max_response_tokens 64",
     "learn": "--rl.groups_per_step 4 --optimizer.lr 2e-5 --training.steps 9 --rl.eval_interval 3 "
     "--rl.eval_prompts 50",
@@ -22,14 +23,16 @@ TINY = "--rl.groups_per_step 2 --rl.samples_per_prompt 4"
 QUICK = {
     "short": f"{TINY} --training.steps 2 --rollout.max_response_tokens 8",
     "long": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40",
+    "long_small": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40 "
+    "--rl.samples_per_prompt 2",
     "learn": f"{TINY} --training.steps 3 --rollout.max_response_tokens 8 --rl.eval_prompts 10",
 }
 
 
 def arguments(load: str, scratch: Path, *, quick: bool) -> list[str]:
-    """The long load's data is written to `scratch`."""
+    """The long loads' data is written to `scratch`."""
     found = [*LOADS[load].split(), *(QUICK[load].split() if quick else [])]
-    if load == "long":
+    if load.startswith("long"):
         reward = Path(__file__).with_name("long_reward.py")
         found += ["--data.path", str(_stories(scratch)), "--rl.reward", f"{reward}:compute_score"]
     return found
