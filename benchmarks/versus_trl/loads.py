@@ -24,7 +24,7 @@ QUICK = {
     "short": f"{TINY} --training.steps 2 --rollout.max_response_tokens 8",
     "long": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40",
     "long_small": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40 "
-    "--rl.samples_per_prompt 2",
+    "--rl.groups_per_step 1 --rl.samples_per_prompt 8",
     "learn": f"{TINY} --training.steps 3 --rollout.max_response_tokens 8 --rl.eval_prompts 10",
 }
 
