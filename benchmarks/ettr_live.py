@@ -34,7 +34,7 @@ Loads:
 --only selects from the arms of all loads, unless --loads names some. It also reaches the arms
 `all_roles`, which lose an engine in every ten steps and the rollout role in every twenty as well.
 
-The default run has three seeds of 10 steps and takes about 24 minutes on two cores. --quick has one
+The default run has three seeds of 10 steps and takes about 28 minutes on two cores. --quick has one
 seed. Each arm is saved when it ends, and an interrupted run continues if the commit is the same and
 the tree is clean. Otherwise the run replaces the file.
 """

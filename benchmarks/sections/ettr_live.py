@@ -58,6 +58,9 @@ def _cells(row: live.Row) -> tuple[str, ...]:
 def ettr_live(r: Result) -> list[str]:
     rows = _rows(r)
     ours, calm = rows[live.OURS], rows["no_fault"]
+    calm_steps_s = [
+        a["step_s"] for a in r.data["arms"] if (a["load"], a["strategy"]) == (calm.load, "no_fault")
+    ]
     return [
         f"""Jobs on {_model(ours)} with two groups and two engines run {calm.steps} steps of
         {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A trainer is killed once in every ten
@@ -72,4 +75,8 @@ def ettr_live(r: Result) -> list[str]:
         [own estimate](docs/ettr.md#throughput) from its undisturbed steps, which charges neither
         checkpoints nor standbys. Recovery lasts from the kill to the first commit of the new
         process. ETTR counts standbys as slots here.""",
+        f"""Without faults, the seeds' steps take {span(calm_steps_s, ".1f")} s, so one seed says
+        little. With the default recovery, a fault costs the pass that the survivor repeats or
+        computes alone, and the heal, for which all groups wait. On two cores, the new process also
+        takes CPU time from the others while it builds its model and first touches its memory.""",
     ]

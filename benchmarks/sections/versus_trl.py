@@ -81,7 +81,9 @@ def versus_trl(r: Result) -> list[str]:
         """A step has 48 answers, or 16 in `long_small`. Generation takes about half of our step,
         and forward and backward a third or more, mostly in matrix products. Each decoding pass
         reads all weights and runs SGLang's Python layers. Each step also sums the gradients, and
-        then publishes and verifies the weights. These fixed costs weigh most in a small batch.""",
+        then publishes and verifies the weights. These fixed costs weigh most in a small batch. A
+        ratio varies by about 0.1 between runs, so `long_small` can fall on either side of its
+        aim.""",
         """On a CPU, TRL applies the output layer to prompt positions too, which its Triton path on
         GPUs avoids, and it generates without vLLM here. It keeps torch's default matrix kernels,
         while our engines decode with oneDNN on AMD processors. These ratios do not predict
