@@ -392,7 +392,9 @@ def test_numeric_refusals_drop_the_batch_if_configured(tmp_path: Path) -> None:
     run.journal.close()
 
 
-@pytest.mark.parametrize(("joiner", "first"), [("waits", "b"), ("has begun", "a"), ("died", "a")])
+@pytest.mark.parametrize(
+    ("joiner", "first"), [("waits", "b"), ("loaded slowly", "b"), ("has begun", "a"), ("died", "a")]
+)
 async def test_a_joiner_learns_of_the_batch_first(run: Run, joiner: str, first: str) -> None:
     run.ledger.attach(A)
     seal(run.journal)
@@ -400,6 +402,10 @@ async def test_a_joiner_learns_of_the_batch_first(run: Run, joiner: str, first: 
     run.ledger.attach(B)
     if joiner == "has begun":
         run.begin(B, START)
+    elif joiner == "loaded slowly":  # it sends no heartbeats until then
+        run.now += 600
+        await run.ledger.next(0, "a", 30.0)
+        run.ledger.live(B, START, "waiting_for_batch")
     elif joiner == "died":
         run.dead.add("b")
     told = []

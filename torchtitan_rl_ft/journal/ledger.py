@@ -268,7 +268,7 @@ class Ledger:
         self.journal.forget_members(self._members.forget_stale(member))
         self.journal.add_member(member)
         self._members.holds(member, INITIAL, "starting")
-        self._joiners.add(member.uuid)
+        self._joiners = {member.uuid, *(u for u in self._joiners if u in self._members)}
         answer = protocol.decide_attach(self.view(), member.uuid)
         if protocol.members_ahead(self.view(), member.uuid, 0):
             return answer  # it heals from a peer
@@ -311,8 +311,8 @@ class Ledger:
                 self._told_progress[uuid] = self._progress
                 return Offer((), progressed=True)
             await self.changed(min(left, RECHECK_S))
-        self._joiners = set(filter(self._members.alive, self._joiners))
-        if isinstance(answer, NextBatch) and self._joiners and uuid not in self._joiners:
+        goes_second = uuid not in self._joiners and any(map(self._members.alive, self._joiners))
+        if goes_second and isinstance(answer, NextBatch):
             await asyncio.sleep(HEAD_START_S)
         return answer
 
