@@ -1,5 +1,6 @@
 """Hooks of the whole suite: test tiers, time limits, and signal handling."""
 
+import compileall
 import signal
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 from suite_deadline import Deadline
 from tiers import priority
 
+ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
 
 
@@ -62,3 +64,10 @@ def pytest_sessionstart() -> None:
     for signum in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(signum) is signal.SIG_IGN:
             signal.signal(signum, lambda *_: None)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _bytecode() -> None:
+    """With PYTHONDONTWRITEBYTECODE, every child process would compile these sources again."""
+    for folder in ("torchtitan_rl_ft", "tests/fakes", "tests/support"):
+        compileall.compile_dir(ROOT / folder, quiet=2)
