@@ -3,9 +3,11 @@
 import bz2
 import datetime
 import decimal
+import functools
 import gzip
 import json
 import lzma
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -13,7 +15,7 @@ import pytest
 from data_files import jsonl, pairs, source, sums, turn, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.data.formats import json_rows
+from torchtitan_rl_ft.data.formats import arrow_rows, json_rows
 
 PAIRS = [('A café, "large"\nor small?', "007"), ("When?", "2024-01-02")]
 ROWS = [{"question": q, "answer": a} for q, a in PAIRS]
@@ -229,6 +231,44 @@ def test_a_row_past_the_limit_is_refused_or_skipped(tmp_path, suffix):
     opened = source(path, skip_bad_rows=True)
     assert pairs(opened) == [("0+1", "1"), ("2+1", "3")]
     assert place in opened.warnings[0] and "skipped 1 of 3" in opened.warnings[1]
+
+
+@pytest.mark.parametrize("form", ["text", "nested", "dictionary", "arrow"])
+def test_a_repeated_large_value_is_decoded_a_few_rows_at_a_time(tmp_path, monkeypatch, form):
+    tests = pa.DictionaryArray.from_arrays([None, 0] + [1] * 298, ["t", "t" * 100_000])
+    if form == "nested":
+        tests = pa.ListArray.from_arrays(range(301), pa.StructArray.from_arrays([tests], ["in"]))
+    table = pa.table({"prompt": ["q"] * 300, "tests": tests})
+    parquet = functools.partial(pq.ParquetWriter, store_schema=form == "dictionary")
+    path = write(tmp_path / "a", columnar(table, pa.ipc.new_file if form == "arrow" else parquet))
+    sizes, convert, before = [], arrow_rows._to_python, pa.total_allocated_bytes()
+
+    def measured(batch):
+        sizes.extend([len(str(rows := convert(batch))), pa.total_allocated_bytes() - before])
+        return rows
+
+    monkeypatch.setattr(arrow_rows, "BATCH_BYTES", 500_000)
+    monkeypatch.setattr(arrow_rows, "_to_python", measured)
+    with pytest.raises(ConfigError, match="row 3: the row is too large"):
+        source(path, max_row_bytes=1000)
+    assert max(sizes) < 3_000_000
+
+
+@pytest.mark.parametrize("error", [MemoryError(), pa.ArrowMemoryError(), OSError("malloc failed")])
+def test_lack_of_memory_is_not_called_damage(tmp_path, monkeypatch, error):
+    monkeypatch.setattr(arrow_rows, "_to_python", Mock(side_effect=error))
+    with pytest.raises(ConfigError, match="a.parquet cannot be read: there is not enough memory"):
+        source(write(tmp_path / "a.parquet", columnar(TABLE)))
+
+
+@pytest.mark.parametrize("version", [1, float("nan")])
+def test_an_object_with_all_rows_has_its_own_limit(tmp_path, monkeypatch, version):
+    text = json.dumps({"version": version, "data": [{"q": "x" * 10**5}] * 50})
+    path = write(tmp_path / "a.json.gz", gzip.compress(text.encode(), 1))
+    assert source(path).rows == 50
+    monkeypatch.setattr(json_rows, "MAX_DOCUMENT", 2 << 20)
+    with pytest.raises(ConfigError, match="limit is 2 MiB; save the rows as JSON Lines"):
+        source(path)
 
 
 def test_doubtful_data_gets_warnings(tmp_path):

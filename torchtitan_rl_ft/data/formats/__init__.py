@@ -23,6 +23,7 @@ FORMATS = {
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "JSON"),
     **dict.fromkeys((".csv", ".tsv"), "CSV"),
 }
+_READ_ERRORS = (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError, pa.ArrowException)
 _NOT_DATA = {
     rb"version https://git-lfs": "a Git LFS pointer, not the data; run `git lfs pull`",
     rb"(?i)\s*<(!doctype|html)": "an HTML page, not the data; download the raw file",
@@ -41,9 +42,15 @@ def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> I
     """Every row of a file, good or bad. Raises DataError if the file as a whole is unreadable."""
     try:
         yield from _read(file, options, warnings)
-    except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError, pa.ArrowException) as e:
-        reason = getattr(e, "strerror", None) or f"it is damaged or cut off ({str(e).strip()})"
-        raise DataError(f"{file.name} cannot be read: {reason}") from e
+    except (*_READ_ERRORS, MemoryError) as e:
+        raise DataError(f"{file.name} cannot be read: {_reason(e)}") from e
+
+
+def _reason(error: Exception) -> str:
+    # Parquet's decoders report a failed allocation as an OSError.
+    if isinstance(error, MemoryError) or re.search("(?i)alloc|out of memory", str(error)):
+        return "there is not enough memory; allow the job more, or remove the largest columns"
+    return getattr(error, "strerror", None) or f"it is damaged or cut off ({str(error).strip()})"
 
 
 def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:

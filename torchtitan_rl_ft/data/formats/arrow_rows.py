@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from torchtitan_rl_ft.data.records import BadRow, DataFile, Record
@@ -14,6 +15,7 @@ from torchtitan_rl_ft.data.text import open_bytes
 
 PARQUET, ARROW_FILE, ARROW_STREAM = MAGIC = (b"PAR1", b"ARROW1", b"\xff\xff\xff\xff")
 BATCH_ROWS = 256
+BATCH_BYTES = 32 << 20
 
 
 def read_arrow(file: DataFile, head: bytes) -> Iterator[Record]:
@@ -29,9 +31,7 @@ def _batches(file: DataFile, head: bytes) -> Iterator[pa.RecordBatch]:
         source = open_bytes(file.path)
     with source:
         if head.startswith(PARQUET):
-            from pyarrow.parquet import ParquetFile  # slow to import
-
-            yield from ParquetFile(source).iter_batches(BATCH_ROWS, use_threads=False)
+            yield from _parquet_batches(source)
         elif head.startswith(ARROW_FILE):
             reader = pa.ipc.open_file(source)
             yield from map(reader.get_batch, range(reader.num_record_batches))
@@ -39,9 +39,47 @@ def _batches(file: DataFile, head: bytes) -> Iterator[pa.RecordBatch]:
             yield from pa.ipc.open_stream(source)
 
 
+def _parquet_batches(source: Any) -> Iterator[pa.RecordBatch]:
+    """Batches of about BATCH_BYTES at most. The footer's sizes count a repeated value once, so
+    the first row of each row group is read with its dictionaries to measure them."""
+    from pyarrow.parquet import ParquetFile  # slow to import
+
+    file = ParquetFile(source)
+    for index in range(file.num_row_groups):
+        group = file.metadata.row_group(index)
+        chunks = [group.column(i) for i in range(group.num_columns)]
+        size = sum(chunk.total_uncompressed_size for chunk in chunks)
+        for column, chunk in enumerate(chunks):
+            if chunk.physical_type == "BYTE_ARRAY" and _is_dictionary(chunk.encodings):
+                probe = ParquetFile(source, metadata=file.metadata, read_dictionary=[column])
+                first = next(probe.reader.iter_batches(1, [index], [column], False), None)
+                size += _longest_entry(first.column(0)) * chunk.num_values if first else 0
+        rows = min(BATCH_ROWS, BATCH_BYTES * group.num_rows // max(size, 1))
+        yield from file.iter_batches(max(rows, 1), [index], use_threads=False)
+
+
+def _is_dictionary(encodings: tuple[str, ...]) -> bool:
+    """Arrow cannot read a column as a dictionary if some pages have a delta encoding."""
+    return "DICTIONARY" in str(encodings) and "DELTA" not in str(encodings)
+
+
+def _longest_entry(array: Any) -> int:
+    """Bytes of the longest text in the dictionaries of `array`, which any row may repeat."""
+    if isinstance(array, pa.StructArray):
+        return sum(_longest_entry(array.field(i)) for i in range(array.type.num_fields))
+    if not isinstance(array, pa.DictionaryArray):
+        return _longest_entry(array.values) if hasattr(array, "values") else 0
+    entries = array.dictionary
+    if not len(entries) or not str(entries.type).endswith(("string", "binary")):
+        return 0
+    width = np.int64 if str(entries.type).startswith("large") else np.int32
+    offsets = np.frombuffer(entries.buffers()[1], width, entries.offset + len(entries) + 1)
+    return int(np.diff(offsets).max())
+
+
 def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | BadRow]:
     """Convert a batch, halving it until the parts are small or the faulty row is found."""
-    if len(batch) == 1 or (len(batch) <= BATCH_ROWS and batch.nbytes <= 64 << 20):
+    if len(batch) == 1 or (len(batch) <= BATCH_ROWS and _decoded_bytes(batch) <= BATCH_BYTES):
         try:
             yield from _to_python(batch)
             return
@@ -52,6 +90,10 @@ def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | BadRow]:
     if half := len(batch) // 2:
         yield from _rows(batch.slice(0, half))
         yield from _rows(batch.slice(half))
+
+
+def _decoded_bytes(batch: pa.RecordBatch) -> int:
+    return batch.nbytes + len(batch) * sum(map(_longest_entry, batch.columns))
 
 
 def _to_python(batch: pa.RecordBatch) -> list[dict[str, Any]]:

@@ -137,10 +137,7 @@ class _Document:
                 value, end = _DECODER.raw_decode(self._window, self._at)
             except json.JSONDecodeError as e:
                 ran_out = e.msg.startswith("Unterminated") or e.pos + 16 > len(self._window)
-                if ran_out and len(self._window) - self._at > limit:
-                    hint = "; if it holds many rows, save them as JSON Lines" * may_be_large
-                    raise self._error(f"{self._options.too_large()}{hint}") from None
-                if ran_out and self._extend():
+                if ran_out and self._extend_value(limit):
                     continue
                 self._advance(e.pos)
                 raise self._error(_explain(e)) from None
@@ -148,6 +145,22 @@ class _Document:
                 raise self._error(_explain(e)) from None
             self._advance(end)
             return value
+
+    def _extend_value(self, limit: int) -> bool:
+        """Read on until the window may hold the whole value. False at the end of the file."""
+        extended = False
+        while len(self._window) - self._at <= limit:
+            if not self._extend():
+                return extended
+            if not _is_unfinished(self._window):
+                return True
+            extended = True
+        if limit == self._options.max_row_bytes:
+            raise self._error(str(self._options.too_large()))
+        raise self._error(
+            f"the JSON object is too large: the size limit is {limit >> 20} MiB; save the rows as "
+            "JSON Lines or as a plain array, which can have any size"
+        )
 
     def _extend(self) -> bool:
         if more := self._text.read(max(CHUNK, len(self._window) - self._at)):
@@ -160,6 +173,15 @@ class _Document:
 
     def _error(self, problem: str) -> DataError:
         return DataError(f"{self._file.name}, line {self._line}: {problem}")
+
+
+def _is_unfinished(text: str) -> bool:
+    """Whether `text` ends within its first value. Unlike decoding, this builds no objects."""
+    try:
+        msgspec.json.decode(text, type=msgspec.Raw)
+    except (ValueError, RecursionError) as e:
+        return "truncated" in str(e)
+    return False
 
 
 def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
