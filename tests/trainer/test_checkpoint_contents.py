@@ -341,3 +341,30 @@ def test_ranks_that_see_different_folders_are_refused_with_both_paths(tmp_path, 
     monkeypatch.setattr(link, "gather", lambda mine: [mine, (f"host2:{there}", "")])
     with pytest.raises(FoldersDiffer, match=f"rank 0 and rank 1.*{here}.*host2:{there}"):
         require_same_folder(here, link)
+
+
+def optimizer_of(name, **kwargs):
+    group = ParamGroupConfig(
+        pattern=".*", optimizer_name=name, optimizer_kwargs={"lr": 0.1, **kwargs}
+    )
+    return RLOptimizers.Config(param_groups=[group])
+
+
+@pytest.mark.parametrize("name", ["AdamW", "Adam"])
+def test_the_configured_hyperparameters_continue_from_the_saved_moments(one_rank, tmp_path, name):
+    saved, new = saved_once(tmp_path), {"betas": (0.8, 0.5), "eps": 0.1, "weight_decay": 0.7}
+    resumed = TinyTrainer(tmp_path, optimizer=optimizer_of(name, **new))
+    resumed.manager.restore(saved.path())
+    saved.optimizers.optimizers[0].param_groups[0].update(
+        new, decoupled_weight_decay=name == "AdamW"
+    )
+    saved.train()
+    resumed.train()
+    assert torch.equal(resumed.model.weight, saved.model.weight)
+
+
+def test_an_optimizer_whose_state_was_not_saved_is_refused(one_rank, tmp_path):
+    path = saved_once(tmp_path).path()
+    TinyTrainer(tmp_path, optimizer=optimizer_of("SGD")).manager.restore(path)
+    with pytest.raises(CheckpointUnusable, match="another optimizer.*momentum_buffer"):
+        TinyTrainer(tmp_path, optimizer=optimizer_of("SGD", momentum=0.9)).manager.restore(path)

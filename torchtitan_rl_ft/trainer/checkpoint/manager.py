@@ -90,6 +90,21 @@ class _Save:
     done: Future[dict[str, FileMark]]
 
 
+@dataclass(frozen=True)
+class _WithoutSettings:
+    """Loads the optimizers' state, but keeps their configured betas, weight decay and so on. The
+    current learning rate is state: the scheduler sets it."""
+
+    optimizers: Any
+
+    def state_dict(self) -> dict[str, Any]:
+        entries = self.optimizers.state_dict().items()
+        return {k: v for k, v in entries if not k.startswith("param_groups.") or k.endswith(".lr")}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.optimizers.load_state_dict(self.optimizers.state_dict() | state_dict)
+
+
 class RLCheckpointManager(CheckpointManager):
     """TorchTitan's checkpoint manager, with the ledger choosing who saves and what is loaded."""
 
@@ -210,6 +225,14 @@ class RLCheckpointManager(CheckpointManager):
                     f"checkpoint {path} has no {name!r} entry; the run cannot resume from it"
                     f"{hint if name == OPTIMIZER else ''}"
                 )
+        for key in (
+            _WithoutSettings(self.states[OPTIMIZER]).state_dict() if OPTIMIZER in wanted else ()
+        ):
+            if f"{OPTIMIZER}.{key}" not in metadata:
+                raise CheckpointUnusable(
+                    f"checkpoint {path} belongs to another optimizer (it has no {key}): set "
+                    "[optimizer] to what it was, or job.dump_folder to another folder"
+                )
 
     def _verify_files(self, path: Path, marker: Marker) -> None:
         """Each rank hashes some of the files."""
@@ -228,9 +251,10 @@ class RLCheckpointManager(CheckpointManager):
         if model_only:
             return self.states[MODEL].state_dict()
         left = {*self.exclude_from_loading, *([RNG] if self._without_rng else [])}
-        return self._flattened_model_states_sd(
-            {name: state for name, state in self.states.items() if name not in left}
-        )
+        states = {name: state for name, state in self.states.items() if name not in left}
+        if OPTIMIZER in states:
+            states[OPTIMIZER] = _WithoutSettings(states[OPTIMIZER])
+        return self._flattened_model_states_sd(states)
 
     def _create_checkpoint_id(self, step: int, folder: str = "") -> str:
         if self._path is not None:
