@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from config_jobs import GOOD, job
-from run_events import Log
+from run_events import Log, followed
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.writer import RECORD_FILE
@@ -71,6 +71,16 @@ def test_a_flawless_run(run):
     assert full[:4] == brief[:4] and "details    torchtitan report 'my run'" in brief
     for detail in ("ETTR", "MTBF", "mean reward 0.140 before training -> 0.770"):
         assert detail in "".join(full) and detail not in "".join(brief)
+
+
+def test_evaluations_of_another_series_are_not_compared(run):
+    run.evaluate(0.5)
+    for reward in (-9.5, -9.0):
+        run.steps(1)
+        run.evaluate(reward, series=1)
+    assert run.row("held-out").startswith("mean reward -9.500 after step 1 -> -9.000 after step 2")
+    plotted = summary_of(run.resolved, "ended").evaluations
+    assert plotted == followed(run.folder.path, 2).model.eval_curve.points == [(1, -9.5), (2, -9.0)]
 
 
 def test_a_reward_is_not_called_accuracy(run):

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.accounts import Accounts, Balance, Ettr, EttrSample
-from torchtitan_rl_ft.events.bounded import Curve, StepSet
+from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.events.history import Segment
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
@@ -98,8 +98,9 @@ class RunModel:
         self.groups_issued = self.quorum_changes = 0
         self.dropped: Counter[str] = Counter()  # prompt groups by DROP_LABELS
         self.metrics: Row = {}
+        self.metric_keys: Recent[str, None] = Recent()  # of all rows, in order of appearance
         self.curves = {name: Curve() for name in CURVES}
-        self.eval_curve = Curve()
+        self.eval_curve, self._eval_series = Curve(), 0
         # The last events, numbered from 1. Routine ones must not push out the others.
         self.notable: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_NOTABLE)
         self.routine: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_ROUTINE)
@@ -146,6 +147,7 @@ class RunModel:
 
     def add_metrics(self, row: Row) -> None:
         self.metrics = row
+        self.metric_keys.update((key, None) for key in row if key not in self.metric_keys)
         for name, key in CURVES.items():
             if (value := row.get(key)) is not None:
                 self.curves[name].add(row["step"], value)
@@ -180,6 +182,8 @@ class RunModel:
             case ev.Dump():
                 self.dumped.add(event.step)
             case ev.Eval(reward=float(reward)):
+                if event.series != self._eval_series:
+                    self.eval_curve, self._eval_series = Curve(), event.series
                 self.eval_curve.add(event.step, reward)
             case ev.Begin():
                 self.training_began = True

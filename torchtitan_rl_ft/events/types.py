@@ -251,6 +251,7 @@ class Eval(TypedEvent, frozen=True):
     accuracy: float | None = None  # if the reward tells right from wrong
     prompts: int = 0
     unjudged: int = 0
+    series: int = 0  # evaluations of another reward or other prompts have another number
 
 
 # Training -----------------------------------------------------------------------------------

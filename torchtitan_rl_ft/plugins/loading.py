@@ -67,11 +67,12 @@ def fingerprint(specs: Sequence[str]) -> str:
     """Changes when a spec changes, or the file that it names."""
     digest = hashlib.sha256()
     for spec in specs:
-        digest.update(spec.encode() + _source(PluginSpec.parse(spec)))
+        digest.update(spec.encode() + source_of(PluginSpec.parse(spec)))
     return digest.hexdigest()
 
 
-def _source(spec: PluginSpec) -> bytes:
+def source_of(spec: PluginSpec) -> bytes:
+    """The content of the plug-in's file. Empty if it cannot be found."""
     _search_working_folder()
     try:
         if spec.is_file:

@@ -19,8 +19,11 @@ class Evaluation:
 
 
 def evaluations_of(segments: Sequence[Segment]) -> list[Evaluation]:
-    """The evaluations that have a reward and that no rewind has undone, in step order."""
-    rows = committed_rows({"step": e.step, "event": e} for s in segments for e in s.evaluations)
+    """The newest series' evaluations that have a reward and that no rewind undid, in step order."""
+    events = [event for segment in segments for event in segment.evaluations]
+    rows = committed_rows(
+        {"step": e.step, "event": e} for e in events if e.series == events[-1].series
+    )
     return [
         Evaluation(e.step, e.reward, e.accuracy, e.prompts, e.unjudged)
         for e in (row["event"] for row in rows)

@@ -44,7 +44,7 @@ from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.types import decode_all
-from torchtitan_rl_ft.reports.metric_names import exported_name
+from torchtitan_rl_ft.reports.metric_names import MetricNames
 from torchtitan_rl_ft.reports.spans import ProcessSpans, RecoverySpans, Span, ids_of
 
 if TYPE_CHECKING:
@@ -114,6 +114,7 @@ class Exporter:
         self._secrets = sorted(secrets, key=len, reverse=True)
         self._process_spans, self._lock = ProcessSpans(), threading.RLock()
         self._recoveries = RecoverySpans(all_events) if all_events else None
+        self._names = MetricNames()
         self._rows = JsonlTail(metrics, from_end=True, parse=read_row) if metrics else None
         self._closing, self._first_warning, self._complaint = (
             threading.Event(),
@@ -271,7 +272,7 @@ class Exporter:
                 for key, value in row.items():
                     if value is not None:
                         point = ({"step": row["step"]}, at_ns, at_ns, float(value))
-                        points[exported_name(key)].append(otel_metrics.NumberDataPoint(*point))
+                        points[self._names.of(key)].append(otel_metrics.NumberDataPoint(*point))
             gauges = [
                 otel_metrics.Metric(n, "", "", otel_metrics.Gauge(p)) for n, p in points.items()
             ]

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.outage import PHASES
 from torchtitan_rl_ft.events.processes import role_of
-from torchtitan_rl_ft.reports.metric_names import PREFIX, exported_name
+from torchtitan_rl_ft.reports.metric_names import PREFIX, MetricNames
 
 MAX_ROW_KEYS = 300
 
@@ -130,7 +130,8 @@ def exposition(
         scrape.add(GaugeMetricFamily, spec)
     for spec in _counters(model):
         scrape.add(CounterMetricFamily, spec)
+    names = MetricNames(model.metric_keys)
     for key, value in list(model.metrics.items())[:MAX_ROW_KEYS]:
-        name = exported_name(key).removeprefix(PREFIX)
+        name = names.of(key).removeprefix(PREFIX)
         scrape.add(GaugeMetricFamily, (name, f"{key} of the last committed step", value))
     return generate_latest(scrape)

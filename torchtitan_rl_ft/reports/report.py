@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import asdict
 from itertools import chain
 from pathlib import Path
@@ -92,7 +93,7 @@ def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
     if path.is_dir():
         raise ConfigError(
             f"--trace {target} is a directory. Name a file, or put the run folder first: "
-            f"torchtitan report {target} --trace"
+            f"torchtitan report {shlex.quote(str(target))} --trace"
         )
     if not folder.events.exists():
         raise ConfigError(f"{folder.path} has no {folder.events.name}: no job ran there")

@@ -43,9 +43,10 @@ from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
-from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
+from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator, evaluation_prompts
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
+from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
@@ -126,10 +127,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
                 resolved, tokenizer, events, stack, step=lambda: journal.tip.step
             )
         journal = stack.enter_context(_journal(resolved, events))
-        held_out = plugged is not None and isinstance(plugged.source, HeldOutSource)
-        evaluates = mode is DebugMode.NONE and held_out and sections.rl.eval_prompts
-        interval = sections.rl.eval_interval if evaluates else 0
-        evaluations = EvaluationLog(folder, journal, interval, int(resolved.get("training.steps")))
+        evaluations = _evaluations(resolved, journal, plugged, tokenizer, events)
         ledger = _ledger(resolved, journal, evaluations, events)
         if sections.recovery.exit_signal_handler and ATTEMPT_ENV in os.environ:
             # SIGTERM goes to the whole job, and the trainers need the ledger until they exit.
@@ -247,6 +245,30 @@ async def _load_plugins(
     source = plugins.open_source(resolved.sections, context, warn)
     judge = await stack.enter_async_context(open_judge(resolved, context, warn, step))
     return _Plugins(source, judge)
+
+
+def _evaluations(
+    resolved: Resolved,
+    journal: Journal,
+    plugged: _Plugins | None,
+    tokenizer: Tokenizer,
+    events: EventLog,
+) -> EvaluationLog:
+    sections, folder, steps = resolved.sections, resolved.run_folder, resolved.get("training.steps")
+    if not (plugged and isinstance(plugged.source, HeldOutSource) and sections.rl.eval_prompts):
+        return EvaluationLog(folder, journal, 0, steps)
+    prompts = evaluation_prompts(
+        plugged.source, sections, lambda p: tokenizer.encode(p.text, add_special_tokens=False).ids
+    )
+    interval = sections.rl.eval_interval if debug_mode(sections.rollout) is DebugMode.NONE else 0
+    log = EvaluationLog(folder, journal, interval, steps, series_of(resolved, prompts))
+    if log.series_changed:
+        cause = (
+            "the reward, the prompts or the response limits of the evaluation have changed, so its "
+            "results are not compared with those of the last job"
+        )
+        events.emit(Kind.WARN, cause=cause)
+    return log
 
 
 def _loop(

@@ -14,9 +14,10 @@ JUDGES = ("exact_match", "math", "MathReward", "accuracy", "accuracy_reward")
 """Names of functions that judge the answer, as opposed to its format or length."""
 
 
-def accuracy_of(logs: Iterable[RewardLog]) -> float | None:
+def accuracy_of(logs: Iterable[RewardLog], failed: int = 0) -> float | None:
     """The mean of the accuracy that a reward function logs, or else of a reward that is always 0
-    or 1. None if there is neither, or if several functions qualify."""
+    or 1. None if there is neither, or if several functions qualify. `failed` more prompts, which
+    have no log, count as wrong."""
     functions: dict[str, RewardLog] = defaultdict(lambda: defaultdict(list))
     for log in logs:
         for key, values in log.items():
@@ -27,7 +28,7 @@ def accuracy_of(logs: Iterable[RewardLog]) -> float | None:
         for name, metrics in functions.items()
         if (len(functions) == 1 or name in JUDGES) and set(metrics["mean"]) <= {0, 1}
     ]
-    return statistics.fmean(found[0]) if len(found) == 1 and found[0] else None
+    return statistics.fmean(found[0] + [0.0] * failed) if len(found) == 1 and found[0] else None
 
 
 def _logged(metrics: RewardLog) -> list[float]:

@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sized
 
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
-from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource
+from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+
+
+def evaluation_prompts(
+    source: HeldOutSource, config: Sections, encode: Callable[[Prompt], Sized]
+) -> list[Prompt]:
+    """The held-out prompts, without those that training would drop as too long."""
+    limit = config.rollout.max_prompt_tokens
+    return [p for p in source.held_out(config.rl.eval_prompts) if len(encode(p)) <= limit]
 
 
 class Evaluator:
@@ -31,7 +41,7 @@ class Evaluator:
 
     def evaluate_if_due(self) -> None:
         """No batch is sealed past a step that awaits its evaluation, so the engines keep that
-        step's policy until it is done. Rollouts for the next batch continue meanwhile."""
+        step's policy until it is done. Rollouts wait too in sync mode, and continue otherwise."""
         tip = self._context.journal.tip
         due = self._log.awaits(tip.step)
         self.evaluate(self._context.policy.serving(tip) if due else None)
@@ -62,15 +72,22 @@ class Evaluator:
         if not isinstance(self._source, HeldOutSource):
             events.emit(Kind.WARN, cause="no evaluation: the data source has no held_out(n)")
             return
-        prompts = self._source.held_out(config.rl.eval_prompts)
+        prompts = evaluation_prompts(self._source, config, self._rollout.encode)
         concurrency = config.rollout.max_concurrent_groups
-        record = await evaluate_greedily(self._rollout, prompts, policy, concurrency)
+        record = await evaluate_greedily(
+            self._rollout, prompts, policy, concurrency, self._log.floor
+        )
+        record = {"series": self._log.series, **record}
         reward = record["reward/mean"]
         if reward is not None and self._exports is not None:
-            await self._exports.evaluated(policy, reward)  # while the engines still serve it
+            await self._exports.evaluated(policy, record)  # while the engines still serve it
         self._log.add(record, policy.state.history_id)
         if reward is None:
-            why = "no answer could be judged" if prompts else "no prompts are held out"
+            why = (
+                "no answer could be judged"
+                if prompts
+                else "no prompts are held out, or all are too long"
+            )
             why = next((a["failed"] for a in record["answers"] if "failed" in a), why)
             events.emit(Kind.WARN, cause=f"evaluation without a reward: {why}")
             return
@@ -83,4 +100,5 @@ class Evaluator:
             prompts=record["prompts"],
             failed=record["failed"],
             unjudged=record["unjudged"],
+            series=self._log.series,
         )

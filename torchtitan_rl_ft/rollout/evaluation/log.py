@@ -6,15 +6,23 @@ import json
 from typing import Any
 
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.rollout.evaluation.series import latest_evaluation
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 
 class EvaluationLog:
-    """An evaluation belongs to one step of one history. It survives a restart; after a rewind it
-    no longer counts."""
+    """An evaluation belongs to one step of one history, and to one series (series.py). It survives
+    a restart; after a rewind, or in another series, it no longer counts."""
 
-    def __init__(self, folder: RunFolder, journal: Journal, interval: int, last_step: int) -> None:
+    def __init__(
+        self, folder: RunFolder, journal: Journal, interval: int, last_step: int, series: int = 0
+    ) -> None:
         """`interval`: steps between evaluations; 0 schedules none."""
+        latest = latest_evaluation(folder)
+        self.series = series
+        self.series_changed = bool(latest) and latest.get("series", 0) != series
+        self.floor: float = 0.0 if self.series_changed else latest.get("reward/floor", 0.0)
+        """The lowest reward in this series so far, and at most 0."""
         self._folder, self._journal = folder, journal
         self._interval, self._last_step = interval, last_step
         self._records: dict[int, dict[str, Any]] = {}  # by step, without the answers
@@ -31,9 +39,13 @@ class EvaluationLog:
         """Store the evaluation of the policy with this history id. Raises OSError."""
         record = {"history": self._history(history_id), **record}
         text = json.dumps(record, indent=1, allow_nan=False, ensure_ascii=False) + "\n"
-        for path in (self._folder.latest_evaluation, self._folder.evaluation(record["step"])):
+        file, stored = self._folder.evaluation(record["step"]), self._stored(record["step"])
+        if stored is not None and stored["series"] != self.series:
+            file.replace(file.with_name(f"series-{stored['series']}-{file.name}"))
+        for path in (self._folder.latest_evaluation, file):
             write_atomic(path, text.encode(errors="replace"))
         self._records.pop(record["step"], None)
+        self.floor = record["reward/floor"]
 
     def metrics(self, step: int) -> dict[str, Any]:
         """The newest evaluation up to `step`, for that step's line of metrics.jsonl."""
@@ -48,18 +60,20 @@ class EvaluationLog:
         return {**values, "eval/reward/initial": initial}
 
     def _record(self, step: int) -> dict[str, Any] | None:
-        if step > self._journal.tip.step:
+        if step > self._journal.tip.step or (record := self._stored(step)) is None:
             return None
+        current = record.get("history") == self._history(self._journal.tokens[step])
+        return record if current and record["series"] == self.series else None
+
+    def _stored(self, step: int) -> dict[str, Any] | None:
         if step not in self._records:
             try:
                 record = json.loads(self._folder.evaluation(step).read_bytes())
                 del record["answers"]
             except (OSError, ValueError, KeyError, TypeError):  # evaluate again
                 return None
-            self._records[step] = record
-        record = self._records[step]
-        current = record.get("history") == self._history(self._journal.tokens[step])
-        return record if current else None
+            self._records[step] = {"series": 0, **record}
+        return self._records[step]
 
     def _history(self, history_id: str) -> str:
         return f"{self._journal.uuid}:{history_id}"

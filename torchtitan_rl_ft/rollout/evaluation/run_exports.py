@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.events.log import EventSink, Kind
@@ -28,15 +29,36 @@ class RunExports:
         if self._wanted.final:
             await self._export(policy, self._folder.export)
 
-    async def evaluated(self, policy: ServedPolicy, reward: float) -> None:
+    async def evaluated(self, policy: ServedPolicy, record: dict[str, Any]) -> None:
+        """Export `policy` if its evaluation is the best of its series. Raises OSError."""
         if not self._wanted.best:
             return
-        best = read_record(self._folder.export_best) or {}
-        if reward > best.get("eval_reward", -math.inf):
-            await self._export(policy, self._folder.export_best, eval_reward=reward)
+        best = self._select_series(record["series"])
+        floor, failed = record["reward/floor"], record["failed"]
+        # The prompts that failed in either evaluation get the same reward.
+        correction = best.get("eval_failed_share", 0) * (floor - best.get("eval_floor", 0))
+        if record["reward/mean"] > best.get("eval_reward", -math.inf) + correction:
+            await self._export(
+                policy,
+                self._folder.export_best,
+                eval_reward=record["reward/mean"],
+                eval_series=record["series"],
+                eval_floor=floor,
+                eval_failed_share=failed / (record["prompts"] - record["unjudged"] + failed),
+            )
+
+    def _select_series(self, series: int) -> dict[str, Any]:
+        """Set the best export of another series aside, and return the record of this one's."""
+        target = self._folder.export_best
+        if (best := read_record(target)) and (other := best.get("eval_series", 0)) != series:
+            target.rename(f"{target}_series_{other}")
+        if not target.exists() and (earlier := Path(f"{target}_series_{series}")).exists():
+            earlier.rename(target)
+        return read_record(target) or {}
 
     async def _export(self, policy: ServedPolicy, target: Path, **extra: float) -> None:
-        remedy = f"use `torchtitan export {self._folder.path} OUT` to export a checkpoint"
+        run = shlex.quote(str(self._folder.path))
+        remedy = f"use `torchtitan export {run} OUT` to export a checkpoint"
         try:
             published = await self._exporter.export(policy, target, extra)
         except ExportError as e:

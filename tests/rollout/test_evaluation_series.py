@@ -1,0 +1,124 @@
+"""Which evaluations are compared, and what a failed prompt counts."""
+
+import json
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from rollout_parts import EventList, Host, Running, ScriptedServing
+
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.export.writer import RECORD_FILE, read_record
+from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.history import PluginHistory
+from torchtitan_rl_ft.rewards.scores import Score, reward_log, weighted_sum
+from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
+from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
+from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
+from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series, series_of
+from torchtitan_rl_ft.rollout.group_rollout import GroupDropped
+from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.version import Version
+
+PROMPTS = [Prompt("1+1", "2")]
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "task").mkdir()
+    (tmp_path / "task/reward.py").write_text("from scale import score\n")
+    (tmp_path / "task/scale.py").write_text("def score(prompt, response): return 1\n")
+    keys = ["--job.dump_folder=.", "--rl.reward=task/reward.py:score", "--export.best"]
+    return lambda *more: resolve([*keys, *more])
+
+
+def test_a_series_is_one_reward_on_one_set_of_prompts(job, tmp_path):
+    assert series_of(job(), PROMPTS) == 0
+    assert series_of(job(), [Prompt("1+1", "3")]) == 1
+    assert series_of(job("--rl.reward=task/reward.py:score?plus=1"), PROMPTS) == 2
+    assert series_of(job("--data.system_prompt=Hi"), PROMPTS) == 3
+    shutil.copytree("task", "copy")
+    for series, name in enumerate(("scale.py", "reward.py"), 4):
+        (tmp_path / "task" / name).write_text("def score(prompt, response): return 2\n")
+        assert series_of(job(), PROMPTS) == series
+    assert series_of(job("--rl.reward=copy/reward.py:score", "--optimizer.lr=1"), PROMPTS) == 0
+
+
+@pytest.mark.parametrize("change", [None, "key", "file", "prompts"])
+def test_a_run_without_the_list_continues_its_series_unless_something_changed(
+    job, tmp_path, change
+):
+    (tmp_path / "eval.json").write_text('{"answers": [{"prompt": "1+1", "answer": "2"}]}')
+    code = loading.fingerprint([job().sections.rl.reward, ""])
+    PluginHistory(tmp_path / "plugins/history.json", code).save()
+    if change == "file":
+        (tmp_path / "task/reward.py").write_text("score = len\n")
+    resumed = job("--rl.reward=math") if change == "key" else job()
+    close_unlisted_series(job(), resumed)
+    assert series_of(resumed, PROMPTS * (2 if change == "prompts" else 1)) == bool(change)
+
+
+async def test_a_new_series_evaluates_again_and_keeps_the_old_answers(tmp_path):
+    host = Host(tmp_path, ScriptedServing(), steps=1, eval_prompts=4, eval_interval=1)
+    async with Running(host) as ended:
+        host.publish()
+        await host.train()
+        await ended
+        old = json.loads(host.eval_path.read_text())
+        log = EvaluationLog(RunFolder(tmp_path), host.journal, 1, 1, series=1)
+        assert log.series_changed and log.awaits(1) and log.metrics(1) == {}
+        log.add(old | {"series": 1, "reward/floor": -3.0}, host.journal.tokens[1])
+        assert not log.awaits(1) and log.metrics(1)["eval/reward/initial"] is None
+        assert EvaluationLog(RunFolder(tmp_path), host.journal, 1, 1, series=1).floor == -3.0
+    assert json.loads((tmp_path / "eval/series-0-step-1.json").read_text()) == old
+
+
+async def evaluate(results, floor=0.0):
+    async def run(name, prompt, partial, **_):
+        if prompt.answer == "dropped":
+            raise GroupDropped("generation failed")
+        scores = [Score(error="timeout") if prompt.answer == "timeout" else Score(prompt.answer)]
+        return SimpleNamespace(
+            texts=[""], rewards=[weighted_sum(scores, [1])], reward_log=reward_log({"f": scores})
+        )
+
+    prompts, policy = [Prompt("?", result) for result in results], ServedPolicy(1, Version(0, "t"))
+    return await evaluate_greedily(SimpleNamespace(run=run), prompts, policy, 2, floor)
+
+
+@pytest.mark.parametrize(
+    ("results", "floor", "expected"),
+    [
+        ([1, 1, "dropped", "timeout"], 0, (0.5, 0.5, 2)),
+        ([1, None], 0, (1, 1, 0)),
+        ([-7, -10, "dropped"], 0, (-9, None, 1)),
+        ([-8, "timeout"], -10, (-9, None, 1)),
+    ],
+)
+async def test_a_failed_prompt_counts_as_wrong(results, floor, expected):
+    record = await evaluate(results, floor)
+    assert (record["reward/mean"], record["accuracy"], record["failed"]) == expected
+
+
+async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
+    def copy(self, policy, target, record):
+        target.mkdir(exist_ok=True)
+        (target / RECORD_FILE).write_text(json.dumps({**record, "written_by": "torchtitan_rl_ft"}))
+        return "float32"
+
+    async def best_after(step, series, results):
+        record = await evaluate(results) | {"series": series}
+        await RunExports(job(), EventList()).evaluated(ServedPolicy(1, Version(step, "t")), record)
+        return read_record(tmp_path / "export_best")["step"]
+
+    monkeypatch.setattr(PolicyExporter, "_copy", copy)
+    assert await best_after(1, 0, [1, 1, 0]) == 1
+    assert await best_after(2, 0, [1, "timeout", "timeout"]) == 1
+    assert await best_after(3, 1, [-9, "timeout", "timeout"]) == 3
+    assert await best_after(4, 1, [-9, -9, -10]) == 4
+    assert await best_after(5, 0, [1, 0, 0]) == 1
+    assert read_record(tmp_path / "export_best_series_1")["step"] == 4

@@ -1,0 +1,121 @@
+"""Numbers the series of a run's evaluations. Only evaluations of one series are comparable.
+
+`eval_series.json` lists a digest of the reward and the prompts of each series. An evaluation
+without a number is older than that file, and belongs to series 0.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+FILE = "eval_series.json"
+UNKNOWN = "unknown"
+
+KEYS = (
+    "data.apply_chat_template",
+    "data.chat_template_kwargs",
+    "data.system_prompt",
+    "rl.reward_weights",
+    "rollout.max_response_tokens",
+    "rollout.stop_token_ids",
+)
+"""They change the result for the same rows and the same reward functions."""
+
+
+def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
+    """The number of this job's series, which is added if it is new. Raises OSError."""
+    run = resolved.run_folder
+    # Before the chat template, which a resume cannot change but which may insert today's date.
+    rows = [(p.raw or p.text, p.answer, p.columns) for p in prompts]
+    text = json.dumps([rows, _scoring(resolved)], default=str)
+    digest = hashlib.sha256(text.encode()).hexdigest()
+    digests = _read(run.path / FILE).get("digests")
+    if digests is None:
+        digests = [] if _same_prompts(latest_evaluation(run), prompts) else [UNKNOWN]
+    if digest not in digests:
+        digests.append(digest)
+        _write(run, digests)
+    return digests.index(digest)
+
+
+def close_unlisted_series(earlier: Resolved, resolved: Resolved) -> None:
+    """In a run without the list, end series 0 if this job scores differently from the `earlier`
+    one. Call this before the earlier job's configuration is replaced. Raises OSError."""
+    run, rl = resolved.run_folder, earlier.sections.rl
+    if (run.path / FILE).exists() or not run.latest_evaluation.exists():
+        return
+    specs = reward_specs(rl.reward)
+    code = _read(plugins_folder(run) / "history.json").get("fingerprint")
+    edited = code not in (None, loading.fingerprint([*specs, rl.filter]))
+    users_own = any(not _is_built_in(PluginSpec.parse(spec)) for spec in specs)
+    if (edited and users_own) or _scoring(earlier) != _scoring(resolved):
+        _write(run, [UNKNOWN])
+
+
+def latest_evaluation(run: RunFolder) -> dict[str, Any]:
+    return _read(run.latest_evaluation)
+
+
+def _same_prompts(record: dict[str, Any], prompts: Sequence[Prompt]) -> bool:
+    stored = [(a["prompt"], a["answer"]) for a in record.get("answers", ())]
+    return not stored or json.dumps(stored) == json.dumps([(p.text, p.answer) for p in prompts])
+
+
+def _scoring(resolved: Resolved) -> list[Any]:
+    specs = map(PluginSpec.parse, reward_specs(resolved.sections.rl.reward))
+    return [*map(resolved.get, KEYS), *((s.name, s.options, _code(s)) for s in specs)]
+
+
+def _is_built_in(spec: PluginSpec) -> bool:
+    return not spec.is_file and spec.location.startswith("torchtitan_rl_ft.")
+
+
+def _code(spec: PluginSpec) -> list[bytes]:
+    """The source of a reward, wherever it is stored, and of the neighbours that a file imports."""
+    if _is_built_in(spec):
+        return [spec.location.encode()]
+    sources = [loading.source_of(spec)]
+    for source in sources if spec.is_file else ():  # the list grows
+        for module in _imports(source):
+            path = Path(spec.location).parent.joinpath(*module.split("."))
+            files = filter(Path.is_file, (Path(f"{path}.py"), path / "__init__.py"))
+            sources += [found for found in map(Path.read_bytes, files) if found not in sources]
+    return sources
+
+
+def _imports(source: bytes) -> Iterator[str]:
+    try:
+        tree = ast.parse(source)
+    except SyntaxError:  # loading the reward reports it
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            yield from (node.module, *(f"{node.module}.{alias.name}" for alias in node.names))
+
+
+def _read(path: Path) -> dict[str, Any]:
+    """Empty if the file is missing or damaged."""
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except (FileNotFoundError, ValueError, TypeError):
+        return {}
+
+
+def _write(run: RunFolder, digests: list[str]) -> None:
+    write_atomic(run.path / FILE, json.dumps({"digests": digests}, indent=1).encode())
