@@ -20,11 +20,11 @@ from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # 
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
 from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
-from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved, resolve  # noqa: E402
+from torchtitan_rl_ft.config.resolve import CPU_DTYPE, PRECISION, Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
+from torchtitan_rl_ft.samples import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402
 from torchtitan_rl_ft.trainer.errors import RunNotUp  # noqa: E402
-from torchtitan_rl_ft.trainer.losses.policy_loss import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec  # noqa: E402
 from torchtitan_rl_ft.trainer.optimizers import RLOptimizers  # noqa: E402
 from torchtitan_rl_ft.trainer.process.addresses import find_run  # noqa: E402
@@ -61,9 +61,9 @@ def finished(
     if replica := os.environ.get(REPLICA_ENV):
         group = dataclasses.replace(config.fault_tolerance, replica_id=int(replica))
         config = dataclasses.replace(config, fault_tolerance=group)
-    if torchtitan_cpu.needed() and job.origins["training.mixed_precision_param"] == DEFAULT:
-        # CPU engines compute in float32, and most CPUs emulate bfloat16 slowly.
-        training = dataclasses.replace(config.training, mixed_precision_param="float32")
+    if not job.is_set(PRECISION):  # a role started by hand may have other devices than the first
+        dtype = CPU_DTYPE if torchtitan_cpu.needed() else TrainingConfig().mixed_precision_param
+        training = dataclasses.replace(config.training, mixed_precision_param=dtype)
         config = dataclasses.replace(config, training=training)
     rl, model, rollout = job.sections.rl, job.sections.model, job.sections.rollout
     assets = str(model_folder(job))
@@ -71,7 +71,9 @@ def finished(
         config,
         dump_folder=str(job.run_folder.path),
         hf_assets_path=assets,
-        model_spec=build_model_spec(model.name, model.flavor, assets, random_init=random_init),
+        model_spec=build_model_spec(
+            model.name, model.flavor, assets, random_init=random_init, custom=config.model_spec
+        ),
         loss=dataclasses.replace(
             config.loss,
             kind=rl.loss,

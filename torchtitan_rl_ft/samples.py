@@ -31,6 +31,17 @@ LegTrace = tuple[str, float, float | None, float, int, float | None]
 """One engine's work on a sample: (engine, sent_ms, first_token_ms, end_ms, tokens, queue_ms).
 Times count from the arrival of the request; `queue_ms` is a duration."""
 
+GREEDY_BELOW = 1e-6  # SGLang decodes greedily below this temperature
+
+
+def logprob_temperature(temperature: float, top_k: int) -> float:
+    """The temperature of the log-probs that SGLang reports under these sampling parameters.
+
+    It reports log softmax(logits / temperature) over the whole vocabulary, before top-k and top-p
+    truncate it. For greedy decoding it reports the log-softmax of the unscaled logits.
+    """
+    return 1.0 if temperature < GREEDY_BELOW or top_k == 1 else temperature
+
 
 class RequestRejected(Exception):
     """The request is invalid, so no engine would accept it."""

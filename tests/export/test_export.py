@@ -18,7 +18,8 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from torchtitan_rl_ft.config.checks import check
-from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.export.writer import ExportError, Weights, read_record, write_export
 from torchtitan_rl_ft.host import atomic_folder as atomic
@@ -117,7 +118,7 @@ def test_a_moved_model_must_be_named_and_must_match(run, out, tmp_path):
 def test_a_run_outlives_the_users_model_folder(run, out, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     own = (run / "model").rename(tmp_path / "own")
-    job.join(resolve([f"--job.dump_folder={run}", f"--model.hf_assets_path={own}"]))
+    job.join(Resolved.read(run).with_overrides([Override("model.hf_assets_path", str(own))]))
     shutil.rmtree(own)
     assert export_checkpoint(run, out) == 4
 

@@ -6,7 +6,7 @@ import torch
 from job_run import Job
 from transformers import AutoModelForCausalLM
 
-from torchtitan_rl_ft.trainer.losses.policy_loss import logprob_temperature
+from torchtitan_rl_ft.samples import logprob_temperature
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -43,7 +43,7 @@ def _trainer_config(resolved: Resolved, scratch: Path) -> Any:
     model = resolved.sections.model
     assets = str(preview_folder(resolved, scratch))
     try:
-        spec = build_model_spec(model.name, model.flavor, assets)
+        spec = build_model_spec(model.name, model.flavor, assets, custom=config.model_spec)
     except ModelConfigError as e:
         raise ConfigError(f"[model]: {e}") from None
     return overlay.refusing(lambda: dataclasses.replace(config, model_spec=spec))

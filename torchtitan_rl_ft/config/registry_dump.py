@@ -8,7 +8,9 @@ Without arguments, it regenerates `registry_values.json`.
 from __future__ import annotations
 
 import json
+import os
 import sys
+from operator import attrgetter
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -16,7 +18,27 @@ from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.overlay import read_values
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, SNAPSHOT, call
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.exit_codes import ExitCode
+
+_SET_FROM_KEYS = {
+    "dump_folder": "job.dump_folder",
+    "hf_assets_path": "model.hf_assets_path",
+    "loss.kind": "rl.loss",
+    "loss.clip_ratio_low": "rl.clip_ratio_low",
+    "loss.clip_ratio_high": "rl.clip_ratio_high",
+    "loss.ratio_cap": "rl.ratio_cap",
+    "loss.kl_coef": "rl.kl_coef",
+}
+"""Fields that the trainer takes from a key. Setting the field therefore sets the key."""
+
+_REFUSED = {
+    "loss.temperature": "set rollout.temperature, which the loss must follow",
+    "loss.record": "set rollout.save_debug_train_data",
+    "dataloader": "batches come from the journal; set data.path or rl.data_source",
+    "tokenizer": "the model's own tokenizer.json is used",
+    "override": "TorchTitan's fault-tolerant trainer ignores it; set model_spec",
+}
 
 
 def values_of(config: Any) -> Values:
@@ -29,14 +51,41 @@ def values_of(config: Any) -> Values:
     return changed
 
 
+def own_function_values(config: Any, base: Any) -> Values:
+    """`values_of` a user's function, with the fields that stand for a key. Raises ConfigError for
+    a field that would have no effect."""
+    for mine, expected in ((config, base), (getattr(config, "loss", None), base.loss)):
+        if not isinstance(mine, type(expected)):
+            raise ConfigError(
+                f"the registry function must use {type(expected).__qualname__}, "
+                f"not {type(mine).__qualname__}"
+            )
+    values = values_of(config)
+    for field in (*_REFUSED, *_SET_FROM_KEYS):
+        if (value := attrgetter(field)(config)) == attrgetter(field)(base):
+            continue
+        if field in _REFUSED:
+            raise ConfigError(f"a registry function cannot set {field}: {_REFUSED[field]}")
+        key = load_schema().find(_SET_FROM_KEYS[field])
+        try:
+            value = key.type.accept(os.fspath(value) if isinstance(value, os.PathLike) else value)
+        except WrongValue as e:
+            raise ConfigError(f"the registry function's {field} is invalid: {e}") from None
+        if values.setdefault(key.section, {}).setdefault(key.name, value) != value:
+            raise ConfigError(
+                f"the registry function gives {field} and {key.path} different values: set one"
+            )
+    return values
+
+
 def main(argv: list[str]) -> int:
     if argv:
         try:
-            config = call(*argv)
+            values = own_function_values(call(*argv), call(OWN_MODULE, BASE))
         except ConfigError as e:
             print(e, file=sys.stderr)
             return ExitCode.CONFIG
-        print(json.dumps(values_of(config)))
+        print(json.dumps(values))
         return ExitCode.DONE
     values = values_of(call(OWN_MODULE, BASE))
     SNAPSHOT.write_text(json.dumps(values, indent=1, allow_nan=False) + "\n")

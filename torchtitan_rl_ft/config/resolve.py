@@ -41,6 +41,10 @@ AUTOMATIC = "automatic: "
 CHOSEN = "chosen at the start: "
 """Decided once for the whole job. Unlike an automatic value, it is never derived again."""
 
+PRECISION = "training.mixed_precision_param"
+CPU_DTYPE: typing.Final = "float32"
+"""CPU engines compute in float32, and most CPUs emulate bfloat16 slowly."""
+
 
 @dataclass(frozen=True)
 class Resolved:
@@ -110,6 +114,10 @@ class Resolved:
             (REGISTRY, AUTOMATIC, CHOSEN)
         )
 
+    def is_set(self, path: str) -> bool:
+        """True unless the value is the key's own default, or is derived from other keys."""
+        return self.origins[path] != DEFAULT and not self.origins[path].startswith(AUTOMATIC)
+
     def where(self, path: str) -> str:
         """`section.key = value (origin)`, for messages."""
         return f"{path} = {self.get(path)!r} ({self.origins[path]})"
@@ -124,6 +132,14 @@ class Resolved:
         """The same job with a value that was chosen at startup, such as the weight transport."""
         draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
         draft.put(path, value, f"{CHOSEN}{why}")
+        return Resolved(draft.values, draft.origins)
+
+    def with_dtype_in_use(self) -> Resolved:
+        """The same job with the dtype in which its trainers compute on these devices."""
+        if self.is_set(PRECISION) or on_gpus(self.values):
+            return self
+        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
+        draft.put(PRECISION, CPU_DTYPE, f"{AUTOMATIC}the job runs on the CPU")
         return Resolved(draft.values, draft.origins)
 
     def on_nodes(self, *, with_gpus: bool) -> Resolved:

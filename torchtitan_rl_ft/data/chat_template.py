@@ -38,6 +38,8 @@ class ChatTemplate:
     ) -> None:
         """`prefix` starts a plain-text prompt. Raises ValueError for invalid Jinja."""
         self._special, self._prefix = special or {}, prefix
+        self.definition = (template, special)
+        """Equal for two models whose templates render alike."""
         self._template = None
         self.variables: set[str] = set()
         """The arguments that the template reads."""

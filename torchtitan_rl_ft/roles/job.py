@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import socket
 import sys
 import time
@@ -15,7 +16,6 @@ from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import (
     has_trainers,
-    metadata_folder,
     model_errors,
     model_folder,
     provide_model,
@@ -23,12 +23,12 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_of, without_locks
-from torchtitan_rl_ft.models.files import copy_metadata
-from torchtitan_rl_ft.roles import transport
+from torchtitan_rl_ft.roles import resuming, transport
+from torchtitan_rl_ft.roles.model_identity import record_model
 from torchtitan_rl_ft.roles.session import SERVING, Session
 from torchtitan_rl_ft.roles.threads import thread_env
+from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
@@ -81,15 +81,8 @@ def _held_by_another(folder: RunFolder, holder: bytes) -> str:
     return f"{problem}. It runs on {host}; if that host is lost, wait until its lock expires"
 
 
-def prepare(resolved: Resolved, session: Session) -> start_state.Start:
-    """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
-    the folder's lock.
-
-    Raises ConfigError if the state of the folder or session forbids a start, and OSError.
-    """
-    folder = resolved.run_folder
-    if resolved.sections.cluster.on_ray and (option := mount_of(folder.path).local_locks):
-        raise ConfigError(without_locks(folder.path, f"it is mounted with {option}"))
+def decide_start(resolved: Resolved) -> start_state.Start:
+    """Raises ConfigError if the state of the folder or session forbids a start."""
     try:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:
@@ -97,7 +90,38 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
     decision = start_state.decide(found, start_state.StartOptions.of(resolved))
     if decision.start is start_state.Start.REFUSE:
         raise ConfigError(decision.reason)
-    if decision.start is start_state.Start.REATTACH:
+    return decision.start
+
+
+def admit(resolved: Resolved) -> None:
+    """Provide the job's model, and check the job against the run that it resumes, if any.
+
+    Raises OSError, or ConfigError after which that run's folder is as it was.
+    """
+    if not start_state.holds_run(resolved):
+        return prepare_model(resolved)
+    own_model = resolved.run_folder.model
+    existed = own_model.exists()
+    try:
+        prepare_model(resolved)
+        resuming.Resume(resolved).check()
+    except ConfigError:
+        if not existed:
+            shutil.rmtree(own_model, ignore_errors=True)
+        raise
+
+
+def prepare(resolved: Resolved, session: Session) -> start_state.Start:
+    """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
+    the folder's lock, and has admitted a job that resumes.
+
+    Raises ConfigError if the state of the folder or session forbids a start, and OSError.
+    """
+    folder = resolved.run_folder
+    if resolved.sections.cluster.on_ray and (option := mount_of(folder.path).local_locks):
+        raise ConfigError(without_locks(folder.path, f"it is mounted with {option}"))
+    start = decide_start(resolved)
+    if start is start_state.Start.REATTACH:
         session.take_over()
         _refuse_stranger(folder, session)
     else:
@@ -107,12 +131,14 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
     for role in folder.roles():
         if role.name != SERVING or session.serving is None:
             folder.unregister(role.name)
+    if session.serving is not None:
+        for warning in resuming.kept_session_warnings(resolved):
+            say(f"warning: {warning}")
     prepare_model(resolved)
-    _keep_metadata(resolved, fresh=decision.start is start_state.Start.FRESH)
     folder.remove_scratch()
     _check_dumps(resolved)
-    resolved.write(folder)
-    return decision.start
+    _record(resolved)
+    return start
 
 
 def join(resolved: Resolved) -> Resolved:
@@ -122,17 +148,51 @@ def join(resolved: Resolved) -> Resolved:
     Returns the configuration with that transport. Raises ConfigError, OSError.
     """
     folder = resolved.run_folder
-    prepare_model(resolved)  # the choice of the transport depends on its size
+    running = any(role.alive() for role in folder.roles())
+    resumes = not running and start_state.holds_run(resolved)
+    # The choice of the transport depends on the model's size.
+    (admit if resumes else prepare_model)(resolved)
     if folder.resolved_config.exists():
         resolved = transport.as_written(resolved)
     else:
         resolved, _ = transport.decide(resolved, Session(resolved))
-    folder.token(create=True)
-    _keep_metadata(resolved, fresh=False)
     _check_dumps(resolved)
-    if not folder.resolved_config.exists():
-        resolved.write(folder)
+    if resumes or not folder.resolved_config.exists():
+        _record(resolved)
+    else:
+        _compare_with_record(resolved)
+    folder.token(create=True)
     return resolved
+
+
+def _record(resolved: Resolved) -> None:
+    """Make this job's model and configuration the run's, and print what a resume changes."""
+    if resumes := start_state.holds_run(resolved):
+        resume = resuming.Resume(resolved)
+        for change in resume.changes():
+            say(f"resuming with {change}")
+        for warning in resume.warnings():
+            say(f"warning: {warning}")
+        close_unlisted_series(resume.earlier, resolved)
+    with model_errors(resolved):
+        record_model(resolved, fresh=not resumes)
+    resolved.with_dtype_in_use().write()
+
+
+def _compare_with_record(resolved: Resolved) -> None:
+    """For a role that joins a job which another role has recorded. Raises ConfigError."""
+    recorded = resuming.earlier_job(resolved)
+    if has_trainers(resolved):
+        resuming.require_same_model(recorded, resolved)
+    if keys := resuming.changed_keys(recorded, resolved):
+        say(
+            f"warning: this role's values differ from {resolved.run_folder.resolved_config}, which "
+            f"trainers follow: {', '.join(keys)}"
+        )
+
+
+def say(line: str) -> None:
+    print(f"torchtitan: {line}", file=sys.stderr, flush=True)
 
 
 def _check_dumps(resolved: Resolved) -> None:
@@ -156,14 +216,6 @@ def prepare_model(resolved: Resolved) -> None:
     if has_trainers(resolved) and (folder / "config.json").exists():
         with model_errors(resolved):
             check_tied_head(folder)
-
-
-def _keep_metadata(resolved: Resolved, *, fresh: bool) -> None:
-    """Copy config and tokenizer into the run, so that exports outlive the user's model folder."""
-    source, target = model_folder(resolved), metadata_folder(resolved)
-    if source != resolved.run_folder.model and (fresh or not target.exists()):
-        with atomic_folder(target) as copy:
-            copy_metadata(source, copy)
 
 
 def _refuse_stranger(folder: RunFolder, session: Session) -> None:

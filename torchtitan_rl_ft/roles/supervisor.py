@@ -63,7 +63,9 @@ def main(resolved: Resolved) -> int:
         with job.exclusive(folder):
             resolved = ray_job.settle(resolved)
             session = Session(resolved)
-            job.prepare_model(resolved)
+            if start_state.holds_run(resolved):
+                job.decide_start(resolved)  # a refusal must precede any change to that run
+            job.admit(resolved)
             if resolved.sections.cluster.on_ray:
                 resolved = cluster.prepare(resolved, session)
             resolved = _with_transport(resolved, session)

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+
+import torch
 
 from torchtitan_rl_ft.models.families import FAMILIES, architecture_of
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
@@ -13,12 +18,18 @@ __all__ = ["ModelConfigError", "build_model_spec"]
 
 
 def build_model_spec(
-    name: str, flavor: str, hf_assets_path: str, *, random_init: bool = True
+    name: str,
+    flavor: str,
+    hf_assets_path: str,
+    *,
+    random_init: bool = True,
+    custom: ModelSpec | None = None,
 ) -> ModelSpec:
     """The model of `[model] name/flavor/hf_assets_path`. Raises ModelConfigError.
 
     The directory's config.json describes the model, and a registry flavor must match it in size.
     Without that file, as in a check before the download, a registry flavor is used as it is.
+    `custom`, a registry function's model, is used instead if the engines can serve its weights.
     """
     if name not in (*FAMILIES, "llama3") or (name != "qwen3" and flavor not in ("tiny", "hf")):
         raise ModelConfigError(
@@ -36,7 +47,7 @@ def build_model_spec(
         raise ModelConfigError(f"model.hf_assets_path {hf_assets_path!r} {problem}")
     else:
         model = _registry_model(flavor)
-    return ModelSpec(
+    spec = ModelSpec(
         name=name,
         flavor=flavor,
         model=model,
@@ -45,6 +56,44 @@ def build_model_spec(
         post_optimizer_build_fn=None,
         state_dict_adapter=DecoderAdapter,
     )
+    if custom is None:
+        return spec
+    if why := next(_why_not_publishable(custom, spec), None):
+        raise ModelConfigError(
+            f"the registry function's model_spec cannot be published to engines that serve "
+            f"{hf_assets_path}: {why}. Remove it, or start from {__name__}.build_model_spec and "
+            "keep the parameters and the architecture"
+        )
+    return dataclasses.replace(custom, name=name, flavor=flavor)  # checkpoints store the flavor
+
+
+def _why_not_publishable(custom: ModelSpec, stock: ModelSpec) -> Iterator[str]:
+    yield from _differences(custom.model, stock.model, "model")
+    if custom.state_dict_adapter is not DecoderAdapter:
+        yield "it has another state_dict_adapter"
+    with torch.device("meta"):
+        theirs, ours = (
+            {(name, p.shape) for name, p in spec.model.build().state_dict().items()}
+            for spec in (custom, stock)
+        )
+    for name, _ in sorted(theirs ^ ours):
+        yield f"it adds, removes or reshapes {name}"
+
+
+def _differences(theirs: Any, ours: Any, path: str) -> Iterator[str]:
+    """A config may be replaced by a subclass with the same values, as model converters do."""
+    if dataclasses.is_dataclass(ours) and isinstance(theirs, type(ours)):
+        for name in (f.name for f in dataclasses.fields(ours) if f.name != "param_init"):
+            yield from _differences(getattr(theirs, name), getattr(ours, name), f"{path}.{name}")
+    elif dataclasses.is_dataclass(ours):
+        yield f"{path} is a {type(theirs).__qualname__}, not a {type(ours).__qualname__}"
+    elif isinstance(ours, list):
+        if len(theirs) != len(ours):
+            yield f"{path} has {len(theirs)} entries, not {len(ours)}"
+        for i, (their, our) in enumerate(zip(theirs, ours, strict=False)):
+            yield from _differences(their, our, f"{path}[{i}]")
+    elif theirs != ours:
+        yield f"{path} is {theirs!r:.80}, not {ours!r:.80}"
 
 
 def _registry_model(flavor: str) -> Qwen3Model.Config:

@@ -72,6 +72,7 @@ from torchtitan_rl_ft.trainer.titan import (
     ParallelDims,
     dist_utils,
     full_dtensor,
+    parallelize_qwen3,
 )
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
@@ -550,7 +551,7 @@ def without_needless_fsdp(config: RLFaultTolerantTrainer.Config) -> RLFaultToler
         and training.dtype == training.mixed_precision_param == "float32"
         and config.parallelism.spmd_backend == "spmd_types"
     )
-    if spec is None or not needless:
+    if spec is None or spec.parallelize_fn is not parallelize_qwen3 or not needless:
         return config
     unsharded = functools.partial(spec.parallelize_fn, skip_dp=True)
     return dataclasses.replace(

@@ -12,7 +12,7 @@ from typing import Self
 from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.derived.windows import in_windows
-from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.platform import sglang_cpu
@@ -95,7 +95,7 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
 def _step(job: Resolved, model: ModelSize, on_gpu: bool) -> dict[str, int]:
     """What exists only during the forward and backward passes."""
     precision = "training.mixed_precision_param"
-    size = item_bytes(job.get(precision)) if on_gpu or job.origins[precision] != DEFAULT else 4
+    size = item_bytes(job.get(precision)) if on_gpu or job.is_set(precision) else 4
     tensor = job.get("parallelism.tensor_parallel_degree")
     tokens = job.get("training.local_batch_size") * job.get("training.seq_len")
     chunk = min(tokens, GPU_LOSS_CHUNK if on_gpu else CPU_LOSS_CHUNK)

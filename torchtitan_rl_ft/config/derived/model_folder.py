@@ -31,7 +31,7 @@ def model_folder(resolved: Resolved) -> Path:
 
 
 def metadata_folder(resolved: Resolved) -> Path:
-    """The run's copy of the config and tokenizer of a user's folder, kept for exports."""
+    """The run's copy of the config and tokenizer of its model, for exports and resumes."""
     return resolved.run_folder.path / "model_metadata"
 
 

@@ -89,4 +89,4 @@ class Precision:
 def configured_dtype(resolved: Resolved) -> str | None:
     """`checkpoint.export_dtype` if the user set it."""
     key = "checkpoint.export_dtype"
-    return resolved.get(key) if resolved.given(key) else None
+    return resolved.get(key) if resolved.is_set(key) else None

@@ -11,15 +11,13 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.resolve import PRECISION, Resolved
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
-
-if TYPE_CHECKING:
-    from torchtitan_rl_ft.config.resolve import Resolved
 
 MUTABLE_SECTIONS = frozenset(
     {
@@ -171,6 +169,8 @@ def frozen(job: Resolved) -> dict[str, Any]:
             continue
         for key, value in keys.items():
             path = f"{section}.{key}"
+            if path == PRECISION and not job.is_set(path):  # the same before and after it is stored
+                value = load_schema().find(path).default
             unused = was_added(path) and value == load_schema().find(path).default
             if path not in MUTABLE_KEYS and not unused:
                 found[path] = _absolute(value) if _is_local_path(path, value) else value

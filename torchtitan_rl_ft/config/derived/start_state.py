@@ -10,6 +10,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
+from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.session_identity import identify
@@ -127,8 +128,8 @@ def observe(resolved: Resolved) -> FolderState:
     folder = resolved.run_folder
     return FolderState(
         path=str(folder.path),
-        checkpoint=_has_checkpoint(folder.path / resolved.get("checkpoint.folder")),
-        journal=_has_journal(folder.journal / JOURNAL_FILE),
+        checkpoint=_has_checkpoint(resolved),
+        journal=_has_journal(folder),
         session_alive=living_serving(folder) is not None
         or SessionFolder(identify(resolved).id).living(),
     )
@@ -153,18 +154,35 @@ def living_serving(folder: RunFolder) -> RoleAddress | None:
     return serving
 
 
-def _has_checkpoint(folder: Path) -> bool:
+def holds_run(resolved: Resolved) -> bool:
+    """Whether the run folder holds a checkpoint or a journal that this job would continue."""
+    options = StartOptions.of(resolved)
+    return not options.debugging and (
+        _has_checkpoint(resolved) or (options.journaling and _has_journal(resolved.run_folder))
+    )
+
+
+def journal_value(folder: RunFolder, query: str) -> Any:
+    """The first value that `query` selects, or None. Raises sqlite3.Error."""
+    path = folder.journal / JOURNAL_FILE
+    # A closed journal has no write-ahead log, and an ordinary reader would create one.
+    options = "mode=ro" if Path(f"{path}-wal").exists() else "mode=ro&immutable=1"
+    with closing(sqlite3.connect(f"{path.as_uri()}?{options}", uri=True, timeout=5.0)) as db:
+        return (db.execute(query).fetchone() or [None])[0]
+
+
+def _has_checkpoint(resolved: Resolved) -> bool:
     # The marker is written last: a folder without it is an incomplete save.
+    folder = resolved.run_folder.path / resolved.get("checkpoint.folder")
     return any(folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
 
 
-def _has_journal(path: Path) -> bool:
+def _has_journal(folder: RunFolder) -> bool:
     """True unless the journal is missing or was never written to by a run."""
-    if not path.exists():
+    if not (folder.journal / JOURNAL_FILE).exists():
         return False
     try:
-        with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=5.0)) as db:
-            return bool(db.execute("SELECT EXISTS (SELECT 1 FROM groups)").fetchone()[0])
+        return bool(journal_value(folder, "SELECT EXISTS (SELECT 1 FROM groups)"))
     except sqlite3.OperationalError as e:
         # The writer was killed before it created the tables, or it lives and holds the lock.
         return "no such table" not in str(e)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 from collections.abc import Iterator
 
@@ -83,4 +84,4 @@ def _is_missing(job: Job, module: str) -> bool:
 
 def _install(job: Job, requirement: str) -> str:
     python = job.resolved.sections.rollout.engine_python
-    return f"{f'{python} -m ' if python else ''}pip install {requirement}"
+    return shlex.join([*([python, "-m"] if python else []), "pip", "install", requirement])

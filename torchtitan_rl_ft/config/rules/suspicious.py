@@ -26,6 +26,12 @@ def _inputs(job: Job) -> Iterator[str]:
     path = job.resolved.sections.model.hf_assets_path
     if path and not (job.starting or job.machine.exists(path) or is_hub_name(path)):
         yield job.broken("the model directory does not exist yet", "model.hf_assets_path")
+    if job.resolved.get("checkpoint.load_step") != -1:
+        yield job.broken(
+            "this has no effect, because a run resumes from its newest checkpoint; to start from "
+            "another, set checkpoint.initial_load_path and a new job.dump_folder",
+            "checkpoint.load_step",
+        )
 
 
 def _learning(job: Job) -> Iterator[str]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-_QUANTIZE = "quantized training is set up with a model converter in a registry function"
+_QUANTIZE = (
+    "remove it, or set model_spec in a registry function; the model must keep its "
+    "parameters and architecture (docs/configuration.md)"
+)
 _REMOVED = "TorchTitan 0.3 has no equivalent; remove it"
 _MODULE = "select your own module with job.module and job.config"
 _EVALUATION = "configure evaluation with rl.eval_prompts and rl.eval_interval"

@@ -20,16 +20,6 @@ from torchtitan_rl_ft.trainer.losses.rows import (
 from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
 
 MAX_LOG_RATIO = 20.0  # exp(20) is far outside every clip range and far inside float32
-GREEDY_BELOW = 1e-6  # SGLang decodes greedily below this temperature
-
-
-def logprob_temperature(temperature: float, top_k: int) -> float:
-    """The temperature of the log-probs that SGLang reports under these sampling parameters.
-
-    It reports log softmax(logits / temperature) over the whole vocabulary, before top-k and top-p
-    truncate it. For greedy decoding it reports the log-softmax of the unscaled logits.
-    """
-    return 1.0 if temperature < GREEDY_BELOW or top_k == 1 else temperature
 
 
 class Stat(IntEnum):

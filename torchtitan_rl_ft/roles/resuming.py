@@ -1,0 +1,259 @@
+"""Compares a job with the run that it resumes, and writes nothing.
+
+A changed key applies unless stored state contradicts it. Most refusals rest on that state, because
+the stored configuration may belong to a start that failed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import pickletools
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.debug_mode import journaling
+from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
+from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.journal.checkpoints import (
+    CheckpointFolder,
+    CheckpointUnusable,
+    Marker,
+    finder,
+    flaw,
+    read_marker,
+)
+from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
+from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.roles.model_identity import model_differences
+from torchtitan_rl_ft.rollout import plugins, settings
+from torchtitan_rl_ft.samples import logprob_temperature
+
+REMEDY = "restore the earlier value, or set job.dump_folder to another folder"
+
+_OF_ONE_START = (
+    "job.config_file",
+    "job.dump_folder",
+    "fault_tolerance.replica_id",
+    "recovery.auto_continue_train",
+)
+_INITIAL_LOAD = "checkpoint.initial_load_"
+_IN_SAMPLES = (
+    "data.apply_chat_template",
+    "data.chat_template_kwargs",
+    "data.prompt_template",
+    "data.system_prompt",
+    "fault_tolerance.sync_steps",
+    "rl.advantage_norm",
+    "rl.dynamic_sampling",
+    "rl.filter",
+    "rl.groups_per_step",
+    "rl.loss_norm",
+    "rl.mask_off_policy_prefix",
+    "rl.overlong_buffer_tokens",
+    "rl.overlong_penalty",
+    "rl.reward",
+    "rl.reward_weights",
+    "rl.samples_per_prompt",
+    "rollout.max_prompt_tokens",
+    "rollout.max_response_tokens",
+    "rollout.stop_token_ids",
+    "rollout.temperature",
+    "rollout.top_k",
+    "rollout.top_p",
+)
+"""Keys that have shaped the prompts, samples and batches in the journal."""
+
+_OPTIMIZER_ENTRIES = {
+    "Adam": "exp_avg",
+    "AdamW": "exp_avg",
+    "amsgrad": "max_exp_avg_sq",
+    "SGD": "lr",
+    "momentum": "momentum_buffer",
+}
+"""An optimizer or one of its options -> an entry by which its checkpoints are recognized."""
+
+
+def earlier_job(resolved: Resolved) -> Resolved:
+    """The last job in the run folder. Without its configuration, no key counts as changed."""
+    try:
+        return Resolved.read(resolved.run_folder.path, only_to_look=True)
+    except ConfigError:
+        return resolved
+
+
+def changed_keys(earlier: Resolved, resolved: Resolved) -> list[str]:
+    """Leaves out the values that only follow from other keys."""
+    return [
+        key
+        for key in resolved.origins
+        if earlier.get(key) != resolved.get(key)
+        and key not in (*_OF_ONE_START, *earlier.missing)
+        and (earlier.is_set(key) or resolved.is_set(key))
+    ]
+
+
+def require_same_model(earlier: Resolved, resolved: Resolved) -> None:
+    """Raises ConfigError, OSError."""
+    with model_errors(resolved):
+        parts = model_differences(earlier, resolved)
+    if parts:
+        raise ConfigError(
+            f"{resolved.where(MODEL_KEY)}: the run in {resolved.run_folder.path} belongs to "
+            f"another model ({model_folder(earlier)} at its last start); this one differs in: "
+            f"{', '.join(parts)}. Use the original model, or set job.dump_folder to another folder"
+        )
+
+
+def kept_session_warnings(resolved: Resolved) -> Iterator[str]:
+    """A session refuses most changes. It accepts these, which serving reads only as it starts."""
+    for key in changed_keys(earlier_job(resolved), resolved):
+        if key.startswith(("otel.", "rollout.cleanup_timeout")):
+            yield f"{resolved.where(key)} does not apply to the kept serving role"
+
+
+class Resume:
+    """A job in a run folder that holds a checkpoint or a journal."""
+
+    def __init__(self, resolved: Resolved) -> None:
+        self._job, self.earlier = resolved, earlier_job(resolved)
+        self._changed = changed_keys(self.earlier, resolved)
+        self._checkpoint = _newest_checkpoint(self.earlier, resolved)
+        self._saved_step = self._checkpoint[1].step if self._checkpoint else 0
+        self._sealed_step = self._journal("SELECT max(step) FROM plan") or 0
+
+    def check(self) -> None:
+        """Raises ConfigError, OSError."""
+        require_same_model(self.earlier, self._job)
+        if problems := [*self._checkpoint_problems(), *self._batch_problems()]:
+            raise ConfigError(problems)
+        self._check_data()
+
+    def changes(self) -> list[str]:
+        return [self._change(key) for key in self._changed]
+
+    def warnings(self) -> Iterator[str]:
+        """The changed keys that do not apply in full."""
+        job, saved = self._job, self._saved_step
+        batches = max(0, self._sealed_step - saved)
+        groups = self._journal("SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')")
+        if (batches or groups) and (keys := [k for k in self._changed if k in _IN_SAMPLES]):
+            yield (
+                f"the change of {', '.join(keys)} applies to new samples; the journal's {batches} "
+                f"sealed batches and {groups} unsealed prompt groups are not made again"
+            )
+        unused = self._keys(_INITIAL_LOAD) if job.get("checkpoint.initial_load_path") else []
+        if job.get("training.steps") < saved:
+            unused.append("training.steps")
+        for key in unused:
+            yield f"{job.where(key)} does not apply: the run resumes from step {saved}"
+
+    def _checkpoint_problems(self) -> Iterator[str]:
+        job = self._job
+        if self._checkpoint is None:
+            yield from self._refuse(
+                "the journal continues from the run's initial weights", _INITIAL_LOAD
+            )
+            return
+        (path, marker), ft = self._checkpoint, job.sections.fault_tolerance
+        if marker.model != config_digest(
+            read_hf_config(model_folder(job)), job.get("model.flavor")
+        ):
+            yield from self._refuse(f"checkpoint {path} belongs to another model", "model.")
+        if self._keys("optimizer.", "recovery.save_optimizer") and _lacks_optimizer(path, job):
+            keys = ("optimizer.name", "optimizer.param_groups", "recovery.save_optimizer")
+            yield from self._refuse(f"checkpoint {path} has no state for this optimizer", *keys)
+        if (
+            ft.semi_sync_method == "diloco"
+            and ft.outer_momentum
+            and "outer_optimizer" not in marker.parts
+        ):
+            keys = ("fault_tolerance.semi_sync_method", "fault_tolerance.outer_momentum")
+            yield from self._refuse(f"checkpoint {path} has no outer momentum", *keys)
+
+    def _batch_problems(self) -> Iterator[str]:
+        """Sealed batches after the checkpoint are trained with this job's settings."""
+        if self._sealed_step <= self._saved_step:
+            return
+        old, new = self.earlier.sections.rollout, self._job.sections.rollout
+        batches = f"the sealed batches of steps {self._saved_step + 1} to {self._sealed_step}"
+        remedy = f"first resume with the earlier value and --training.steps {self._sealed_step}"
+        if len({logprob_temperature(r.temperature, r.top_k) for r in (old, new)}) > 1:
+            why = f"{batches} hold log-probs at the earlier temperature"
+            yield from self._refuse(why, "rollout.temperature", "rollout.top_k", remedy=remedy)
+        if old.max_prompt_tokens + old.max_response_tokens > self._job.get("training.seq_len"):
+            why = f"{batches} may hold longer samples"
+            yield from self._refuse(why, "training.seq_len", remedy=remedy)
+
+    def _check_data(self) -> None:
+        """A plug-in source may be costly to open twice, so it is asked only if its keys changed."""
+        sections, model = self._job.sections, model_folder(self._job)
+        cursor = self._journal("SELECT cursor FROM source")
+        if cursor is None or not (
+            sections.data.path or self._keys("data.path", "rl.data_source", "rl.seed")
+        ):
+            return
+        context = PluginContext(sections.rl.seed, settings.load_tokenizer(model), model)
+        source = plugins.open_source(sections, context, lambda warning: None)
+        try:
+            source.load_state_dict(json.loads(cursor))
+        except (ValueError, KeyError, TypeError) as e:  # the position of another source
+            keys = self._keys("data.", "rl.data_source", "rl.seed", "rl.eval_prompts")
+            where = ", ".join(map(self._change, keys)) or self._job.where("data.path")
+            raise ConfigError(f"cannot resume with {where}: {e}") from e
+
+    def _refuse(self, why: str, *prefixes: str, remedy: str = REMEDY) -> Iterator[str]:
+        if keys := self._keys(*prefixes):
+            yield f"cannot resume with {', '.join(map(self._change, keys))}: {why}; {remedy}"
+
+    def _keys(self, *prefixes: str) -> list[str]:
+        return [key for key in self._changed if key.startswith(prefixes)]
+
+    def _change(self, key: str) -> str:
+        return f"{key} = {self._job.get(key)!r} (was {self.earlier.get(key)!r})"
+
+    def _journal(self, query: str) -> Any:
+        if journaling(self._job.sections.rollout):
+            with contextlib.suppress(sqlite3.Error):  # the rollout role reports damage
+                return start_state.journal_value(self._job.run_folder, query)
+        return None
+
+
+def _newest_checkpoint(*jobs: Resolved) -> tuple[Path, Marker] | None:
+    folders = {job.run_folder.path / job.get("checkpoint.folder") for job in jobs}
+    found = [checkpoint for folder in folders for checkpoint in finder(folder)()]
+    for checkpoint in sorted(found, key=CheckpointFolder.recency, reverse=True):
+        path = Path(checkpoint.path)
+        if flaw(path, checkpoint.step, checkpoint.ref.token) is None:
+            try:
+                return path, read_marker(path)
+            except CheckpointUnusable as e:
+                raise ConfigError(str(e)) from None
+    return None
+
+
+def _lacks_optimizer(checkpoint: Path, job: Resolved) -> bool:
+    """Whether the job's optimizers would load a kind of entry that the checkpoint does not have."""
+    if not job.sections.recovery.save_optimizer or "optimizer" in job.get(
+        "checkpoint.exclude_from_loading"
+    ):
+        return False
+    needed = set()
+    for group in job.get("optimizer.param_groups") or [
+        {"optimizer_name": job.get("optimizer.name")}
+    ]:
+        used = [
+            group["optimizer_name"],
+            *(k for k, v in group.get("optimizer_kwargs", {}).items() if v),
+        ]
+        needed |= {_OPTIMIZER_ENTRIES[name] for name in used if name in _OPTIMIZER_ENTRIES}
+    try:  # unpickling DCP's index would import torch
+        index = [text for _, text, _ in pickletools.genops((checkpoint / ".metadata").read_bytes())]
+    except ValueError:  # the trainer skips a damaged checkpoint
+        return False
+    return not needed <= {text.rpartition(".")[2] for text in index if isinstance(text, str)}
