@@ -26,12 +26,12 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.report import Aim, also_written_to, finish  # noqa: E402
-from torchtitan_rl_ft.commands.plan import plan  # noqa: E402
 from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.models.families import read_architecture  # noqa: E402
 from torchtitan_rl_ft.models.size import ModelSize  # noqa: E402
 from torchtitan_rl_ft.roles import fork_server
+from torchtitan_rl_ft.roles.plan import plan  # noqa: E402
 from torchtitan_rl_ft.run_folder import REPLICA_ENV  # noqa: E402
 
 JOB = """--training.steps 2 --rl.groups_per_step 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0

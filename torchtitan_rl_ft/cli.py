@@ -12,7 +12,7 @@ import os
 import shlex
 import sys
 import textwrap
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
@@ -29,6 +29,7 @@ from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.roles.devices import hide_unused_gpus, require_gpus
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
@@ -72,9 +73,10 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         )
     if note := hide_unused_gpus(resolved.sections):
         _say(note)
+    warnings = StartWarnings()
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
     if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
-        _quick_checks(resolved, starting=True)
+        _quick_checks(resolved, warnings.add, starting=True)
     if ATTEMPT_ENV not in os.environ:
         require_gpus(resolved.sections, args.role)
     if args.role in (None, "trainer") and (problems := checks.check_trainer_host(resolved)):
@@ -82,7 +84,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.role is None and resolved.sections.data.path and _generates(resolved):
         from torchtitan_rl_ft.commands.preview import check_data
 
-        check_data(resolved)
+        check_data(resolved, warnings.add)
     if args.role is None and on_ray:  # before the run folder is made, or a model is downloaded
         from torchtitan_rl_ft.roles.preflight.connection import connect
 
@@ -99,7 +101,9 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     except OSError as e:
         _say(f"error: run folder {resolved.run_folder.path}: {e}")
         return ExitCode.FAILED
-    return _role_main(args.role or "supervisor", resolved)
+    if args.role is None:
+        return _role_main("supervisor", resolved, warnings)
+    return _role_main(args.role, resolved)
 
 
 def role_module(role: str) -> str:
@@ -107,8 +111,8 @@ def role_module(role: str) -> str:
     return "torchtitan_rl_ft.chaos.role" if role == "chaos" else f"torchtitan_rl_ft.roles.{role}"
 
 
-def _role_main(role: str, resolved: Resolved) -> int:
-    return importlib.import_module(role_module(role)).main(resolved)
+def _role_main(role: str, resolved: Resolved, *arguments: object) -> int:
+    return importlib.import_module(role_module(role)).main(resolved, *arguments)
 
 
 def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
@@ -131,7 +135,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
             listing.show(resolved)
         session = identify(resolved)
         _say(f"serving session {session.id} ({session.rule})")
-        _quick_checks(resolved, starting=False)
+        _quick_checks(resolved, _warn, starting=False)
         require_gpus(resolved.sections, None)
         size = None if args.quick else _check_model(resolved)
         if survey is None:
@@ -385,14 +389,16 @@ def _generates(resolved: Resolved) -> bool:
     return debug_mode(resolved.sections.rollout) is not DebugMode.TRAIN_ONLY
 
 
-def _quick_checks(resolved: Resolved, *, starting: bool) -> None:
+def _quick_checks(resolved: Resolved, warn: Callable[[str], None], *, starting: bool) -> None:
     """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
     report = checks.check(resolved, starting=starting)
     if ATTEMPT_ENV not in os.environ:
         # On Ray the nodes may still change these values, so roles/cluster.py prints them.
         notes = [] if starting and resolved.sections.cluster.on_ray else resolved.notes
-        for line in [*notes, *(f"warning: {w}" for w in report.warnings)]:
+        for line in notes:
             _say(line)
+        for warning in report.warnings:
+            warn(warning)
     problems = [*report.problems, *_chaos_problems(resolved)]
     if problems:
         raise ConfigError(problems)

@@ -23,8 +23,8 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder, provide_m
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
-from torchtitan_rl_ft.rollout.settings import load_tokenizer
 
 ROOT = Path(__file__).parents[2]
 

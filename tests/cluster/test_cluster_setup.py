@@ -19,6 +19,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import cluster
 from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 
@@ -153,7 +154,7 @@ def reserve_planned_places(*arguments):
     """Runs on the head. Returns the plan, where each role got its place, and the free GPUs."""
     job = resolve(arguments)
     job.run_folder.path.mkdir(parents=True)
-    job = cluster.prepare(job, Session(job))
+    job = cluster.prepare(job, Session(job), StartWarnings())
     ray, plan = cluster.connect("auto"), ClusterPlan.read(job.run_folder)
 
     def free():

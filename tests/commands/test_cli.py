@@ -160,7 +160,7 @@ def roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, Re
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     started: list[tuple[str, Resolved]] = []
-    monkeypatch.setattr(cli, "_role_main", lambda role, job: started.append((role, job)) or 0)
+    monkeypatch.setattr(cli, "_role_main", lambda role, job, *_: started.append((role, job)) or 0)
     monkeypatch.delenv(RUN_ENV, raising=False)
     return started
 

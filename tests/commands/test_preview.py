@@ -2,13 +2,18 @@
 
 import json
 import sys
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from chat_models import byte_tokenizer, save_tokenizer
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.events.log import EventLog, read_events
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 TINY = ("--model.hf_assets_path", "")
 
@@ -75,6 +80,52 @@ def test_bad_input_is_one_error(run, command, keys, message):
 def test_a_run_with_bad_data_starts_nothing(run, keys, message):
     code, _, err = run("run", "job.toml", *keys)
     assert code == 2 and message in err and not Path("outputs").exists()
+
+
+def test_preview_shows_what_a_job_sends_and_scores(run):
+    tokenizer = byte_tokenizer()
+    tokenizer.enable_truncation(4)
+    save_tokenizer(make_tiny_model("chat", 0), tokenizer)
+    Path("r.py").write_text("def f(solution_str): return solution_str == '<answer>3</answer>'")
+    _, out, err = run(
+        *("preview", "job.toml", "--json", "--model.hf_assets_path", "chat"),
+        *("--rl.reward", "r.py:f", "--response", "<answer>3</answer><|close|>more"),
+    )
+    found = json.loads(out)
+    assert found["prompt"] == "<|open|>user\n1+2<|close|>\n<|open|>assistant\n"
+    assert found["prompt_ids"] == byte_tokenizer().encode(found["prompt"]).ids
+    assert (found["response_tokens"], found["reward"]) == (4, 1)
+    assert "warning: the tokenizer has 266 tokens and the model 16 embeddings" in err
+    assert "warning: rl.reward scores the reference answer no higher" in err
+
+
+@pytest.mark.parametrize("missing", [[], ["model.safetensors"], ["config.json"]])
+def test_an_adapter_must_be_merged(run, missing):
+    (make_tiny_model("tuned", 0) / "adapter_config.json").write_text("{}")
+    for name in missing:
+        Path("tuned", name).unlink()
+    code, _, err = run("preview", "job.toml", "--model.hf_assets_path", "tuned")
+    assert code == 2 and "merge that into its base model first" in err
+
+
+def test_a_run_prints_and_records_the_warnings_of_preview_and_check(run, monkeypatch, tmp_path):
+    def run_job(resolved, start, specs, session, warnings):
+        with closing(EventLog(Path("events"), run="r", role="s", name="s")) as events:
+            warnings.record(events)
+        return 0
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("torchtitan_rl_ft.roles.supervisor.run_job", run_job)
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=1 << 20))
+    Path("test.csv").write_text("question,answer\n100+200,300\n")
+    code, _, err = run(
+        *("run", "job.toml", "--rollout.max_prompt_tokens", "4", "--data.eval_path", "test.csv"),
+        *("--rollout.top_p", "0.9", "--rollout.weight_transport", "disk"),
+    )
+    assert code == 0, err
+    recorded = " ".join(event.cause for event in read_events(Path("events")))
+    for text in ("1 of 2 prompts", "1 of 1 evaluation prompts", "is truncated", "does not fit"):
+        assert err.count(text) == recorded.count(text) == 1
 
 
 def test_init_writes_a_short_job_that_works_from_another_folder(run):

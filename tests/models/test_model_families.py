@@ -13,10 +13,11 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.job import Job, Machine
 from torchtitan_rl_ft.config.rules.model import model_directory
+from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.export.dcp import checkpoint_weights
 from torchtitan_rl_ft.export.writer import write_export
 from torchtitan_rl_ft.models.families import FAMILIES, read_architecture
-from torchtitan_rl_ft.models.hf_config import end_token_ids, read_hf_config
+from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.roles.job import prepare_model
 from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
@@ -152,4 +153,4 @@ def test_links_subfolders_and_redundant_tensors_change_nothing(folder, tmp_path)
 def test_end_tokens_come_from_all_three_places(folder):
     (folder / "generation_config.json").write_text('{"eos_token_id": [7, 0]}')
     (folder / "tokenizer_config.json").write_text('{"eos_token": {"content": ">"}}')
-    assert end_token_ids(folder) == [0, 2, 7, 13]
+    assert Codec.of(folder).end_ids == (0, 2, 7, 13)

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 from journal_cases import split
-from rollout_parts import MEMBER, TOKENIZER, Host, ScriptedServing
+from rollout_parts import CODEC, MEMBER, TOKENIZER, Host, ScriptedServing
 from safetensors.numpy import load_file
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -143,7 +143,7 @@ def some_dump(folder: Path) -> Path:
     prompts = {1: {"text": "12>", "answer": "12", "epoch": 0, "index": 3}}
     payload = batch.to_bytes()
     origin = Origin(1, digest(payload), "journal", MODEL, 0)
-    save_dump(path(folder, 1), make_dump(origin, payload, prompts, TOKENIZER))
+    save_dump(path(folder, 1), make_dump(origin, payload, prompts, CODEC))
     assert load_dump(path(folder, 1)).batch.to_bytes() == batch.to_bytes()
     return path(folder, 1)
 

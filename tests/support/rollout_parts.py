@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.sections import (
     RolloutSection,
     Sections,
 )
+from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.journal.ledger import Ledger
@@ -41,6 +42,7 @@ from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.version import Version
 
 TOKENIZER = tiny_tokenizer()
+CODEC = Codec(TOKENIZER, (), hidden_ids=set(TOKENIZER.get_added_tokens_decoder()))
 MEMBER = Member(0, "uuid-0", 1, 0.0, "elsewhere")
 
 
@@ -176,9 +178,9 @@ class Host:
             ),
             observability=ObservabilitySection(trace_samples=trace),
         )
-        self.context = shared = RolloutContext(config, self.ledger, serving, TOKENIZER, self.events)
+        self.context = shared = RolloutContext(config, self.ledger, serving, CODEC, self.events)
         source = source or SortDigits(context())
-        rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0), [])
+        rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0))
         batches = BatchBuilder(shared, steps, evaluations, dumps and DumpWriter(shared, dumps))
         self.loop = RolloutLoop(
             shared,

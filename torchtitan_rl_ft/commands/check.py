@@ -7,9 +7,6 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 
-import psutil
-
-from torchtitan_rl_ft.commands import plan
 from torchtitan_rl_ft.config.derived.memory import GIB
 from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -17,6 +14,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.roles import plan
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 MAX_GPUS = 4096
@@ -51,11 +49,9 @@ def show_plan(
     if model is not None:
         title += "; estimated peak memory:"
     say("\n    ".join([title, *(plan.render(roles) if gpus or model else [])]))
-    warnings = [*plan.shortfalls(job, roles)]
-    if this_host:
-        warnings += plan.host_shortfalls(roles, psutil.virtual_memory().total, "this host")
-        if model is not None and (small := small_memory_warning(job, model.parameters)):
-            warnings.append(small)
+    warnings = list((plan.local_shortfalls if this_host else plan.shortfalls)(job, roles))
+    if this_host and model is not None and (small := small_memory_warning(job, model.parameters)):
+        warnings.append(small)
     if model is not None and not all(gpu.memory_bytes for gpu in gpus):
         warnings.append(plan.UNKNOWN_MEMORY)
     for warning in warnings:

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from torchtitan_rl_ft.commands import plan
 from torchtitan_rl_ft.commands.findings import Finding
-from torchtitan_rl_ft.commands.plan import RolePlan
 from torchtitan_rl_ft.config import checks
-from torchtitan_rl_ft.config.derived.memory import Memory
 from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.roles import cluster
+from torchtitan_rl_ft.roles import cluster, plan
+from torchtitan_rl_ft.roles.plan import RolePlan
 from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.roles.preflight.layout import Layout
 from torchtitan_rl_ft.roles.preflight.node_facts import Member
@@ -73,16 +71,13 @@ def show_plan(found: Survey, model: ModelSize | None, say: Callable[[str], None]
     assert spread is not None
     estimates = plan.estimates(job, model, on_gpu=job.sections.job.use_gpus)
     rows: list[tuple[str, ...]] = [("node", "role", f"{layout.resource}s", *plan.SIZES)]
-    warnings = []
+    warnings = list(plan.cluster_shortfalls(layout, model))
     for member in layout.members:
-        name, roles = member.node.name, _roles_on(member, layout, estimates, model)
+        name, roles = member.node.name, plan.roles_on(member, layout, estimates, model)
         for role in roles or [RolePlan("-")]:
             rows.append(
                 (name, role.name, str(spread.devices.get(role.name, "-")), *plan.sizes(role))
             )
-        warnings += plan.shortfalls(job, roles)
-        if member.memory_bytes:
-            warnings += plan.host_shortfalls(roles, member.memory_bytes, f"node {name}")
     used = sum(spread.devices[role] * len(nodes) for role, nodes in spread.nodes.items())
     total = sum(int(member.node.total.get(layout.resource, 0)) for member in layout.members)
     title = f"the job uses {used} of {total} {layout.resource}s on {_nodes(layout)}"
@@ -96,26 +91,6 @@ def show_plan(found: Survey, model: ModelSize | None, say: Callable[[str], None]
     say("\n    ".join([title, *plan.table(rows if model else [row[:3] for row in rows])]))
     for warning in dict.fromkeys([*found.warnings, *warnings, *checks.check_trainer_host(job)]):
         say(f"warning: {warning}")
-
-
-def _roles_on(
-    member: Member, layout: Layout, estimates: dict[str, Memory | None], model: ModelSize | None
-) -> list[RolePlan]:
-    job, spread, roles = layout.resolved, layout.spread, []
-    assert spread is not None
-    on_gpu = job.sections.job.use_gpus
-    for role, nodes in spread.nodes.items():
-        if member.node.name in nodes:
-            needs = estimates[role]
-            gpus = member.gpus[: spread.devices[role]] if on_gpu else ()
-            roles.append(RolePlan(role, gpus, needs.part(len(nodes)) if needs else None))
-    if model is None:
-        return roles
-    if roles and (shared := plan.shared_bytes(job, model, on_gpu)):
-        roles.append(RolePlan("weight server", shared_bytes=shared))
-    if member is layout.members[0]:
-        roles.append(RolePlan("other roles", memory=plan.OTHER_ROLES))
-    return roles
 
 
 def findings(job: Resolved) -> Iterator[Finding]:

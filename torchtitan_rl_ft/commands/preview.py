@@ -9,75 +9,69 @@ import math
 import statistics
 import sys
 import tempfile
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.data.prompt_source import DatasetSource
-from torchtitan_rl_ft.models.hf_config import end_token_ids
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
     DataSource,
-    HeldOutSource,
     PluginContext,
     Prompt,
-    Response,
 )
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
-from torchtitan_rl_ft.rollout.settings import load_tokenizer
-
-Warn = Callable[[str], None]
-
-MEASURED_ROWS = 1000
-"""Token lengths are measured on at most this many rows, spread evenly over the data."""
+from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.settings import load_codec
 
 
 def preview(resolved: Resolved, response: str | None, warn: Warn) -> dict[str, Any]:
     """The object that `--json` prints. Raises ConfigError."""
-    with _context(resolved) as context:
-        first, found = _data(resolved, context, warn)
+    with _opened(resolved, warn) as inputs:
         if response is not None:
-            found |= asyncio.run(_reward(resolved, context, first, response))
-        return found
+            return _facts(inputs) | asyncio.run(_reward(inputs, response, warn))
+        try:
+            asyncio.run(inputs.check_reward_in_worker(warn))
+        except ConfigError as e:  # the data can be previewed before the reward works
+            warn(f"the reward was not checked: {e}")
+        return _facts(inputs)
 
 
 def check_inputs(resolved: Resolved, warn: Warn) -> str:
     """Open the data and score its first reference answer. Returns a line for the user. Raises
     ConfigError."""
-    with _context(resolved, may_be_missing=True) as context:
-        first, found = _data(resolved, context, warn)
-        _require_usable_prompts(resolved, found)
-        plugins.load_filter(resolved.sections.rl.filter, context)
-        answer = (
-            first.answer[0] if first.answer and isinstance(first.answer, list) else first.answer
-        )
+    with _opened(resolved, warn, may_be_missing=True) as inputs:
+        found = _facts(inputs)
+        _require_usable_prompts(inputs)
+        plugins.load_filter(resolved.sections.rl.filter, inputs.context)
+        answer = found["answer"]
+        answer = answer[0] if answer and isinstance(answer, list) else answer
         response = "I do not know." if answer is None else str(answer)
-        reward = asyncio.run(_reward(resolved, context, first, response))["reward"]
+        reward = asyncio.run(_reward(inputs, response, warn))["reward"]
     return (
         f"data: {_rows(found)}; the response {response[:60]!r} to the first prompt gets reward "
         f"{_number(reward)}"
     )
 
 
-def check_data(resolved: Resolved) -> None:
-    """Refuse bad data before a run downloads weights or starts a role. The rollout role reports
-    the warnings. Raises ConfigError."""
-    with _context(resolved) as context:
-        _require_usable_prompts(resolved, _data(resolved, context, lambda warning: None)[1])
+def check_data(resolved: Resolved, warn: Warn) -> None:
+    """Refuse bad data before a run downloads weights or starts a role. This calls none of the
+    user's code, which is left to the rollout role. Raises ConfigError."""
+    with _opened(resolved, warn) as inputs:
+        _require_usable_prompts(inputs)
 
 
-def _require_usable_prompts(resolved: Resolved, found: dict[str, Any]) -> None:
-    tokens = found["prompt_tokens"]
-    if found["rows"] and tokens["min"] > tokens["limit"]:
+def _require_usable_prompts(inputs: Inputs) -> None:
+    key, lengths = "rollout.max_prompt_tokens", inputs.lengths
+    if inputs.dataset is not None and min(lengths) > inputs.resolved.get(key):
         raise ConfigError(
-            f"the prompts are too long ({tokens['min']} to {tokens['max']} tokens): raise "
-            f"{resolved.where('rollout.max_prompt_tokens')}"
+            f"the prompts are too long ({min(lengths)} to {max(lengths)} tokens): raise "
+            f"{inputs.resolved.where(key)}"
         )
 
 
@@ -92,11 +86,14 @@ def render(found: dict[str, Any]) -> str:
         "first prompt": found["prompt"],
         "first answer": json.dumps(found["answer"], ensure_ascii=False),
     }
+    if unknown := found["unknown_tokens"]:
+        rows["unknown tokens"] = f"{unknown} in the first prompt; the model cannot read their text"
     if "reward" in found:
         terms = [
             f"{name} ({term['convention']} form): {_number(term['reward'])} x {term['weight']:g}"
             for name, term in found["rewards"].items()
         ]
+        rows["scored text"] = found["response"]
         rows["response tokens"] = str(found["response_tokens"])
         rows["reward"] = "\n".join([_number(found["reward"]), *terms])
     return "\n".join(
@@ -107,45 +104,43 @@ def render(found: dict[str, Any]) -> str:
 
 
 @contextlib.contextmanager
-def _context(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[PluginContext]:
+def _opened(resolved: Resolved, warn: Warn, *, may_be_missing: bool = False) -> Generator[Inputs]:
     """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
     in for a model that is not on this machine."""
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
         folder = preview_folder(resolved, Path(scratch))
         if may_be_missing and not folder.exists():
             folder = make_tiny_model(Path(scratch) / "stand-in", 0)
-        yield PluginContext(resolved.sections.rl.seed, load_tokenizer(folder), folder)
+        codec = load_codec(resolved, folder)
+        context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, folder)
+        source = plugins.open_source(resolved.sections, context)
+        drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
+        inputs = Inputs(resolved, context, codec, source, drawn)
+        for warning in inputs.warnings():
+            warn(warning)
+        yield inputs
 
 
-def _data(resolved: Resolved, context: PluginContext, warn: Warn) -> tuple[Prompt, dict[str, Any]]:
-    """The first prompt, and the facts about the data."""
-    rl, rollout = resolved.sections.rl, resolved.sections.rollout
-    source = plugins.open_source(resolved.sections, context, warn)
-    if isinstance(source, DatasetSource):
-        rows, description = source.rows, source.description
-        prompts = [source.row(i) for i in range(0, rows, math.ceil(rows / MEASURED_ROWS))]
-    else:
-        rows, description = None, rl.data_source
-        prompts = _first_batch(resolved, source)
-    lengths = [len(_encode(context, prompt.text)) for prompt in prompts]
-    if too_long := sum(length > rollout.max_prompt_tokens for length in lengths):
-        warn(
-            f"{too_long} of {len(lengths)} prompts are too long (up to {max(lengths)} tokens) and "
-            f"would be dropped: raise {resolved.where('rollout.max_prompt_tokens')}"
-        )
-    evaluates = rl.eval_prompts and isinstance(source, HeldOutSource)
-    return prompts[0], {
-        "rows": rows,
-        "eval_prompts": len(source.held_out(rl.eval_prompts)) if evaluates else 0,
-        "source": description,
-        "prompt": prompts[0].text,
-        "answer": prompts[0].answer,
+def _facts(inputs: Inputs) -> dict[str, Any]:
+    rl, rollout = inputs.resolved.sections.rl, inputs.resolved.sections.rollout
+    data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
+    (first,) = inputs.prompts(1)
+    ids, unknown = codec.encode(first.text), codec.unknown_tokens(first.text)
+    return {
+        "rows": None if data is None else data.rows,
+        "eval_prompts": len(inputs.held_out),
+        "source": rl.data_source if data is None else data.description,
+        # Decoded, the toy model's prompts would be little but its unknown token.
+        "prompt": first.text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
+        "prompt_ids": ids,
+        "unknown_tokens": unknown,
+        "answer": first.answer,
         "prompt_tokens": {
             "min": min(lengths),
             "median": statistics.median(lengths),
             "max": max(lengths),
             "limit": rollout.max_prompt_tokens,
-            "too_long": too_long,
+            "too_long": sum(length > rollout.max_prompt_tokens for length in lengths),
             "measured": len(lengths),
         },
         "max_response_tokens": rollout.max_response_tokens,
@@ -163,23 +158,28 @@ def _first_batch(resolved: Resolved, source: DataSource) -> Sequence[Prompt]:
     return prompts
 
 
-async def _reward(
-    resolved: Resolved, context: PluginContext, prompt: Prompt, text: str
-) -> dict[str, Any]:
-    ids = [*_encode(context, text), *end_token_ids(context.model_path)[:1]]
+async def _reward(inputs: Inputs, text: str, warn: Warn) -> dict[str, Any]:
+    """Score `text` as a response to the first prompt, then check the reference answers."""
+    resolved, (prompt,), response = (
+        inputs.resolved,
+        inputs.prompts(1),
+        inputs.codec.as_sampled(text),
+    )
     failures: list[str] = []
     async with contextlib.AsyncExitStack() as stack:
-        rewards = await open_rewards(resolved, context, failures.append)
+        rewards = await open_rewards(resolved, inputs.context, failures.append)
         stack.push_async_callback(rewards.close)
         try:
-            judged = await rewards.judge(prompt, [Response(text, ids, "stop")])
+            judged = await rewards.judge(prompt, [response])
         except RewardFailed as e:
             where = resolved.where("rl.reward")
             raise ConfigError(f"{where} failed on {describe_prompt(prompt)}: {e}") from e
-    if failures:
-        raise ConfigError(failures)
+        if failures:
+            raise ConfigError(failures)
+        await inputs.check_reward(rewards, warn)
     return {
-        "response_tokens": len(ids),
+        "response": response.text,
+        "response_tokens": len(response.token_ids),
         "reward": None if math.isnan(judged.rewards[0]) else judged.rewards[0],
         "rewards": {
             term.name: {
@@ -191,10 +191,6 @@ async def _reward(
             for term in rewards.terms
         },
     }
-
-
-def _encode(context: PluginContext, text: str) -> list[int]:
-    return context.tokenizer.encode(text, add_special_tokens=False).ids
 
 
 def _rows(found: dict[str, Any]) -> str:

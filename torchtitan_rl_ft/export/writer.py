@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
 from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
     ModelConfigError,
-    end_token_ids,
     read_hf_config,
     read_json,
 )
@@ -102,7 +102,7 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     # Training ends an answer at any end token, so the trained model may use any of them.
     listed = generation.get("eos_token_id")
     listed = listed if isinstance(listed, list) else [] if listed is None else [listed]
-    if missing := [token for token in end_token_ids(source) if token not in listed]:
+    if missing := [token for token in Codec.of(source).end_ids if token not in listed]:
         generation["eos_token_id"] = [*listed, *missing]
     _write_json(path, generation)
 

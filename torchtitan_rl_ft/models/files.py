@@ -36,6 +36,8 @@ CONVERT_HINT = (
     "only safetensors are read; to convert .bin weights, load the model with transformers and "
     "call save_pretrained"
 )
+ADAPTER_FILE = "adapter_config.json"
+MERGE_HINT = "merge that into its base model first"
 
 
 def copy_metadata(source: Path, target: Path) -> None:
@@ -59,6 +61,15 @@ def weight_files(folder: Path) -> list[str]:
         if not isinstance(name, str) or "/" in name or not name.endswith(".safetensors"):
             raise ModelConfigError(f"{index} names {name!r}, not a safetensors file beside it")
     return sorted(set(files.values()))
+
+
+def check_no_adapter(folder: Path) -> None:
+    """transformers would apply an adapter; trainers and engines do not. Raises ModelConfigError."""
+    if found := [*folder.glob(ADAPTER_FILE), *folder.glob("adapter_model.*")]:
+        raise ModelConfigError(
+            f"the model holds a LoRA adapter ({found[0].name}); {MERGE_HINT} (PEFT's "
+            "merge_and_unload), or remove the adapter's files to train the base model"
+        )
 
 
 def check_tokenizer(folder: Path) -> None:

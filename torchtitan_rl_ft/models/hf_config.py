@@ -80,35 +80,20 @@ def integer(hf: HFConfig, field: str, default: int | None = None) -> int:
     return int(value)
 
 
-def end_token_ids(folder: str | Path) -> list[int]:
-    """Every token that ends an answer according to config.json, generation_config.json or the
-    tokenizer, in ascending order. Raises ModelConfigError."""
-    folder = Path(folder)
-    found = _tokenizer_end_ids(folder)
+def configured_token_ids(folder: Path, *fields: str) -> set[int]:
+    """The ids that config.json and generation_config.json give for fields such as `eos_token_id`.
+    Raises ModelConfigError."""
+    found: set[int] = set()
     for path in (folder / "config.json", folder / "generation_config.json"):
-        value = _optional_json(path).get("eos_token_id")
-        ids = value if isinstance(value, list) else [] if value is None else [value]
-        if any(type(i) is not int for i in ids):
-            raise ModelConfigError(f"{path}: eos_token_id = {value!r} is not a token id")
-        found += ids
-    return sorted({i for i in found if i >= 0})
+        config = optional_json(path)
+        for field in fields:
+            value = config.get(field)
+            ids = value if isinstance(value, list) else [] if value is None else [value]
+            if any(type(i) is not int for i in ids):
+                raise ModelConfigError(f"{path}: {field} = {value!r} is not a token id")
+            found.update(i for i in ids if i >= 0)
+    return found
 
 
-def _tokenizer_end_ids(folder: Path) -> list[int]:
-    from tokenizers import Tokenizer
-
-    token = _optional_json(folder / "tokenizer_config.json").get("eos_token")
-    token = token or _optional_json(folder / "special_tokens_map.json").get("eos_token")
-    text = token.get("content") if isinstance(token, dict) else token
-    path = folder / "tokenizer.json"
-    if not isinstance(text, str) or not path.exists():
-        return []
-    try:
-        token_id = Tokenizer.from_file(str(path)).token_to_id(text)
-    except Exception as e:  # the library raises plain Exception
-        raise ModelConfigError(f"{path} is not a tokenizer: {e}") from e
-    return [] if token_id is None else [token_id]
-
-
-def _optional_json(path: Path) -> dict[str, Any]:
+def optional_json(path: Path) -> dict[str, Any]:
     return read_json(path) if path.exists() else {}

@@ -44,7 +44,8 @@ class HubModel:
 
     def fetch_metadata(self) -> Path:
         """Download config and tokenizer into the hub cache; return the snapshot folder."""
-        return self._download([*files.METADATA_PATTERNS, files.INDEX_FILE], progress=False)
+        patterns = [*files.METADATA_PATTERNS, files.INDEX_FILE, files.ADAPTER_FILE]
+        return self._download(patterns, progress=False)
 
     def install(self, snapshot: Path, target: Path) -> None:
         """Download the weights of `snapshot`, and make `target` a model folder that no longer

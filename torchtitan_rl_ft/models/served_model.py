@@ -22,14 +22,12 @@ def vocabulary_size(folder: Path) -> int:
     """The number of valid token ids. Raises ModelConfigError."""
     if (size := text_config(read_hf_config(folder)).get("vocab_size")) is not None:
         return int(size)
-    from tokenizers import Tokenizer  # a config.json may leave out what is its class's default
+    from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
 
-    try:
-        return Tokenizer.from_file(str(folder / "tokenizer.json")).get_vocab_size()
-    except Exception as e:  # the library raises plain Exception
-        raise ModelConfigError(
-            f"{folder}: config.json has no vocab_size, and tokenizer.json cannot be read: {e}"
-        ) from e
+    try:  # a config.json may leave out what is its class's default
+        return load_tokenizer(folder).get_vocab_size()
+    except ModelConfigError as e:
+        raise ModelConfigError(f"{folder}: config.json has no vocab_size, and {e}") from e
 
 
 def check_unquantized(folder: Path) -> None:

@@ -15,10 +15,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from tokenizers import Tokenizer
-
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import intercept_exit
@@ -82,8 +81,7 @@ class FilterWorker:
 
 
 def _context(seed: int, model_path: str) -> PluginContext:
-    tokenizer = Tokenizer.from_file(f"{model_path}/tokenizer.json")
-    return PluginContext(seed, tokenizer, Path(model_path))
+    return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
 
 
 def _answer(worker: RewardWorker | FilterWorker, line: str, timeout_s: float) -> dict[str, Any]:

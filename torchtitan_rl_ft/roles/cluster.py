@@ -9,16 +9,19 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.roles import plan
 from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.roles.preflight.survey import Survey
 
 
-def prepare(resolved: Resolved, session: Session) -> Resolved:
+def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Resolved:
     """Check the cluster, and write the plan into the run folder. Returns the job with
     `job.use_gpus` decided. Raises ConfigError, and has then changed nothing in the folder."""
     session.meet_cluster(connect(resolved.sections.cluster.address))
@@ -26,8 +29,10 @@ def prepare(resolved: Resolved, session: Session) -> Resolved:
     layout = found.require()
     if problems := checks.check_trainer_host(layout.resolved):
         raise ConfigError(problems)
-    for line in [*layout.resolved.notes, *(f"warning: {w}" for w in found.warnings)]:
+    for line in layout.resolved.notes:
         _say(line)
+    model = plan.size_of(model_folder(resolved))
+    warnings.add(*found.warnings, *plan.cluster_shortfalls(layout, model))
     assert layout.spread is not None
     ClusterPlan(
         head_address=layout.members[0].node.address,

@@ -202,9 +202,8 @@ def _check_dumps(resolved: Resolved) -> None:
     from torchtitan_rl_ft.journal.dump_files import DumpInvalid
     from torchtitan_rl_ft.rollout import settings  # only this mode needs a tokenizer
 
-    tokenizer = settings.load_tokenizer(model_folder(resolved))
     try:
-        settings.dump_source(resolved).check(settings.model_identity(resolved, tokenizer))
+        settings.dump_source(resolved).check(settings.model_identity(resolved))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
 

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
-from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
@@ -30,7 +30,6 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.models.hf_config import end_token_ids
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.sinks import sinks_of
@@ -50,6 +49,7 @@ from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
+from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
 from torchtitan_rl_ft.rollout.judging import Judge, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, PluginContext
@@ -58,7 +58,7 @@ from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rollout.settings import (
     dump_settings,
     dump_source,
-    load_tokenizer,
+    load_codec,
     model_identity,
 )
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, serving_timeout_s
@@ -118,13 +118,13 @@ async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog
 async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     sections = resolved.sections
     mode = debug_mode(sections.rollout)
-    tokenizer = load_tokenizer(model_folder(resolved))
+    codec = load_codec(resolved, model_folder(resolved))
     token = folder.token()
     async with contextlib.AsyncExitStack() as stack:
         plugged = None
         if mode is not DebugMode.TRAIN_ONLY:
             plugged = await _load_plugins(
-                resolved, tokenizer, events, stack, step=lambda: journal.tip.step
+                resolved, codec, events, stack, step=lambda: journal.tip.step
             )
         journal = stack.enter_context(_journal(resolved, events))
         evaluations = _evaluations(resolved, journal, plugged, tokenizer, events)
@@ -144,10 +144,10 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         driver: RolloutLoop | DumpReplay
         if plugged is None:
             source = dump_source(resolved)
-            source.check(model_identity(resolved, tokenizer))
+            source.check(model_identity(resolved))
             driver = DumpReplay(ledger, source, events)
         else:
-            context = RolloutContext(sections, ledger, client, tokenizer, events)
+            context = RolloutContext(sections, ledger, client, codec, events)
             driver = _loop(resolved, context, plugged, evaluations)
         app = make_app(token, [*ledger_service.routes(ledger), *service.routes(driver)])
         url, runner = await start(app, own_address())
@@ -231,7 +231,7 @@ class _Plugins(NamedTuple):
 
 async def _load_plugins(
     resolved: Resolved,
-    tokenizer: Tokenizer,
+    codec: Codec,
     events: EventLog,
     stack: contextlib.AsyncExitStack,
     step: Callable[[], int],
@@ -241,9 +241,11 @@ async def _load_plugins(
     def warn(cause: str) -> None:
         events.emit(Kind.WARN, cause=cause)
 
-    context = PluginContext(resolved.sections.rl.seed, tokenizer, model_folder(resolved))
-    source = plugins.open_source(resolved.sections, context, warn)
+    context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, model_folder(resolved))
+    source = plugins.open_source(resolved.sections, context)
     judge = await stack.enter_async_context(open_judge(resolved, context, warn, step))
+    note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
+    await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))
     return _Plugins(source, judge)
 
 
@@ -275,10 +277,10 @@ def _loop(
     resolved: Resolved, context: RolloutContext, plugged: _Plugins, evaluations: EvaluationLog
 ) -> RolloutLoop:
     """Raises ConfigError if the journal belongs to another data source."""
-    settings = dump_settings(resolved, context.tokenizer)
+    settings = dump_settings(resolved)
     dumps = DumpWriter(context, settings) if settings is not None else None
     batches = BatchBuilder(context, int(resolved.get("training.steps")), evaluations, dumps)
-    rollout = GroupRollout(context, plugged.judge, end_token_ids(model_folder(resolved)))
+    rollout = GroupRollout(context, plugged.judge)
     try:
         groups = GroupPool(context, plugged.source, rollout, batches)
     except ValueError as e:

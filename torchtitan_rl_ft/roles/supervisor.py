@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.placement import slot_ranks, spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
@@ -31,10 +32,11 @@ from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render_brief
-from torchtitan_rl_ft.roles import cluster, fork_server, job, launchers, ray_job, transport
+from torchtitan_rl_ft.roles import cluster, fork_server, job, launchers, plan, ray_job, transport
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import exits
@@ -53,12 +55,12 @@ from torchtitan_rl_ft.supervisor.standby import Standbys
 logger = logging.getLogger(__name__)
 
 
-def main(resolved: Resolved) -> int:
+def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
     """Run the job to its end, and return the exit code.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
-    folder = resolved.run_folder
+    folder, warnings = resolved.run_folder, warnings or StartWarnings()
     try:
         with job.exclusive(folder):
             resolved = ray_job.settle(resolved)
@@ -67,21 +69,24 @@ def main(resolved: Resolved) -> int:
                 job.decide_start(resolved)  # a refusal must precede any change to that run
             job.admit(resolved)
             if resolved.sections.cluster.on_ray:
-                resolved = cluster.prepare(resolved, session)
-            resolved = _with_transport(resolved, session)
+                resolved = cluster.prepare(resolved, session, warnings)
+            else:
+                roles = plan.plan(resolved, visible_gpus(), plan.size_of(model_folder(resolved)))
+                warnings.add(*plan.local_shortfalls(resolved, roles))
+            resolved = _with_transport(resolved, session, warnings)
             start = job.prepare(resolved, session)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
-            return run_job(resolved, start, specs, session)
+            return run_job(resolved, start, specs, session, warnings)
     except OSError as e:
         _say(f"error: run folder {folder.path}: {e.strerror or e}: {e.filename or ''}")
         return ExitCode.FAILED
 
 
-def _with_transport(resolved: Resolved, session: Session) -> Resolved:
+def _with_transport(resolved: Resolved, session: Session, warnings: StartWarnings) -> Resolved:
     """Print the transport and the reason, if it was chosen automatically. Raises ConfigError."""
     decided, choice = transport.decide(resolved, session)
     if choice.warning is not None:
-        _say(f"warning: {choice.warning}")
+        warnings.add(choice.warning)
     elif resolved.sections.rollout.weight_transport != choice.transport:
         with ignore_broken_pipe():
             print(f"weights travel by {choice.transport}: {choice.reason}", flush=True)
@@ -89,7 +94,11 @@ def _with_transport(resolved: Resolved, session: Session) -> Resolved:
 
 
 def run_job(
-    resolved: Resolved, start: start_state.Start, specs: Sequence[RoleSpec], session: Session
+    resolved: Resolved,
+    start: start_state.Start,
+    specs: Sequence[RoleSpec],
+    session: Session,
+    warnings: StartWarnings,
 ) -> int:
     """Run `specs` in the prepared run folder until the job ends, then print the summary."""
     folder = resolved.run_folder
@@ -107,6 +116,7 @@ def run_job(
         held += resolved.sections.rollout.standby_engines * ranks["engine"]
         roles = [s.name for s in specs]
         events.emit(Kind.RUN, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
+        warnings.record(events)
         outcome = asyncio.run(_supervise(resolved, specs, session, events))
         try:
             events.emit(Kind.RUN, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)

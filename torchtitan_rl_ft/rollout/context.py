@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from tokenizers import Tokenizer
-
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.rollout.background import Background
@@ -21,11 +20,11 @@ class RolloutContext:
         config: Sections,
         ledger: Ledger,
         serving: ServingClient,
-        tokenizer: Tokenizer,
+        codec: Codec,
         events: EventSink,
     ) -> None:
         self.config, self.ledger, self.journal = config, ledger, ledger.journal
-        self.serving, self.tokenizer, self.events = serving, tokenizer, events
+        self.serving, self.codec, self.events = serving, codec, events
         self.trains = debug_mode(config.rollout) is not DebugMode.ROLLOUT_ONLY
         """If False, the policy never changes, and the run ends once every batch is dumped."""
         self.background = Background()

@@ -82,7 +82,7 @@ class DumpWriter:
             )
             payload = self._journal.batch_bytes(ref.batch_id)
             prompts = self._journal.prompts(ref.batch_id)
-            save_dump(path, make_dump(origin, payload, prompts, self._context.tokenizer))
+            save_dump(path, make_dump(origin, payload, prompts, self._context.codec))
         meta, samples, tokens = self._journal.batch_info(ref.batch_id)
         return {
             "path": str(path),

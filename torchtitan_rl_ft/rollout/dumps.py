@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 from tokenizers import Tokenizer
 
+from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.journal.dump_files import (
     DumpInvalid,
     from_json_array,
@@ -123,7 +124,7 @@ class RolloutDump:
 
 
 def make_dump(
-    origin: Origin, payload: bytes, prompts: Mapping[int, dict[str, Any]], tokenizer: Tokenizer
+    origin: Origin, payload: bytes, prompts: Mapping[int, dict[str, Any]], codec: Codec
 ) -> RolloutDump:
     """Build a dump from the bytes of a sealed batch. Raises records.BatchCorrupt."""
     batch = SealedBatch.from_bytes(payload, origin.digest)
@@ -133,7 +134,7 @@ def make_dump(
         a["tokens"][start:end].tolist()
         for start, end in zip(starts, a["sample_offsets"][1:], strict=True)
     ]
-    responses = tokenizer.decode_batch(answers, skip_special_tokens=True)
+    responses = [codec.response_text(answer) for answer in answers]
     return RolloutDump(batch, prompts, responses, origin)
 
 

@@ -53,7 +53,7 @@ class ScoredGroup:
 class GroupRollout:
     """Many tasks may use one instance at the same time."""
 
-    def __init__(self, context: RolloutContext, judge: Judge, end_tokens: Sequence[int]) -> None:
+    def __init__(self, context: RolloutContext, judge: Judge) -> None:
         self._context, self._judge = context, judge
         rollout = context.config.rollout
         self._sampling = {
@@ -61,11 +61,11 @@ class GroupRollout:
             "top_p": rollout.top_p,
             "top_k": rollout.top_k,
             "max_new_tokens": rollout.max_response_tokens,
-            "stop_token_ids": list(dict.fromkeys([*rollout.stop_token_ids, *end_tokens])),
+            "stop_token_ids": list(context.codec.end_ids),
         }
 
     def encode(self, prompt: Prompt) -> list[int]:
-        return self._context.tokenizer.encode(prompt.text, add_special_tokens=False).ids
+        return self._context.codec.encode(prompt.text)
 
     async def run(
         self,
@@ -149,8 +149,7 @@ class GroupRollout:
     async def _score(
         self, prompt: Prompt, prompt_ids: list[int], samples: list[Sample], held_out: bool
     ) -> ScoredGroup:
-        decode = self._context.tokenizer.decode
-        texts = [decode(sample.output_ids, skip_special_tokens=True) for sample in samples]
+        texts = [self._context.codec.response_text(sample.output_ids) for sample in samples]
         responses = [
             Response(text, sample.output_ids, str(sample.finish_reason))
             for text, sample in zip(texts, samples, strict=True)

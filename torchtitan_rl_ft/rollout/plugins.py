@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from torchtitan_rl_ft.config.derived import debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
@@ -13,19 +11,14 @@ from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginCo
 _STATE_METHODS = ("state_dict", "load_state_dict")
 
 
-def open_source(
-    sections: Sections, context: PluginContext, warn: Callable[[str], None]
-) -> DataSource:
+def open_source(sections: Sections, context: PluginContext) -> DataSource:
     """The rows of `data.path`, or else the plug-in `rl.data_source`. Raises ConfigError."""
     if not sections.data.path:
         journaling = debug_mode.journaling(sections.rollout)
         return load_data_source(sections.rl.data_source, context, journaling=journaling)
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
-    source = DatasetSource(sections.data, context, sections.rl.eval_prompts)
-    for warning in source.warnings:
-        warn(warning)
-    return source
+    return DatasetSource(sections.data, context, sections.rl.eval_prompts)
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tokenizers import Tokenizer
-
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.models.tokenizer import stored_tokenizer
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity
 from torchtitan_rl_ft.rollout.replay import DumpSource
@@ -18,24 +18,17 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 
-def load_tokenizer(model_path: Path) -> Tokenizer:
-    """Raises ConfigError."""
-    file = model_path / "tokenizer.json"
-    if not file.is_file():
-        raise ConfigError(
-            f"the model directory {model_path} has no tokenizer.json: put the model's tokenizer "
-            "there (Hugging Face's fast format), or set model.hf_assets_path to a directory that "
-            "has one"
-        )
-    try:
-        return Tokenizer.from_file(str(file))
-    except Exception as e:  # the library raises plain Exception
-        raise ConfigError(f"{file} is not a tokenizer: {e}") from e
+def load_codec(resolved: Resolved, folder: Path) -> Codec:
+    """`folder` holds the job's model. Raises ConfigError."""
+    with model_errors(resolved):
+        return Codec.of(folder, resolved.sections.rollout.stop_token_ids)
 
 
-def model_identity(resolved: Resolved, tokenizer: Tokenizer) -> ModelIdentity:
+def model_identity(resolved: Resolved) -> ModelIdentity:
     """Raises ConfigError."""
     path = model_folder(resolved)
+    with model_errors(resolved):
+        tokenizer = stored_tokenizer(path)
     try:
         return ModelIdentity.of(path, tokenizer)
     except (OSError, ValueError, KeyError) as e:
@@ -44,7 +37,7 @@ def model_identity(resolved: Resolved, tokenizer: Tokenizer) -> ModelIdentity:
         ) from e
 
 
-def dump_settings(resolved: Resolved, tokenizer: Tokenizer) -> DumpSettings | None:
+def dump_settings(resolved: Resolved) -> DumpSettings | None:
     """None if the job writes no dumps. Raises ConfigError."""
     rollout = resolved.sections.rollout
     if not rollout.save_debug_rollout_data:
@@ -52,7 +45,7 @@ def dump_settings(resolved: Resolved, tokenizer: Tokenizer) -> DumpSettings | No
     return DumpSettings(
         template=rollout.save_debug_rollout_data,
         run_folder=resolved.run_folder.path,
-        model=model_identity(resolved, tokenizer),
+        model=model_identity(resolved),
         run_seed=resolved.sections.rl.seed,
         required=debug_mode(rollout) is DebugMode.ROLLOUT_ONLY,
     )

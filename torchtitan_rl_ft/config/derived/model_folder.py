@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.families import read_architecture
-from torchtitan_rl_ft.models.files import check_tokenizer, check_weights
+from torchtitan_rl_ft.models.files import check_no_adapter, check_tokenizer, check_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
 from torchtitan_rl_ft.models.served_model import check_unquantized
@@ -72,6 +72,7 @@ def preview_folder(resolved: Resolved, scratch: Path) -> Path:
 
 def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> None:
     """Raises ModelConfigError, OSError."""
+    check_no_adapter(folder)
     check_unquantized(folder)
     if has_trainers(resolved):
         hf = read_hf_config(folder)

@@ -11,7 +11,13 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.model_folder import KEY, NO_MOE, check_model, has_trainers
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.rules.job import Job
-from torchtitan_rl_ft.models.files import CONVERT_HINT, INDEX_FILE, WEIGHTS_FILE
+from torchtitan_rl_ft.models.files import (
+    ADAPTER_FILE,
+    CONVERT_HINT,
+    INDEX_FILE,
+    MERGE_HINT,
+    WEIGHTS_FILE,
+)
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import is_hub_name
 
@@ -69,15 +75,15 @@ def _missing_files(job: Job, path: str) -> Iterator[str]:
         return
     if not has(*TOKENIZER_FILES):
         yield f"tokenizer (none of {', '.join(TOKENIZER_FILES)})"
-    if not has(*WEIGHT_FILES):
+    if not has(*WEIGHT_FILES) and not Path(path, ADAPTER_FILE).exists():  # see check_no_adapter
         yield f"weights (none of {', '.join(WEIGHT_FILES)}; {CONVERT_HINT})"
 
 
 def _instead_of_config(folder: Path) -> str:
     if (folder / "config.json").is_symlink():
         return " (it is a broken link; copy a folder out of the hub cache with `cp -rL`)"
-    if (folder / "adapter_config.json").exists():
-        return " (it holds a LoRA adapter; merge that into its base model first)"
+    if (folder / ADAPTER_FILE).exists():
+        return f" (it holds a LoRA adapter; {MERGE_HINT})"
     below = sorted([*folder.glob("*/config.json"), *folder.glob("snapshots/*/config.json")])
     return f" ({below[0].parent} does)" if below else ""
 

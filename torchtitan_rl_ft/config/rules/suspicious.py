@@ -48,6 +48,13 @@ def _learning(job: Job) -> Iterator[str]:
         yield job.broken(f"with one sample per prompt, {no_signal}", "rl.samples_per_prompt")
     if sections.rollout.temperature == 0:
         yield job.broken(f"greedy samples are all equal, so {no_signal}", "rollout.temperature")
+    for path, whole in (("rollout.top_p", 1), ("rollout.top_k", -1)):
+        if job.resolved.get(path) != whole and debug_mode(sections.rollout) is DebugMode.NONE:
+            yield job.broken(
+                "sampling is truncated and the loss does not correct for it, which biases the "
+                f"gradient; {whole} samples from all tokens",
+                path,
+            )
     if sections.rl.mode == "sync" and sections.rl.max_policy_age > 0:
         yield job.broken(
             "sync mode trains only on the newest policy's samples and ignores max_policy_age",

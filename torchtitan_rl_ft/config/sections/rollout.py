@@ -180,7 +180,8 @@ class RolloutSection:
     """Maximum length of a prompt, in tokens. Longer prompts are dropped and counted."""
 
     stop_token_ids: list[int] = field(default_factory=list)
-    """Token ids that end a response, in addition to the model's own end tokens."""
+    """Token ids that end a response, in addition to the model's own end tokens and the token that
+    closes an assistant's turn in its chat template."""
 
     # Weights ----------------------------------------------------------------------------
     weight_transport: Literal["auto", "disk", "nixl"] = "auto"

@@ -1,10 +1,14 @@
-"""The table of `torchtitan check`: each role's GPUs and estimated memory, and what does not fit."""
+"""Each role's GPUs and estimated memory, and what does not fit, for `check` and `run`."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import psutil
 
 from torchtitan_rl_ft.config.derived import memory
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
@@ -18,6 +22,10 @@ from torchtitan_rl_ft.host.gpus import Gpu
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.roles.preflight.layout import Layout
+    from torchtitan_rl_ft.roles.preflight.node_facts import Member
 
 OTHER_ROLES = Memory(host={"processes": 384 << 20})
 """The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""
@@ -51,6 +59,26 @@ def plan(job: Resolved, gpus: Sequence[Gpu], model: ModelSize | None) -> list[Ro
     return roles
 
 
+def roles_on(
+    member: Member, layout: Layout, estimates: dict[str, Memory | None], model: ModelSize | None
+) -> list[RolePlan]:
+    job, spread, roles = layout.resolved, layout.spread, []
+    assert spread is not None
+    on_gpu = job.sections.job.use_gpus
+    for role, nodes in spread.nodes.items():
+        if member.node.name in nodes:
+            needs = estimates[role]
+            gpus = member.gpus[: spread.devices[role]] if on_gpu else ()
+            roles.append(RolePlan(role, gpus, needs.part(len(nodes)) if needs else None))
+    if model is None:
+        return roles
+    if roles and (shared := shared_bytes(job, model, on_gpu)):
+        roles.append(RolePlan("weight server", shared_bytes=shared))
+    if member is layout.members[0]:
+        roles.append(RolePlan("other roles", memory=OTHER_ROLES))
+    return roles
+
+
 def estimates(job: Resolved, model: ModelSize | None, *, on_gpu: bool) -> dict[str, Memory | None]:
     """The memory of each engine, replica group and standby."""
     group = _replica_group(job, model, on_gpu) if model else None
@@ -68,10 +96,12 @@ def _replica_group(job: Resolved, model: ModelSize, on_gpu: bool) -> Memory:
 
 
 def _served_model(group: EngineGroup, policy: ModelSize) -> ModelSize | None:
-    if takes_versions(group):
-        return policy
+    return policy if takes_versions(group) else size_of(Path(group.model))
+
+
+def size_of(folder: Path) -> ModelSize | None:
     with contextlib.suppress(ModelConfigError, OSError):  # SGLang serves more families
-        return ModelSize.of(read_architecture(group.model))
+        return ModelSize.of(read_architecture(folder))
     return None
 
 
@@ -111,6 +141,21 @@ def _details(role: RolePlan) -> str:
     return ""
 
 
+def local_shortfalls(job: Resolved, roles: Sequence[RolePlan]) -> Iterator[str]:
+    yield from shortfalls(job, roles)
+    yield from _host_shortfalls(roles, psutil.virtual_memory().total, "this host")
+
+
+def cluster_shortfalls(layout: Layout, model: ModelSize | None) -> Iterator[str]:
+    job = layout.resolved
+    needs = estimates(job, model, on_gpu=job.sections.job.use_gpus)
+    for member in layout.members:
+        roles = roles_on(member, layout, needs, model)
+        yield from shortfalls(job, roles)
+        if member.memory_bytes:
+            yield from _host_shortfalls(roles, member.memory_bytes, f"node {member.node.name}")
+
+
 def shortfalls(job: Resolved, roles: Sequence[RolePlan]) -> Iterator[str]:
     """One message for each role that is estimated not to fit on its GPUs."""
     # A colocated role finds the other's CUDA context on its GPU.
@@ -138,7 +183,7 @@ def shortfalls(job: Resolved, roles: Sequence[RolePlan]) -> Iterator[str]:
             )
 
 
-def host_shortfalls(roles: Sequence[RolePlan], host_bytes: int, host: str) -> Iterator[str]:
+def _host_shortfalls(roles: Sequence[RolePlan], host_bytes: int, host: str) -> Iterator[str]:
     """The same for a host with this much main memory."""
     if (needed := _host(roles) + _shared(roles)) > host_bytes:
         yield (

@@ -1,0 +1,110 @@
+"""The check of the reward against reference answers, and how a running job makes it."""
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from chat_models import save_tokenizer
+
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.journal.exits import ExitNote
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.rewards.answers import exact_match
+from torchtitan_rl_ft.rewards.functions import InProcessReward
+from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
+from torchtitan_rl_ft.rollout import input_checks
+from torchtitan_rl_ft.rollout.plugins import open_source
+from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_reference
+
+
+@pytest.fixture
+def probe(tmp_path):
+    codec = Codec.of(save_tokenizer(tmp_path))
+
+    async def warning(reward, *answers, text="Q", timeout_s=30):
+        rewards = WeightedRewards([Term("r", "r", InProcessReward(reward, 30))])
+        prompts = with_reference([Prompt(text, answer) for answer in answers])
+        try:
+            return await reference_warning(rewards, codec, prompts, timeout_s)
+        finally:
+            await rewards.close()
+
+    return warning
+
+
+@pytest.mark.parametrize(
+    ("text", "pattern"),
+    [
+        ("Q", r"\\boxed\{(.*)\}"),
+        ("Q", r"#### (.*)"),
+        ("Q", r"<think>.+</think>\s*<answer>(.*)</answer>"),
+        ("Q<think>\n", r"[^<]+</think> <answer>(.*)</answer>"),
+        ("Use <why></why> and <sum></sum>.", r"<why>\n.*\n</why>\n<sum>\n(.*)\n</sum>"),
+    ],
+)
+async def test_a_reward_may_want_a_format(probe, text, pattern):
+    def reward(prompt, response):
+        found = re.fullmatch(pattern, response.text)
+        return found and found[1] == prompt.answer
+
+    assert await probe(reward, "44", text=text) is None
+    assert "the answer 44.0 of type float" in await probe(reward, 44.0, text=text)
+
+
+@pytest.mark.parametrize("answer", [44.0, 9, "B", ">", "東京", ["a", "b c"], "4*11\n#### 44"])
+async def test_only_comparing_the_answer_passes(probe, answer):
+    assert await probe(exact_match, answer) is None
+    assert "no higher than a wrong one" in await probe(lambda p, r: -len(r.text), answer)
+
+
+async def test_no_warning_without_evidence(probe):
+    async def hangs(prompt, response):
+        await asyncio.Event().wait()
+
+    assert await probe(lambda p, r: r.text == p.answer, 1.5, "2") is None
+    assert await probe(lambda p, r: 0, None, {"tests": []}, "", []) is None
+    assert await probe(lambda p, r: 1 / 0, "1") is None
+    assert await probe(hangs, "1", timeout_s=0.01) is None
+
+
+REWARDS = """
+import os
+def flat(prompt, response): return 0
+def exits(prompt, response): os._exit(3)
+class Shared:
+    def __init__(self, context): pass
+    def __call__(self, prompt, response): return 0
+"""
+
+
+@pytest.mark.parametrize(
+    ("reward", "data", "warns"),
+    [
+        ("checked_rewards:flat", "sums.csv", True),
+        ("checked_rewards.py:flat", "", True),
+        ("checked_rewards:exits", "sums.csv", False),
+        ("checked_rewards:Shared", "sums.csv", False),
+        ("checked_rewards:flat", "", False),
+    ],
+)
+async def test_a_job_checks_once_and_only_in_a_worker(tmp_path, monkeypatch, reward, data, warns):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    Path("checked_rewards.py").write_text(REWARDS)
+    Path("sums.csv").write_text("question,answer\n1+2,3\n")
+    job = resolve(["--rl.reward", reward, "--data.path", data])
+    codec = Codec.of(model := make_tiny_model(tmp_path / "model", 0))
+    context = PluginContext(0, codec.tokenizer, model)
+    source, warnings = open_source(job.sections, context), []
+    position = source.state_dict()
+    for _ in range(2):  # the role is restarted
+        inputs = input_checks.Inputs(job, context, codec, source)
+        await input_checks._check_once_per_job(
+            inputs, ExitNote(Path("note"), "job"), warnings.append
+        )
+    assert ["no higher" in warning for warning in warnings] == [True] * warns
+    assert source.state_dict() == position

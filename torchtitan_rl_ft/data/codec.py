@@ -1,0 +1,102 @@
+"""Turns prompts into tokens, and sampled tokens into the text that rewards and dumps get."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tokenizers import Tokenizer
+
+from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.models.hf_config import configured_token_ids
+from torchtitan_rl_ft.models.tokenizer import STANDARD_TOKENS, load_tokenizer, named_tokens
+from torchtitan_rl_ft.plugins.protocols import Response
+
+# Fine-tunes keep the end and padding tokens of their base model without naming them in any file.
+_END_OR_PADDING = re.compile(
+    r"^</s>$|end.?of.?(text|turn|sentence)|im_end|(?<![a-z])(eo[mst]|pad)(?![a-z])", re.IGNORECASE
+)
+_MESSAGE = "0message0"
+
+
+@dataclass(frozen=True)
+class Codec:
+    tokenizer: Tokenizer
+    end_ids: Sequence[int]
+    """The tokens that end a response. The first is the one that the model should use."""
+
+    hidden_ids: Collection[int]
+    """Left out of a response's text: end, padding, start and unknown tokens, but no tags."""
+
+    @classmethod
+    def of(cls, folder: Path, stop_ids: Sequence[int] = ()) -> Codec:
+        """`stop_ids` end a response besides the model's end tokens. Raises ModelConfigError."""
+        tokenizer = load_tokenizer(folder)
+        added = tokenizer.get_added_tokens_decoder()
+        named = {name: tokenizer.token_to_id(text) for name, text in named_tokens(folder).items()}
+        own = {named.get("eos_token"), *configured_token_ids(folder, "eos_token_id")}
+        ends = sorted(i for i in own if i is not None)
+        turn_end = _turn_end(folder, tokenizer, ends)
+        unwritten = {*map(named.get, STANDARD_TOKENS)}
+        unwritten.update(configured_token_ids(folder, "pad_token_id", "bos_token_id"))
+        hidden = {
+            i
+            for i, token in added.items()
+            if token.special and (i in unwritten or _END_OR_PADDING.search(token.content))
+        }
+        hidden.update(turn_end)
+        stops = [*ends, *(i for i in stop_ids if i in added and added[i].special)]
+        # A response that stops at </answer> keeps that tag.
+        hidden.update(i for i in stops if i in added and not _closes_tag(tokenizer, i))
+        return cls(tokenizer, tuple(dict.fromkeys([*turn_end, *ends, *stop_ids])), hidden)
+
+    def encode(self, text: str) -> list[int]:
+        return self.tokenizer.encode(text, add_special_tokens=False).ids
+
+    def response_text(self, ids: Sequence[int]) -> str:
+        shown = [i for i in ids if i not in self.hidden_ids]
+        return self.tokenizer.decode(shown, skip_special_tokens=False)
+
+    def unknown_tokens(self, text: str) -> int:
+        """How many tokens of `text` stand for something that the vocabulary lacks."""
+        if (unknown := getattr(self.tokenizer.model, "unk_token", None)) is None:
+            return 0
+        count = self.encode(text).count(self.tokenizer.token_to_id(unknown))
+        return max(0, count - text.count(unknown))
+
+    def as_sampled(self, text: str) -> Response:
+        """What a reward gets if the model writes `text` and stops. Text outside the vocabulary
+        stays as it is, so that any reward can be tried with the toy model."""
+        ids = [*self.encode(text), *self.end_ids[:1]]
+        ids = ids[: next((n for n, i in enumerate(ids, 1) if i in self.end_ids), None)]
+        return Response(text if self.unknown_tokens(text) else self.response_text(ids), ids, "stop")
+
+
+def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[int]:
+    """The added token with which the chat template closes an assistant's turn, if any."""
+    chat = [{"role": role, "content": _MESSAGE} for role in ("user", "assistant", "user")]
+    try:
+        _, *gaps, _ = ChatTemplate.of(folder).render(chat).split(_MESSAGE)
+        after_user, after_assistant = (_nonblank_ids(tokenizer, gap) for gap in gaps)
+    except ValueError:  # it cannot render a dialogue; the prompt source reports a broken template
+        return []
+    match after_assistant:
+        case [tag, end, *_] if _closes_tag(tokenizer, tag) and tag not in ends:
+            closing = [end if end in (*ends, *after_user[:1]) else tag]  # </answer><|im_end|>
+        case _:
+            closing = after_assistant[:1]
+    return [i for i in closing if i in tokenizer.get_added_tokens_decoder()]
+
+
+def _nonblank_ids(tokenizer: Tokenizer, text: str) -> list[int]:
+    """The tokens that spell part of `text`, which an unknown token does not."""
+    ids = tokenizer.encode(text, add_special_tokens=False).ids
+    pieces = (tokenizer.decode([i], skip_special_tokens=False).strip() for i in ids)
+    return [i for i, piece in zip(ids, pieces, strict=True) if piece and piece in text]
+
+
+def _closes_tag(tokenizer: Tokenizer, token_id: int) -> bool:
+    text = tokenizer.id_to_token(token_id) or ""
+    return "/" in text and tokenizer.token_to_id(text.replace("/", "", 1)) is not None

@@ -1,0 +1,24 @@
+"""The warnings that `torchtitan run` finds before its event log is open."""
+
+from __future__ import annotations
+
+import sys
+
+from torchtitan_rl_ft.events.log import EventSink, warn
+
+
+class StartWarnings:
+    def __init__(self) -> None:
+        self._shown: list[str] = []
+
+    def add(self, *causes: str) -> None:
+        """Print each at once, unless it has been printed."""
+        for cause in causes:
+            if cause not in self._shown:
+                self._shown.append(cause)
+                print(f"torchtitan: warning: {cause}", file=sys.stderr, flush=True)
+
+    def record(self, events: EventSink) -> None:
+        """Call this before the console starts to follow the log, or it prints them again."""
+        for cause in self._shown:
+            warn(events, cause)

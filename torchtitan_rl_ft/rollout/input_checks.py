@@ -1,0 +1,154 @@
+"""The warnings about a job's tokenizer, prompts and reward, for `preview`, `check` and `run`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+import logging
+import math
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
+
+from torchtitan_rl_ft.config.derived.model_folder import model_errors
+from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.journal.exits import ExitNote
+from torchtitan_rl_ft.models.served_model import vocabulary_size
+from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.protocols import DataSource, HeldOutSource, PluginContext, Prompt
+from torchtitan_rl_ft.rewards.weighted import WeightedRewards, _runs_in_process, open_rewards
+from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_reference
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+    from torchtitan_rl_ft.data.prompt_source import DatasetSource
+
+Warn = Callable[[str], None]
+
+logger = logging.getLogger(__name__)
+
+MEASURED_ROWS = 1000
+"""Token lengths are measured on at most this many rows, spread evenly over the data."""
+
+CANDIDATE_ROWS = 25
+"""The rows among which the reward check looks for reference answers."""
+
+
+@dataclass
+class Inputs:
+    """A job's opened inputs. Nothing here moves the source's position. Raises ConfigError."""
+
+    resolved: Resolved
+    context: PluginContext
+    codec: Codec
+    source: DataSource
+    drawn: Sequence[Prompt] = ()
+    """Training prompts of a plug-in source, which a running job cannot spare."""
+
+    @property
+    def dataset(self) -> DatasetSource | None:
+        return cast("DatasetSource", self.source) if self.resolved.sections.data.path else None
+
+    def prompts(self, most: int) -> Sequence[Prompt]:
+        if (data := self.dataset) is None:
+            return self.drawn[:most]
+        return [data.row(i) for i in range(0, data.rows, math.ceil(data.rows / most))]
+
+    @functools.cached_property
+    def lengths(self) -> list[int]:
+        return list(map(self._length, self.prompts(MEASURED_ROWS)))
+
+    @functools.cached_property
+    def held_out(self) -> Sequence[Prompt]:
+        count, source = self.resolved.sections.rl.eval_prompts, self.source
+        return source.held_out(count) if count and isinstance(source, HeldOutSource) else ()
+
+    def warnings(self) -> Iterator[str]:
+        """All that need no call of the reward."""
+        if self.dataset is not None:
+            yield from self.dataset.warnings
+        yield from self._tokenizer_warnings()
+        yield from self._too_long("prompts", self.lengths)
+        held_out = self.held_out[:MEASURED_ROWS]
+        yield from self._too_long("evaluation prompts", list(map(self._length, held_out)))
+
+    async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
+        timeout_s = self.resolved.sections.rl.reward_timeout_s
+        if warning := await reference_warning(rewards, self.codec, self._probed, timeout_s):
+            warn(warning)
+
+    async def check_reward_in_worker(self, warn: Warn) -> None:
+        """These calls can neither end this process nor change the state of its rewards."""
+        specs = reward_specs(self.resolved.sections.rl.reward)
+        if any(map(self._may_share_state, specs)) or not self._probed:
+            return
+        isolated = self.resolved.with_overrides([Override("rl.isolate_rewards", True)])
+        rewards = await open_rewards(isolated, self.context, logger.info)
+        try:
+            await self.check_reward(rewards, warn)
+        finally:
+            await rewards.close()
+
+    def _may_share_state(self, spec: str) -> bool:
+        """Such a reward may count on being the only instance, beside its prompt source."""
+        if self.resolved.sections.rl.isolate_rewards or not _runs_in_process(spec):
+            return False
+        return self.dataset is None or inspect.isclass(loading.find("rl.reward", spec))
+
+    @functools.cached_property
+    def _probed(self) -> list[Prompt]:
+        limit = self.resolved.sections.rollout.max_prompt_tokens
+        prompts = self.prompts(CANDIDATE_ROWS) or self.held_out[:CANDIDATE_ROWS]
+        return with_reference([prompt for prompt in prompts if self._length(prompt) <= limit])
+
+    def _length(self, prompt: Prompt) -> int:
+        return len(self.codec.encode(prompt.text))
+
+    def _too_long(self, what: str, lengths: Sequence[int]) -> Iterator[str]:
+        key = "rollout.max_prompt_tokens"
+        if count := sum(length > self.resolved.get(key) for length in lengths):
+            yield (
+                f"{count} of {len(lengths)} {what} are too long (up to {max(lengths)} tokens) and "
+                f"would be dropped: raise {self.resolved.where(key)}"
+            )
+
+    def _tokenizer_warnings(self) -> Iterator[str]:
+        with model_errors(self.resolved):
+            embeddings = vocabulary_size(self.context.model_path)
+        vocabulary = self.codec.tokenizer.get_vocab()
+        if beyond := [(i, text) for text, i in vocabulary.items() if i >= embeddings]:
+            yield (
+                f"the tokenizer has {len(vocabulary)} tokens and the model {embeddings} "
+                f"embeddings, so the model can neither read nor write {len(beyond)} of them, such "
+                f"as {min(beyond)[1]!r}: call resize_token_embeddings in transformers and save it"
+            )
+
+
+@contextlib.asynccontextmanager
+async def checking(inputs: Inputs, note: ExitNote | None, warn: Warn) -> AsyncIterator[None]:
+    """For the rollout role: check in the background, while the engines start. `note` keeps a
+    restarted role from repeating that; it is None for a role that was started by hand."""
+    task = asyncio.create_task(_check_once_per_job(inputs, note, warn))
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def _check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn) -> None:
+    try:
+        if note is not None:
+            if note.read():
+                return
+            note.write(0, "the rollout role has started its input checks")
+        if note is None or inputs.dataset is None:  # else `torchtitan run` has printed them
+            for warning in inputs.warnings():
+                warn(warning)
+        await inputs.check_reward_in_worker(warn)
+    except Exception:  # the user's code; the job reports what fails when it needs it
+        logger.info("the input checks did not finish", exc_info=True)
