@@ -43,8 +43,8 @@ def test_tests_are_run_with_every_extra():
     assert "torchtitan_rl_ft[torchft,sglang,otel,ucx,smg,ray]" in EXTRAS["dev"]
 
 
-def test_one_version():
-    assert PROJECT["version"] == torchtitan_rl_ft.__version__
+def test_one_version(wheel):
+    assert wheel.name.split("-")[1] == torchtitan_rl_ft.__version__
 
 
 def test_readme_has_the_two_commands_and_no_step_before_them():

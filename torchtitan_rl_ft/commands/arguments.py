@@ -7,11 +7,15 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft import __version__
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 
 ROLES = ("lighthouse", "serving", "rollout", "trainer", "inspector", "chaos")
+
+PINNED_LIBRARIES = ("torch", "torchtitan", "torchft", "sglang")
 
 WIDTH = 96
 DEFAULT_RUN = "default: the job.dump_folder of --job.config_file, else ./outputs/rl_ft"
@@ -53,6 +57,19 @@ def _with_response_attached(arguments: list[str]) -> list[str]:
     return [*arguments[:at], f"--response={arguments[at + 1]}", *arguments[at + 2 :]]
 
 
+class _PrintVersions(argparse.Action):
+    """Reads the libraries' metadata, because importing them takes seconds."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
+        from torchtitan_rl_ft.roles.preflight.node_facts import LIBRARIES, installed_version
+
+        with ignore_broken_pipe():
+            print(f"torchtitan_rl_ft {__version__}")
+            for name in PINNED_LIBRARIES:
+                print(name, installed_version(LIBRARIES[name]))
+        parser.exit()
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="torchtitan",
@@ -61,6 +78,8 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
+    text = "print the versions of this package, torch, TorchTitan, torchft and SGLang"
+    parser.add_argument("--version", action=_PrintVersions, nargs=0, help=text)
     commands = parser.add_subparsers(
         title="commands", dest="command", required=True, metavar="COMMAND"
     )

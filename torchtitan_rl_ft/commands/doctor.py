@@ -16,6 +16,7 @@ from pathlib import Path
 
 import psutil
 
+from torchtitan_rl_ft import __version__
 from torchtitan_rl_ft.commands.findings import Finding
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
@@ -85,7 +86,7 @@ def system() -> Finding:
     return Finding(
         "system",
         None,
-        f"{PACKAGE} {metadata.version(PACKAGE)}, Python {platform.python_version()}, "
+        f"{PACKAGE} {__version__}, Python {platform.python_version()}, "
         f"{platform.system()} {platform.release()} on {platform.machine()}, {cores} cores, "
         f"{memory_gb:.0f} GB",
     )

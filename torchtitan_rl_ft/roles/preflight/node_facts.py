@@ -71,10 +71,14 @@ def installed_versions() -> dict[str, str]:
     return {"Python": platform.python_version(), **libraries, "torchtitan_rl_ft": own}
 
 
+def installed_version(distributions: Sequence[str]) -> str:
+    found = (d.version for name in distributions for d in metadata.distributions(name=name))
+    return next(found, MISSING)
+
+
 def _version(distributions: Sequence[str]) -> str:
     """Without a suffix such as "+cpu", because the head may have another build."""
-    found = (d.version for name in distributions for d in metadata.distributions(name=name))
-    return next(found, MISSING).partition("+")[0]
+    return installed_version(distributions).partition("+")[0]
 
 
 def _source_digest() -> str:
