@@ -181,3 +181,12 @@ def test_memory_is_reclaimed_only_when_server_and_owner_are_dead(tmp_path):
         os.close(store._lock_fd)
     remove_leftovers(tmp_path / "user")
     assert [s.folder.parent.exists() for s in (running, kept, left)] == [True, True, False]
+
+
+def test_a_shared_upload_is_not_recycled_even_by_the_next_process(store):
+    policy = Policy.random(0.1)
+    shared = store.reserve_shared(1, policy.manifest.image)
+    policy.write(shared.folder / WEIGHTS_FILE)
+    store.commit(shared.id, policy.manifest, policy.all_chunks)
+    restarted(store).reserve(2, len(policy.data), [shared.id])
+    assert shared.memory.removed

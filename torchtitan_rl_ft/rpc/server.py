@@ -56,6 +56,14 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
         raise RequestError(400, f"invalid request: {e}") from e
 
 
+def read_query(request: web.Request, kind: type[T]) -> T:
+    """Raises RequestError (400)."""
+    try:
+        return msgspec.convert(dict(request.query), kind, strict=False)
+    except msgspec.ValidationError as e:
+        raise RequestError(400, f"invalid query: {e}") from e
+
+
 def error_response(status: int, message: str) -> web.Response:
     return web.json_response({"error": message}, status=status)
 

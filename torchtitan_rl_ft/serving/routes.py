@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.engines.memory import ReleaseFailed
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
-from torchtitan_rl_ft.rpc.server import RequestError, read_body
+from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_query
+from torchtitan_rl_ft.serving.policy.holder_directory import HolderDirectory
+from torchtitan_rl_ft.serving.policy.offered import with_manifest
 from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
@@ -19,12 +21,11 @@ from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Seconds
 from torchtitan_rl_ft.weights.server.client import ServerError
+from torchtitan_rl_ft.weights.server.holder_messages import LeaseRequest, Report, Returned
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0
 CLOSED_POLL_S = 1.0
-
-T = TypeVar("T")
 
 
 class VersionQuery(msgspec.Struct):
@@ -62,11 +63,12 @@ class Routes:
     ) -> None:
         self._service, self._stop, self._ownership = service, stop, ownership
         self._generate = GenerateRoute(service.sampler, service.admission, lambda: service.version)
+        servers = service.weight_servers
+        self._directory = HolderDirectory(servers) if servers is not None else None
 
     def table(self) -> list[web.RouteDef]:
-        in_memory = [web.post("/v1/reserve", self.reserve), web.get("/v1/holders", self.holders)]
         return [
-            *(in_memory if self._service.weight_servers is not None else []),
+            *(self._in_memory(self._directory) if self._directory is not None else []),
             web.post("/v1/publish", self.publish),
             web.get("/v1/version", self.version),
             web.get("/v1/weights", self.weights),
@@ -76,6 +78,21 @@ class Routes:
             web.post("/v1/release", self.release),
             web.post("/v1/scale", self.scale),
             web.post("/v1/shutdown", self.shutdown),
+        ]
+
+    def _in_memory(self, directory: HolderDirectory) -> list[web.RouteDef]:
+        def post(kind: Any, answer: Callable[[Any], Awaitable[Any]]) -> web.RouteDef:
+            async def handle(request: web.Request) -> web.Response:
+                return web.json_response(await answer(await read_body(request, kind)))
+
+            return web.post(kind.route, handle)
+
+        return [
+            web.post("/v1/reserve", self.reserve),
+            web.get("/v1/holders", self.holders),
+            post(Report, directory.report),
+            post(LeaseRequest, directory.lease),
+            post(Returned, directory.returned),
         ]
 
     async def reserve(self, request: web.Request) -> web.Response:
@@ -95,9 +112,10 @@ class Routes:
         body = await read_body(request, PublishRequest)
         self._check_publisher(body.attempt)
         try:
-            published = await self._service.releases.publish(
-                body, lambda: self._check_publisher(body.attempt)
-            )
+            async with with_manifest(body, self._directory) as complete:
+                published = await self._service.releases.publish(
+                    complete, lambda: self._check_publisher(body.attempt)
+                )
         except PublishRefused as e:
             raise RequestError(409, str(e)) from e
         except PublishLate as e:
@@ -116,7 +134,7 @@ class Routes:
     async def version(self, request: web.Request) -> web.Response:
         """Long poll for a served version above `after`. `awaits_publish` in the answer says why
         the trainer has to publish its current weights."""
-        query, service = _read_query(request, VersionQuery), self._service
+        query, service = read_query(request, VersionQuery), self._service
         timeout_s = min(query.timeout_s, MAX_LONG_POLL_S)
         if not await service.admission.opened(min(timeout_s, CLOSED_POLL_S)):
             # A job that has attached gets no samples before its own trainer has published.
@@ -130,7 +148,7 @@ class Routes:
 
     async def weights(self, request: web.Request) -> web.Response:
         """The `Location` of version (`step`, `token`). 410 if it is gone, 503 if it may return."""
-        version = _read_query(request, Version)
+        version = read_query(request, Version)
         try:
             location = self._service.releases.locate(version)
         except WeightsLost as e:
@@ -140,9 +158,9 @@ class Routes:
         return web.json_response(msgspec.to_builtins(location))
 
     async def holders(self, request: web.Request) -> web.Response:
-        """The wanted versions, and what each weight server holds and sends."""
-        assert self._service.weight_servers is not None
-        return web.json_response(self._service.weight_servers.directory())
+        """The wanted versions, and what each holder has and sends."""
+        assert self._directory is not None
+        return web.json_response(self._directory.to_json())
 
     async def status(self, request: web.Request) -> web.Response:
         """The served version, the state of each engine and weight server, and the session."""
@@ -179,10 +197,3 @@ class Routes:
         await self._service.close()
         asyncio.get_running_loop().call_soon(self._stop)
         return web.json_response({})
-
-
-def _read_query(request: web.Request, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(dict(request.query), kind, strict=False)
-    except msgspec.ValidationError as e:
-        raise RequestError(400, f"invalid query: {e}") from e

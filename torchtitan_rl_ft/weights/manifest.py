@@ -54,10 +54,14 @@ class Chunk(NamedTuple):
     def of(cls, data: memoryview, start: int, end: int, tensor: str) -> Chunk:
         return cls(start, end, tensor, xxh3_128_hexdigest(data[start:end]))
 
+    @property
+    def is_xxh3(self) -> bool:
+        return len(self.checksum) == 32
+
     def matches(self, data: memoryview) -> bool:
         """Other threads run while this hashes."""
         raw = data[self.start : self.end]
-        if len(self.checksum) == 32:
+        if self.is_xxh3:
             return xxh3_128_hexdigest(raw) == self.checksum
         return hashlib.sha256(raw).hexdigest() == self.checksum
 

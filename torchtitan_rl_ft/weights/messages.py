@@ -63,6 +63,10 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     uploads: list[tuple[Upload, list[int]]] = []
     """Each upload with the indices of the chunks that were written into it."""
 
+    layout_digest: str = ""
+    nbytes: int = 0
+    """In place of `manifest` and `uploads`: the image that was offered through the holder API."""
+
     writer: str = "trainer"
     wait_relays: Literal["first", "all"] = "first"
     """How many weight servers must hold the image before the answer."""

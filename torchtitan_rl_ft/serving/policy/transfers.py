@@ -51,6 +51,13 @@ class Failure:
     at_s: float = 0.0
     pause_s: float = 0.0
 
+    @property
+    def active(self) -> bool:
+        return time.monotonic() < self.at_s + self.pause_s
+
+    def repeated(self) -> Failure:
+        return Failure(time.monotonic(), min(MAX_BACKOFF_S, 2 * self.pause_s or FIRST_BACKOFF_S))
+
 
 class Transfers:
     """`servers` may change. `wanted` returns what the engines' servers should hold, most urgent
@@ -86,7 +93,7 @@ class Transfers:
 
     def _backing_off(self, sender: WeightServer, receiver: WeightServer) -> bool:
         failure = self._failures.get((sender, receiver))
-        return failure is not None and time.monotonic() < failure.at_s + failure.pause_s
+        return failure is not None and failure.active
 
     def forget(self, server: WeightServer) -> None:
         """Call this when a server has been removed."""
@@ -190,19 +197,19 @@ class Transfers:
             transfer.sender.client.url,
             transfer.source_id,
             [] if partial else receiver.drop_except(self._needed()),
+            transfer.sender.name,
         )
         answer_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
         return await receiver.call(request, Copy, self._weights.fetch_timeout_s + answer_s)
 
     async def _finish(self, receiver: WeightServer, transfer: Transfer, problem: str) -> None:
         sender, version = transfer.sender, transfer.manifest.version
-        pause_s = self._failures.pop((sender, receiver), Failure()).pause_s
+        previous = self._failures.pop((sender, receiver), Failure())
         receiver.problem = problem and f"{version} from {sender.name}: {problem}"
         if not problem:
             return
-        pause_s = min(MAX_BACKOFF_S, 2 * pause_s or FIRST_BACKOFF_S)
         if sender in self._servers:
-            self._failures[sender, receiver] = Failure(time.monotonic(), pause_s)
+            self._failures[sender, receiver] = previous.repeated()
         self._shared.events.emit(
             Kind.WARN,
             cause=f"{sender.name} failed to send {version} to {receiver.name}: {problem}",

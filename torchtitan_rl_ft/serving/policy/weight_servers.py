@@ -7,6 +7,7 @@ import contextlib
 import math
 import shutil
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import Location, PublishRequest, ReserveRequest, Upload
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, plain_layouts, proofs_of
-from torchtitan_rl_ft.weights.server.client import ServerError
+from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.leftovers import LINKS, link, remove_leftovers
 from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Reserve, Verify
 from torchtitan_rl_ft.weights.transports.base import (
@@ -52,11 +53,16 @@ class WeightServers:
         self.in_use: Callable[[], Iterable[str]] = tuple
         """Returns further digests that must stay in memory."""
 
+        self.recent: deque[Version] = deque(maxlen=16)
+        """The versions of the latest publishes."""
+
+        self._http = shared.http
         self._publishing: list[Manifest] = []
+        self._kept: list[Manifest] = []
         self._uncommitted: list[Manifest] = []
         self._verifying: set[str] = set()
         self._transfers = Transfers(
-            self.all, setup.weights, shared, self._changes, self._wanted, self._needed
+            self.all, setup.weights, shared, self._changes, self.wanted, self.needed
         )
 
     # Processes ------------------------------------------------------------------------------
@@ -73,6 +79,9 @@ class WeightServers:
     def of_engine(self, slot: int) -> list[WeightServer]:
         return self._set.of_engine(slot)
 
+    def client(self, url: str) -> ServerClient:
+        return ServerClient(self._http, url, self.setup.secret)
+
     def retry_parked(self) -> None:
         for server in self.all:
             server.policy.retry_now()
@@ -84,25 +93,37 @@ class WeightServers:
 
     # Publishing -----------------------------------------------------------------------------
 
-    def _wanted(self) -> list[Manifest]:
+    def wanted(self) -> list[Manifest]:
+        """What the engines' servers should hold, most urgent first."""
         spreading = (m for m in reversed(self._publishing) if m not in self._uncommitted)
         return [*spreading, *filter(None, [self.current])]
 
-    def _needed(self) -> set[str]:
+    def needed(self) -> set[str]:
+        """The digests that must stay in memory."""
         moving = (transfer.manifest for transfer in self._transfers.running.values())
-        manifests = (*self._wanted(), *self._uncommitted, *moving)
+        manifests = (*self.wanted(), *self._kept, *self._uncommitted, *moving)
         return {*self.in_use(), *(manifest.digest for manifest in manifests)}
 
     @contextlib.contextmanager
     def publishing(self, manifest: Manifest) -> Iterator[None]:
         """Keep and spread a version that is not current yet."""
         self._publishing.append(manifest)
+        self.recent.append(manifest.version)
         try:
             yield
         finally:
             self._publishing.remove(manifest)
             self._verifying.discard(manifest.digest)
             self._changes.notify()
+
+    @contextlib.contextmanager
+    def keeping(self, manifest: Manifest) -> Iterator[None]:
+        """Keep the copies of a version whose publish has not begun."""
+        self._kept.append(manifest)
+        try:
+            yield
+        finally:
+            self._kept.remove(manifest)
 
     def hold_back_uploads(self, manifest: Manifest) -> None:
         """Have `reserve` wait until `publishing` ends. The current version is needed until then, so
@@ -114,7 +135,7 @@ class WeightServers:
 
         async def reserve_on(server: WeightServer) -> Upload:
             id, file = await server.call_across_restarts(
-                lambda: Reserve(request.step, request.nbytes, server.drop_except(self._needed())),
+                lambda: Reserve(request.step, request.nbytes, server.drop_except(self.needed())),
                 tuple[str, str],
                 scaled_s(WORK_LIMIT_S, request.nbytes),
             )
@@ -200,7 +221,7 @@ class WeightServers:
     def is_coming(self, digest: str, server: WeightServer) -> bool:
         """Whether `server` is receiving a version, or will try to."""
         transfer = self._transfers.running.get(server)
-        coming = (*self._wanted(), *([transfer.manifest] if transfer else []))
+        coming = (*self.wanted(), *([transfer.manifest] if transfer else []))
         return any(manifest.digest == digest for manifest in coming)
 
     def holders(self, digest: str) -> list[str]:
@@ -228,7 +249,7 @@ class WeightServers:
             await self._changes.next(RECHECK_S)
 
     def directory(self) -> dict[str, Any]:
-        """The answer of `GET /v1/holders`."""
+        """The weight servers' part of `GET /v1/holders`."""
         wanted = [
             {
                 **manifest.version.to_json(),
@@ -236,7 +257,7 @@ class WeightServers:
                 "nbytes": manifest.image.nbytes,
                 "relays": self.holders(manifest.digest),
             }
-            for manifest in reversed(self._wanted())
+            for manifest in reversed(self.wanted())
         ]
         holders = [server.describe() | self._transfers.describe(server) for server in self.all]
         return {"wanted": wanted, "holders": holders}

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import functools
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -28,10 +30,14 @@ from torchtitan_rl_ft.weights.server.store import Buffer, Store, UnknownBuffer
 
 
 class WeightServerApp:
-    """Loads NIXL only if there are other servers. Raises NixlUnavailable, NixlError, OSError."""
+    """A server without peers loads NIXL only for its first transfer.
+
+    Raises NixlUnavailable, NixlError, OSError.
+    """
 
     def __init__(self, settings: ServerSettings, secret: str, http: aiohttp.ClientSession) -> None:
         self._secret, self._http, weights = secret, http, settings.weights
+        self._settings = settings
         self._store = Store(Path(settings.folder), Path(settings.model), settings.owner)
         self._handlers: dict[Any, Callable[[Any], Awaitable[Any]]] = {
             m.Ping: self.ping,
@@ -39,17 +45,26 @@ class WeightServerApp:
             m.Reserve: self.reserve,
             m.Commit: functools.partial(asyncio.to_thread, self.commit),
             m.Verify: self.verify,
+            m.Free: self.free,
+            m.Receive: self.receive,
+            m.Send: self.send,
         }
-        if settings.has_peers:
-            nixl = agent.load(weights, self._store.folder)
-            make_agent = functools.partial(agent.make, nixl, settings.name, weights)
+        self._nixl = ""
+        with contextlib.suppress(agent.NixlUnavailable):
             self._nixl = agent.nixl_version()
-            self._sender = Sender(make_agent, weights.stall_timeout_s)
-            self._receiver, self._receiving = Receiver(make_agent, weights), asyncio.Lock()
-            self._handlers |= {m.Receive: self.receive, m.Send: self.send}
+        load = functools.cache(lambda: agent.load(weights, self._store.folder))
+
+        def make_agent() -> agent.Agent:
+            return agent.make(load(), settings.name, weights)
+
+        self._sender = Sender(make_agent, weights.stall_timeout_s)
+        self._receiver, self._receiving = Receiver(make_agent, weights, self._nixl), asyncio.Lock()
+        if settings.has_peers:
+            self._sender.prepare()
 
     def routes(self) -> list[web.RouteDef]:
-        posts = [web.post(k.route, functools.partial(self._handle, k)) for k in self._handlers]
+        kinds = {kind.route: kind for kind in self._handlers}
+        posts = [web.post(route, functools.partial(self._handle, k)) for route, k in kinds.items()]
         return [*posts, web.get(m.FILE_ROUTE, self.read_file)]
 
     async def read_file(self, request: web.Request) -> web.FileResponse:
@@ -61,24 +76,28 @@ class WeightServerApp:
             raise RequestError(404, f"only {MANIFEST_FILE} and {WEIGHTS_FILE} can be read")
         return web.FileResponse(buffer.folder / name)
 
+    def _decode(self, kind: Any, body: bytes) -> Any:
+        return msgspec.json.decode(body, type=kind)
+
     async def _handle(self, kind: Any, request: web.Request) -> web.Response:
         try:
-            message = msgspec.json.decode(await request.read(), type=kind)
-            answer = await self._handlers[kind](message)
+            message = self._decode(kind, await request.read())
+            answer = await self._handlers[type(message)](message)
         except msgspec.DecodeError as e:
             raise RequestError(400, f"invalid request: {e}") from e
         except UnknownBuffer as e:
             raise RequestError(404, str(e)) from e
         except agent.NixlError as e:
             raise RequestError(502, str(e)) from e
+        except agent.NixlUnavailable as e:
+            raise RequestError(503, str(e)) from e
         except OSError as e:
             raise RequestError(507 if e.errno == errno.ENOSPC else 500, str(e)) from e
         return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
 
     async def ping(self, _: m.Ping) -> dict[str, Any]:
         self._store.check_folder()
-        if m.Send in self._handlers:
-            self._sender.check_progress()
+        self._sender.check_progress()
         return {}
 
     async def describe(self, _: m.Describe) -> m.Description:
@@ -89,6 +108,10 @@ class WeightServerApp:
         reserve = self._store.reserve
         buffer = await asyncio.to_thread(reserve, request.step, request.nbytes, request.drop)
         return buffer.id, str(buffer.folder / WEIGHTS_FILE)
+
+    async def free(self, request: m.Free) -> dict[str, Any]:
+        await asyncio.to_thread(self._store.free, request.drop)
+        return {}
 
     def commit(self, request: m.Commit) -> m.Committed:
         buffer = self._store.commit(request.id, request.manifest, request.chunks)
@@ -117,18 +140,25 @@ class WeightServerApp:
 
         async with self._receiving:
             buffer = await asyncio.to_thread(prepare)
+            began_s, buffer.no_memory = time.monotonic(), ""
             try:
                 received = await self._receiver.receive(request, buffer.memory, sender)
             except OSError as e:
                 if e.errno != errno.ENOSPC:
                     raise
+                buffer.no_memory = str(e)
                 return buffer.describe(str(e))
+            buffer.transfer_s += time.monotonic() - began_s
+            buffer.bytes_from[request.sender] += manifest.bytes_in(received.chunks)
             return store.commit(buffer.id, manifest, received.chunks).describe(received.problem)
 
-    async def send(self, request: m.Send) -> dict[str, Any]:
-        if request.nixl != self._nixl:
-            problem = f"the receiver has {request.nixl} and the sender {self._nixl}"
+    def _require_nixl(self, theirs: str) -> None:
+        if theirs != self._nixl:
+            problem = f"the receiver has {theirs} and the sender {self._nixl or 'no NIXL'}"
             raise RequestError(412, f"{problem}: install the same version on every node")
+
+    async def send(self, request: m.Send) -> dict[str, Any]:
+        self._require_nixl(request.nixl)
         buffer = self._store[request.id]
         if (manifest := buffer.manifest) is None or manifest.digest != request.digest:
             raise UnknownBuffer(f"buffer {request.id} holds other weights")

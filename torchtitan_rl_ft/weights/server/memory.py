@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Range
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Range, total
 
 _BLOCK_BYTES = 512  # the unit of st_blocks
 
@@ -62,7 +62,7 @@ class MappedFile:
         missing = self.nbytes - self.stat().st_blocks * _BLOCK_BYTES
         if missing <= 0:
             return
-        needed = min(missing, sum(end - start for start, end in ranges))
+        needed = min(missing, total(ranges))
         if needed > (free := free_bytes(self._folder)):
             raise OSError(
                 errno.ENOSPC,

@@ -8,6 +8,7 @@ import msgspec
 
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.server.holder_messages import ListPieces, Push
 
 MISMATCH = "differs from its checksum"
 """Part of a `Copy.problem` that is about damaged bytes."""
@@ -60,6 +61,13 @@ class Reserve(msgspec.Struct):
     drop: list[str] = []
 
 
+class Free(msgspec.Struct):
+    """Free the copies in `drop`. Answered with `{}`."""
+
+    route: ClassVar[str] = "/v1/free"
+    drop: list[str]
+
+
 class Commit(msgspec.Struct):
     """Record that buffer `id` holds `chunks`. Idempotent. Answered with `Committed`; 404 if the
     upload was abandoned. Without `chunks` the copy was not just hashed by its writers, so it is
@@ -99,7 +107,10 @@ class Receive(msgspec.Struct):
     chunks: list[int]
     sender_url: str
     sender_id: str
+    """Empty if the sender is a user's holder, which is asked with `Push` instead of `Send`."""
+
     drop: list[str] = []
+    sender: str = ""
 
 
 class Send(msgspec.Struct):
@@ -116,6 +127,8 @@ class Send(msgspec.Struct):
     agent: bytes
     address: int
     nixl: str
+    stall_timeout_s: float | None = None
+    """None: the sender's `weights.stall_timeout_s`."""
 
 
-Request = Ping | Describe | Reserve | Commit | Verify | Receive | Send
+Request = Ping | Describe | Reserve | Free | Commit | Verify | Receive | Send | ListPieces | Push

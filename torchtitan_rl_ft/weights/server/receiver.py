@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.image import merge
 from torchtitan_rl_ft.weights.manifest import HASH_THREADS, Chunk
-from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, nixl_version
+from torchtitan_rl_ft.weights.server.agent import Agent, NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
+from torchtitan_rl_ft.weights.server.holder_messages import Push
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 from torchtitan_rl_ft.weights.server.messages import MISMATCH, Receive, Send
 from torchtitan_rl_ft.weights.server.pace import Pace
@@ -40,10 +41,15 @@ class Received:
 class Receiver:
     """Receives one transfer at a time. Lives in one event loop."""
 
-    def __init__(self, make_agent: Callable[[], Agent], weights: WeightsSection) -> None:
-        self._make_agent, self._weights, self._nixl = make_agent, weights, nixl_version()
+    def __init__(self, make_agent: Callable[[], Agent], weights: WeightsSection, nixl: str) -> None:
+        self._make_agent, self._weights, self._nixl = make_agent, weights, nixl
         self._windows: dict[MappedFile, Window] = {}
         self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
+        self.counts = {"done": 0, "failed": 0, "abandoned": 0}
+
+    @property
+    def has_agent(self) -> bool:
+        return bool(self._windows)
 
     async def receive(self, request: Receive, memory: MappedFile, sender: ServerClient) -> Received:
         """When this returns, the sender cannot write into `memory` any more. Raises OSError."""
@@ -53,11 +59,10 @@ class Receiver:
         pieces = {f"{transfer}-{n}": piece for n, piece in enumerate(cut)}
         try:
             window = await asyncio.to_thread(self._open, memory, chunks)
-        except NixlError as e:
+        except (NixlError, NixlUnavailable) as e:
             return Received(set(), f"the receiver failed: {e}")
         ranges = [(note, min(p.values()).start, max(p.values()).end) for note, p in pieces.items()]
-        digest = request.manifest.digest
-        send = Send(request.sender_id, digest, ranges, window.metadata, window.address, self._nixl)
+        send = self._ask(request, ranges, window)
         sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
@@ -66,6 +71,16 @@ class Receiver:
             return await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
             sent.cancel()
+
+    def _ask(
+        self, request: Receive, pieces: list[tuple[str, int, int]], window: Window
+    ) -> Send | Push:
+        manifest, target = request.manifest, (window.metadata, window.address)
+        if request.sender_id:
+            return Send(request.sender_id, manifest.digest, pieces, *target, self._nixl)
+        version, image, ranges = manifest.version, manifest.image, [p[1:] for p in pieces]
+        what = version.step, version.token, image.layout_digest, ranges
+        return Push(*what, *target, image.nbytes, self._nixl, self._weights.stall_timeout_s)
 
     def _open(self, memory: MappedFile, chunks: Mapping[int, Chunk]) -> Window:
         for deleted in [m for m in self._windows if m.removed]:
@@ -104,9 +119,11 @@ class Receiver:
             problem = str(e)
         if problem:
             self._windows.pop(memory).revoke()
+            self.counts["abandoned"] += 1
         for _, chunk, matches in checks:
             if not matches.result():
                 problem = f"tensor {chunk.tensor} {MISMATCH}"
+        self.counts["failed" if problem else "done"] += 1
         return Received({index for index, _, matches in checks if matches.result()}, problem)
 
 

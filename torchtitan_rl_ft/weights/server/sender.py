@@ -62,23 +62,30 @@ class Sender:
 
     def __init__(self, make_agent: Callable[[], Agent], stall_timeout_s: float) -> None:
         self._make_agent, self._stall_timeout_s = make_agent, stall_timeout_s
-        self._lanes: dict[int, _Lane] = {0: _Lane(make_agent())}  # a bad setup fails at the start
+        self._lanes: dict[int, _Lane] = {}
         self._threads = ThreadPoolExecutor(LANES, thread_name_prefix="send")
         self._turn = asyncio.Lock()
         self._progress_s = 0.0
+        self.counts = {"done": 0, "failed": 0, "bytes": 0}
+
+    def prepare(self) -> None:
+        """Create the first agent now, so that a bad setup fails at the start."""
+        self._lanes[0] = _Lane(self._make_agent())
+
+    @property
+    def busy(self) -> bool:
+        return self._turn.locked()
 
     def check_progress(self) -> None:
         """Raises TimeoutError if a call into the library hangs. Only a new process helps then."""
-        if (
-            self._turn.locked()
-            and time.monotonic() - self._progress_s > HANG_S + self._stall_timeout_s
-        ):
+        if self.busy and time.monotonic() - self._progress_s > HANG_S + self._stall_timeout_s:
             raise TimeoutError("a call into NIXL does not return")
 
     async def send(self, request: Send, memory: MappedFile, held: list[Range]) -> None:
         """Write the pieces, which must lie within `held`. Raises NixlError."""
         pieces = deque(request.pieces)
-        lanes = min(LANES, 1 + sum(end - start for _, start, end in pieces) // LANE_BYTES)
+        nbytes = sum(end - start for _, start, end in pieces)
+        lanes = min(LANES, 1 + nbytes // LANE_BYTES)
         run = asyncio.get_running_loop().run_in_executor
         async with self._turn:
             self._progress_s = time.monotonic()
@@ -88,8 +95,10 @@ class Sender:
                     for index in range(lanes)
                 )
             )
+        self.counts["failed" if any(errors) else "done"] += 1
         if any(errors):
             raise NixlError(max(errors))
+        self.counts["bytes"] += nbytes
 
     def _run_lane(
         self,
@@ -120,6 +129,7 @@ class Sender:
     ) -> None:
         """NIXL has no timeout of its own. Raises NixlError."""
         pace, progress_s = Pace(POLL_S), time.monotonic()
+        stall_s = request.stall_timeout_s or self._stall_timeout_s
         handles: deque[Any] = deque()
         try:
             while True:
@@ -134,8 +144,8 @@ class Sender:
                 if agent.is_done(handles[0]):
                     agent.release(handles.popleft())
                     self._progress_s = progress_s = time.monotonic()
-                elif time.monotonic() - progress_s > self._stall_timeout_s:
-                    raise NixlError(f"the receiver took nothing for {self._stall_timeout_s:g} s")
+                elif time.monotonic() - progress_s > stall_s:
+                    raise NixlError(f"the receiver took nothing for {stall_s:g} s")
                 else:
                     pace.wait()
         finally:

@@ -7,6 +7,8 @@ is served:
 * Every writer gets a buffer of its own, also if two of them write the same version.
 * Only a committed buffer is recycled. An abandoned upload is deleted, so a frozen writer that
   resumes writes into a file that nobody can open.
+
+The holder API cannot tell its writers apart. They share an upload, which is never recycled.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import secrets
 import shutil
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
@@ -26,7 +29,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.run_folder import ProcessId, write_atomic
 from torchtitan_rl_ft.weights.folder import copy_assets
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
 from torchtitan_rl_ft.weights.manifest import (
     HASH_THREADS,
     MANIFEST_FILE,
@@ -50,6 +53,9 @@ OPEN_UPLOADS = 2
 
 LOCK_TIMEOUT_S = 5.0
 
+SHARED_FILE = ".shared"
+"""Marks the folder of a shared upload, also for the next process."""
+
 
 class UnknownBuffer(Exception):
     """The buffer was abandoned or recycled, or it holds other weights."""
@@ -63,6 +69,10 @@ class Buffer:
     memory: MappedFile
     manifest: Manifest | None = None
     chunks: set[int] = field(default_factory=set)
+    transfer_s: float = 0.0
+    bytes_from: Counter[str] = field(default_factory=Counter)
+    no_memory: str = ""
+    """The error, if the last transfer into this buffer found no room."""
 
     @property
     def id(self) -> str:
@@ -117,7 +127,7 @@ class Store:
         with self._mutex:
             dropped = [self._buffers[id] for id in set(drop) if id in self._buffers]
             fitting = (b for b in dropped if b.manifest and b.memory.nbytes == nbytes)
-            recycled = next(fitting, None)
+            recycled = next((b for b in fitting if not (b.folder / SHARED_FILE).exists()), None)
             uploads = [b for b in self._buffers.values() if not b.manifest and not manifest]
             for buffer in {*dropped, *uploads[: 1 - OPEN_UPLOADS]} - {recycled}:
                 self._delete(buffer)
@@ -130,6 +140,23 @@ class Store:
                 recycled.folder.rename(folder)
             self._buffers[folder.name] = buffer = Buffer(folder, memory, manifest)
             return buffer
+
+    def reserve_shared(self, step: int, image: Image) -> Buffer:
+        """Open an upload for any number of writers, with its memory and header in place."""
+        buffer = self.reserve(step, image.nbytes)
+        try:
+            (buffer.folder / SHARED_FILE).touch()
+            buffer.memory.allocate([(0, image.nbytes)])
+        except OSError:
+            self.free([buffer.id])
+            raise
+        buffer.memory.data[: len(image.header)] = image.header
+        return buffer
+
+    def free(self, ids: Iterable[str]) -> None:
+        with self._mutex:
+            for id in self._buffers.keys() & ids:
+                self._delete(self._buffers[id])
 
     def commit(self, id: str, manifest: Manifest, chunks: Iterable[int]) -> Buffer:
         """Record that a buffer holds `chunks`, and write the manifest once it holds all of them.
