@@ -16,11 +16,12 @@ from torchtitan_rl_ft.models.files import copy_metadata, weight_files
 from torchtitan_rl_ft.models.hf_config import (
     ModelConfigError,
     config_digest,
-    end_token_ids,
+    configured_token_ids,
     read_hf_config,
     read_json,
 )
 from torchtitan_rl_ft.models.hub import has_weights
+from torchtitan_rl_ft.models.tokenizer import named_tokens
 from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
 
 # Run folders store the digest, so its recipe must not change.
@@ -87,5 +88,8 @@ def _metadata(folder: Path) -> dict[str, Any]:
         "config.json": config_digest(read_hf_config(folder), ""),
         "tokenizer": read_json(folder / "tokenizer.json") | {"truncation": None, "padding": None},
         "chat template": template,
-        "end tokens": end_token_ids(folder),
+        "end tokens": (
+            configured_token_ids(folder, "eos_token_id"),
+            named_tokens(folder).get("eos_token"),
+        ),
     }

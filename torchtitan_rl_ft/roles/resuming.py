@@ -198,8 +198,10 @@ class Resume:
             sections.data.path or self._keys("data.path", "rl.data_source", "rl.seed")
         ):
             return
-        context = PluginContext(sections.rl.seed, settings.load_tokenizer(model), model)
-        source = plugins.open_source(sections, context, lambda warning: None)
+        context = PluginContext(
+            sections.rl.seed, settings.load_codec(self._job, model).tokenizer, model
+        )
+        source = plugins.open_source(sections, context)
         try:
             source.load_state_dict(json.loads(cursor))
         except (ValueError, KeyError, TypeError) as e:  # the position of another source

@@ -127,7 +127,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
                 resolved, codec, events, stack, step=lambda: journal.tip.step
             )
         journal = stack.enter_context(_journal(resolved, events))
-        evaluations = _evaluations(resolved, journal, plugged, tokenizer, events)
+        evaluations = _evaluations(resolved, journal, plugged, codec, events)
         ledger = _ledger(resolved, journal, evaluations, events)
         if sections.recovery.exit_signal_handler and ATTEMPT_ENV in os.environ:
             # SIGTERM goes to the whole job, and the trainers need the ledger until they exit.
@@ -253,15 +253,13 @@ def _evaluations(
     resolved: Resolved,
     journal: Journal,
     plugged: _Plugins | None,
-    tokenizer: Tokenizer,
+    codec: Codec,
     events: EventLog,
 ) -> EvaluationLog:
     sections, folder, steps = resolved.sections, resolved.run_folder, resolved.get("training.steps")
     if not (plugged and isinstance(plugged.source, HeldOutSource) and sections.rl.eval_prompts):
         return EvaluationLog(folder, journal, 0, steps)
-    prompts = evaluation_prompts(
-        plugged.source, sections, lambda p: tokenizer.encode(p.text, add_special_tokens=False).ids
-    )
+    prompts = evaluation_prompts(plugged.source, sections, lambda p: codec.encode(p.text))
     interval = sections.rl.eval_interval if debug_mode(sections.rollout) is DebugMode.NONE else 0
     log = EvaluationLog(folder, journal, interval, steps, series_of(resolved, prompts))
     if log.series_changed:
