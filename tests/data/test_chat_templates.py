@@ -50,6 +50,33 @@ def test_same_text_as_transformers(tmp_path, config):
         assert ours(begun, args) == expected
 
 
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("as_files", [True, False])
+def test_named_templates_are_chosen_as_in_transformers(tmp_path, as_files):
+    from transformers import AutoTokenizer, PreTrainedTokenizerFast
+
+    compact = "{{ tools | tojson(false, none, (',', ':'), true) }}{{ image_token }}"
+    PreTrainedTokenizerFast(
+        tokenizer_object=tiny_tokenizer(),
+        chat_template={name: name + compact + TEMPLATE for name in ("default", "tool_use", "rag")},
+        extra_special_tokens={"image_token": PAD},
+    ).save_pretrained(tmp_path, save_jinja_files=as_files)
+    ours = ChatTemplate.of(tmp_path).render
+    theirs = AutoTokenizer.from_pretrained(tmp_path).apply_chat_template
+    tools, documents = [{"z": "é", "a": None}], [{"text": "t"}]
+    for args in (
+        {},
+        {"tools": []},
+        {"tools": tools, "eos_token": "!"},
+        {"tools": tools, "documents": documents, "chat_template": "rag"},
+        {"add_generation_prompt": False, "continue_final_message": True},
+        {"add_generation_prompt": False, "continue_final_message": False},
+    ):
+        given = {"add_generation_prompt": True} | args
+        for chat in (CHAT, [*CHAT, turn("assistant", "So ")]):
+            assert ours(chat, given) == theirs(chat, tokenize=False, **given)
+
+
 @pytest.mark.parametrize(("added", "start"), [("$A", ""), (f"$A {EOS}", ""), (f"{BOS} $A", BOS)])
 def test_plain_text_starts_with_bos_if_the_tokenizer_adds_it(tmp_path, added, start):
     tokenizer = tiny_tokenizer()

@@ -3,6 +3,9 @@
     locate -> formats                   -> layout  -> scan   -> dataset       -> prompt_source
     files     records with line numbers    prompts    checks    random access    shuffled prompts
 
+`prompt_source` applies the chat template with `rendering`, keeps evaluation questions out of
+training with `overlap`, and asks `unseen` for columns that the model would need.
+
 To add a file format, write a reader in `formats/` that yields a `records.Record` for each row
 (`formats/arrow_rows.py` is the shortest). In `formats/__init__.py`, list its suffixes in `FORMATS`
 and call it from `_read`. The other stages work on the records of any format.

@@ -6,6 +6,7 @@ This module offers templates the same Jinja environment; tests compare the two.
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -13,64 +14,57 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from jinja2 import meta, nodes
+from jinja2 import Template, meta, nodes
 from jinja2.exceptions import TemplateError
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from tokenizers import Tokenizer
 
+from torchtitan_rl_ft.models.hf_config import optional_json
+from torchtitan_rl_ft.models.tokenizer import named_tokens
+
 _CUT = "<<response continues here>>"
-_END_OF_TEXT = "<|endoftext|>"
-# Special tokens that transformers' tokenizer classes assume when the files name none.
-_CLASS_TOKENS = {
-    "LlamaTokenizer": {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>"},
-    "Qwen2Tokenizer": dict.fromkeys(("eos_token", "unk_token", "pad_token"), _END_OF_TEXT),
-    "GPT2Tokenizer": dict.fromkeys(("bos_token", "eos_token", "unk_token"), _END_OF_TEXT),
-}
 
 
 class ChatTemplate:
     """Renders prompts as `apply_chat_template` does; plain text if the model has no template."""
 
     def __init__(
-        self, template: str | None, special: dict[str, Any] | None = None, prefix: str = ""
+        self,
+        template: str | dict[str, str] | None,
+        special: dict[str, Any] | None = None,
+        prefix: str = "",
     ) -> None:
-        """`prefix` starts a plain-text prompt. Raises ValueError for invalid Jinja."""
+        """`template` may be several by name. `prefix` starts a plain-text prompt. Raises
+        ValueError for invalid Jinja."""
         self._special, self._prefix = special or {}, prefix
-        self.definition = (template, special)
+        self._named = {"default": template} if isinstance(template, str) else template or {}
+        self.definition = (self._named, special)
         """Equal for two models whose templates render alike."""
-        self._template = None
-        self.variables: set[str] = set()
-        """The arguments that the template reads."""
-        if template is not None:
-            env = _environment()
-            try:
-                self._template = env.from_string(template)
-                self.variables = meta.find_undeclared_variables(env.parse(template))
-            except TemplateError as e:
-                raise ValueError(f"the chat template is not valid: {e}") from e
+        if self._named:
+            _compile(self._named["default"])
 
     @classmethod
     def of(cls, model_path: Path, tokenizer: Tokenizer | None = None) -> ChatTemplate:
-        """From `chat_template.jinja`, else from `tokenizer_config.json`. Given `tokenizer`, plain
+        """From the `.jinja` files, else from `tokenizer_config.json`. Given `tokenizer`, plain
         text starts with the BOS token that it adds, if any. Raises ValueError."""
-        config = _read_json(model_path / "tokenizer_config.json")
-        template = config.get("chat_template")
+        template = optional_json(model_path / "tokenizer_config.json").get("chat_template")
+        files = {f.stem: f for f in sorted(model_path.glob("additional_chat_templates/*.jinja"))}
         if (file := model_path / "chat_template.jinja").is_file():
-            template = file.read_text(encoding="utf-8")
+            files.setdefault("default", file)
         if isinstance(template, list):
             template = {t["name"]: t["template"] for t in template}
-        if isinstance(template, dict):
-            if "default" not in template:
-                raise ValueError(
-                    f"{model_path} has the chat templates {', '.join(template)} but no default; "
-                    "save the one to use as chat_template.jinja"
-                )
-            template = template["default"]
+        if "default" in files or (files and not template):
+            template = {name: file.read_text(encoding="utf-8") for name, file in files.items()}
+        if isinstance(template, dict) and "default" not in template:
+            raise ValueError(
+                f"{model_path} has the chat templates {', '.join(template)} but no default; "
+                "save the one to use as chat_template.jinja"
+            )
         if tokenizer and template is None:
             return cls.plain(tokenizer)
-        return cls(template, _special_tokens(model_path, config))
+        return cls(template, named_tokens(model_path))
 
     @classmethod
     def plain(cls, tokenizer: Tokenizer) -> ChatTemplate:
@@ -86,19 +80,47 @@ class ChatTemplate:
     ) -> str:
         """The text for the model to continue. A final assistant message is left open, as with
         `continue_final_message`. Raises ValueError if the template refuses the messages."""
-        if self._template is None:
+        arguments = arguments or {}
+        if (source := self._source(arguments)) is None:
             text = "\n\n".join(m["content"] for m in messages)
             return self._prefix + text.removeprefix(self._prefix)
         *earlier, last = messages
-        if is_open := last["role"] == "assistant":
+        continues = last["role"] == "assistant" and not arguments.get("add_generation_prompt")
+        if is_open := arguments.get("continue_final_message", continues):
             last = {**last, "content": f"{last['content']}{_CUT} "}
         defaults = {"tools": None, "documents": None, "add_generation_prompt": not is_open}
-        variables = {**defaults, **self._special, **(arguments or {}), "messages": [*earlier, last]}
+        variables = {**defaults, **self._special, **arguments, "messages": [*earlier, last]}
         try:
-            text = self._template.render(variables)
+            text = _compile(source)[0].render(variables)
         except Exception as e:  # a template is a program and may raise anything
             raise ValueError(f"the model's chat template refuses the prompt: {e}") from e
         return _leave_open(text) if is_open else text
+
+    def variables(self, arguments: Mapping[str, Any]) -> set[str]:
+        """The arguments that have an effect, in the template that `arguments` select."""
+        if (source := self._source(arguments)) is None:
+            return set()
+        selector = (
+            {"chat_template"} if str(arguments.get("chat_template")) in self._named else set()
+        )
+        return (_compile(source)[1] - {"messages"}) | {"continue_final_message"} | selector
+
+    def _source(self, arguments: Mapping[str, Any]) -> str | None:
+        """`chat_template` may name one of the model's templates. It is never compiled itself,
+        because it may come from a row."""
+        usual = "default" if arguments.get("tools") is None else "tool_use"
+        names = (str(arguments.get("chat_template")), usual, "default")
+        return next((self._named[name] for name in names if name in self._named), None)
+
+
+@functools.lru_cache
+def _compile(source: str) -> tuple[Template, set[str]]:
+    """The template and the variables that it reads. Raises ValueError."""
+    env = _environment()
+    try:
+        return env.from_string(source), meta.find_undeclared_variables(env.parse(source))
+    except TemplateError as e:
+        raise ValueError(f"the chat template is not valid: {e}") from e
 
 
 def _leave_open(text: str) -> str:
@@ -106,24 +128,6 @@ def _leave_open(text: str) -> str:
     if not found:
         raise ValueError("the model's chat template drops the final assistant message")
     return before if after.startswith(" ") else before.rstrip()  # the template trims messages
-
-
-def _read_json(file: Path) -> dict[str, Any]:
-    try:
-        return dict(json.loads(file.read_bytes())) if file.is_file() else {}
-    except (OSError, ValueError, TypeError) as e:
-        raise ValueError(f"{file} cannot be read: {e}") from e
-
-
-def _special_tokens(model_path: Path, config: dict[str, Any]) -> dict[str, str]:
-    config = _CLASS_TOKENS.get(str(config.get("tokenizer_class")).removesuffix("Fast"), {}) | config
-    if "added_tokens_decoder" not in config:  # the older layout
-        config |= _read_json(model_path / "special_tokens_map.json")
-    tokens = {k: v for k, v in config.items() if k.endswith("_token")}
-    if isinstance(extra := config.get("extra_special_tokens"), dict):
-        tokens |= extra
-    texts = {k: v.get("content") if isinstance(v, dict) else v for k, v in tokens.items()}
-    return {k: v for k, v in texts.items() if isinstance(v, str)}
 
 
 def _added_prefix(tokenizer: Tokenizer) -> str:
@@ -154,9 +158,17 @@ def _environment() -> ImmutableSandboxedEnvironment:
     return env
 
 
-def _to_json(value: Any, ensure_ascii: bool = False, indent: Any = None, **options: Any) -> str:
+def _to_json(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: Any = None,
+    separators: Any = None,
+    sort_keys: bool = False,
+) -> str:
     """Unlike Jinja's own filter, this neither sorts keys nor escapes HTML."""
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, **options)
+    return json.dumps(
+        value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys
+    )
 
 
 def _refuse(message: str) -> None:

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, NamedTuple
 
+import numpy as np
+
+from torchtitan_rl_ft.data.formats import is_columnar
 from torchtitan_rl_ft.data.locate import Located
 from torchtitan_rl_ft.data.messages import Messages
 from torchtitan_rl_ft.data.records import ReadOptions
 from torchtitan_rl_ft.data.scan import entry_origin
 from torchtitan_rl_ft.data.store import open_store
+from torchtitan_rl_ft.data.template_arguments import row_arguments, without_padding
 from torchtitan_rl_ft.data.values import decode
+
+INSPECTED_ROWS = 50
 
 
 class Example(NamedTuple):
@@ -20,6 +27,8 @@ class Example(NamedTuple):
     """Every column of the data set; None where this row lacks one."""
 
     origin: str
+    arguments: dict[str, Any]
+    """For the chat template."""
 
 
 class Dataset:
@@ -28,19 +37,28 @@ class Dataset:
     def __init__(self, located: Located, options: ReadOptions) -> None:
         """Raises DataError."""
         self.name, self._files = located.name, located.files
-        self._data, self._entries, summary = open_store(self.name, self._files, options)
+        self._data, self.entries, summary = open_store(self.name, self._files, options)
         self.layout, self.columns = summary.layout, summary.columns
         self.fingerprint, self.commit = summary.fingerprint, located.commit
         self.warnings = [*located.warnings, *summary.warnings]
-        self.prompt_hashes = self._entries["prompt"]
+        self._notable = summary.notable[:INSPECTED_ROWS]
+
+    @cached_property
+    def sample(self) -> list[Example]:
+        """Rows to inspect: some from all over the data, and one with a value for each column."""
+        drawn = np.random.default_rng(0).choice(len(self), min(len(self), INSPECTED_ROWS), False)
+        return [self[i] for i in sorted({*self._notable, *drawn.tolist()})]
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self.entries)
 
     def __getitem__(self, index: int) -> Example:
-        entry = self._entries[index]
+        entry = self.entries[index]
         row = decode(self._data[entry["start"] : entry["start"] + entry["size"]])
         prompt, answer = self.layout.extract(row)
         columns = dict.fromkeys(self.columns) | row
         system = self.layout.system_prompt(row)
-        return Example(prompt, answer, system, columns, entry_origin(self._files, entry))
+        if columnar := is_columnar(self._files[entry["file"]].path):
+            prompt = without_padding(prompt, columnar)  # the arguments of earlier tool calls
+        arguments, _ = row_arguments(row, self.layout.arguments, columnar)
+        return Example(prompt, answer, system, columns, entry_origin(self._files, entry), arguments)

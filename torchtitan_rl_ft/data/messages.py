@@ -9,6 +9,7 @@ import re
 from typing import Any
 
 from torchtitan_rl_ft.data.records import BadRow, excerpt
+from torchtitan_rl_ft.data.values import encode
 
 Messages = list[dict[str, Any]]
 
@@ -20,6 +21,7 @@ _ROLES = {
 }
 _SERIALIZED = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
 _SPEAKER = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human|system)["']""", re.IGNORECASE)
+_NUMPY_TEXTS = re.compile(r"""\[('[^'\\]*'|"[^"\\]*")\s+['"]""")  # Python reads ['a' 'b'] as ['ab']
 
 
 def parse_cell(text: str) -> Any:
@@ -32,10 +34,40 @@ def parse_cell(text: str) -> Any:
     return None
 
 
+def structure(value: Any) -> Any:
+    """The list or object that `value` stores as text; else `value`."""
+    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
+        return value
+    parsed = None if _NUMPY_TEXTS.match(value) else parse_cell(value)
+    try:
+        encode(parsed)
+    except UnicodeError:  # half of a surrogate pair, which no tokenizer takes
+        return value
+    return value if parsed is None else parsed
+
+
+def is_chat(value: Any) -> bool:
+    """Whether `value` is a list of messages, possibly stored as text."""
+    if isinstance(value, str):
+        return bool(_SERIALIZED.match(value) and _SPEAKER.search(value))
+    first = value[0] if value and isinstance(value, list) else None
+    return isinstance(first, dict) and str(first.get("role") or first.get("from")).lower() in _ROLES
+
+
+def last_question(prompt: str | Messages, column: str = "prompt") -> dict[str, Any]:
+    """The last user message. Raises BadRow."""
+    if isinstance(prompt, str):
+        return {"role": "user", "content": prompt}
+    for message in reversed(prompt):
+        if message["role"] == "user":
+            return message
+    raise BadRow(f"'{column}' has no user message")
+
+
 def as_prompt(value: Any, column: str) -> str | Messages:
     """Text or normalized messages. Raises BadRow."""
     if isinstance(value, str):
-        if not (_SERIALIZED.match(value) and _SPEAKER.search(value)):
+        if not is_chat(value):
             return value
         if (value := parse_cell(value)) is None:
             raise BadRow(f"'{column}' starts like a list of messages but is not valid JSON")

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import xxhash
-from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
-from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.locate import locate
+from torchtitan_rl_ft.data.overlap import shared_questions
 from torchtitan_rl_ft.data.records import ReadOptions
+from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
+from torchtitan_rl_ft.data.unseen import unseen_warnings
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
@@ -30,36 +33,29 @@ class DatasetSource:
         rows: Number of rows, before any are held out.
         training_rows: Number of rows in one epoch.
         warnings: What the user should know about the data.
+        resume_warnings: The same, about the state that was loaded.
         description: Which columns are the prompt and the answer, in one line.
     """
 
     def __init__(self, data: DataSection, context: PluginContext, eval_prompts: int) -> None:
         """Raises ConfigError."""
         self._config = data
+        self.resume_warnings: list[str] = []
         try:
             self._data = self._eval = _open(data, data.path, SplitChoice(data.split))
             if eval_prompts > 0 and (data.eval_path or data.eval_split):
                 split = SplitChoice(data.eval_split, evaluation=True)
                 self._eval = _open(data, data.eval_path or data.path, split)
-            self._chat = (
-                ChatTemplate.of(context.model_path, context.tokenizer)
-                if data.apply_chat_template
-                else ChatTemplate.plain(context.tokenizer)
-            )
+            self._renderer = Renderer(data, context)
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
         self.rows = len(self._data)
         self.description = self._data.layout.describe()
-        self.warnings = list(dict.fromkeys(self._data.warnings + self._eval.warnings))
-        self.warnings += self._template_warnings(context.tokenizer)
-        self._train_rows, self._eval_rows = self._hold_out(max(eval_prompts, 0))
-        self.training_rows = len(self._train_rows)
-        self._visits = ShuffledVisits(self.training_rows, context.seed)
-        self._identity = {
-            "content": self._data.fingerprint,
-            "columns": [self._data.layout.prompt, self._data.layout.answer],
-            "training_rows": xxhash.xxh3_64_hexdigest(self._train_rows.astype("<i8").tobytes()),
-        }
+        self.warnings = list(dict.fromkeys(self._input_warnings()))
+        self.row(0)  # a template that refuses this kind of prompt fails here
+        self._seed = context.seed
+        self._other_rows, self._eval_rows = self._hold_out(max(eval_prompts, 0))
+        self._train_on(self._without_shared_questions(self._other_rows))
         self._unrenderable: set[int] = set()
 
     def row(self, index: int) -> Prompt:
@@ -91,12 +87,20 @@ class DatasetSource:
             raise ValueError(
                 "the run was started with rl.data_source; unset data.path, or start a new run"
             )
+        shared = len(self._other_rows) - self.training_rows
+        if shared and state.get("training_rows") == _digest(self._other_rows):
+            self._train_on(self._other_rows)
+            self.resume_warnings.append(
+                f"{self._data.name}: this run has trained with the {shared:,} rows that ask an "
+                "evaluation question, and keeps them to preserve its order; its evaluation may be "
+                "too optimistic, and only a new run leaves them out"
+            )
         commit = state.get("commit")
         restore = f"end data.path with @{commit}" if commit else "restore it"
         changes = {
             "content": f"the content has changed since the run started; {restore}",
             "columns": f"the run was started with the columns {state.get('columns')}; restore "
-            "data.prompt_key and data.answer_key",
+            "data.prompt_key, data.prompt_template and data.answer_key",
             "training_rows": "the held-out rows have changed since the run started; restore "
             "data.eval_fraction, data.eval_path, data.eval_split and rl.eval_prompts",
         }
@@ -105,22 +109,50 @@ class DatasetSource:
                 raise ValueError(f"{self._data.name}: {problem}, or start a new run")
         self._visits.load_state_dict(state)
 
-    def _template_warnings(self, tokenizer: Tokenizer) -> Iterator[str]:
-        first = self.row(0)  # a template that refuses this kind of prompt fails here
-        for name in sorted(self._config.chat_template_kwargs.keys() - self._chat.variables):
-            yield f"data.chat_template_kwargs: the model's chat template does not use '{name}'"
-        if self._chat.variables and isinstance(first.raw, str):
-            added = tokenizer.get_added_tokens_decoder().values()
-            if first.raw.startswith(tuple(token.content for token in added if token.special)):
+    def _train_on(self, rows: np.ndarray) -> None:
+        self._train_rows, self.training_rows = rows, len(rows)
+        self._visits = ShuffledVisits(len(rows), self._seed)
+        layout = self._data.layout
+        self._identity = {
+            "content": self._data.fingerprint,
+            "columns": [self._config.prompt_template or layout.prompt, layout.answer],
+            "training_rows": _digest(rows),
+        }
+
+    def _input_warnings(self) -> Iterator[str]:
+        config = self._config
+        for data in dict.fromkeys([self._data, self._eval]):
+            yield from data.warnings
+            yield from unseen_warnings(data, config.ignore_columns)
+            yield from self._renderer.warnings(data)
+            if not config.answer_key and data.layout.answer in data.layout.prompt_columns:
                 yield (
-                    f"{first.origin}: the prompt starts with a special token; if the chat template "
-                    "is already applied, set data.apply_chat_template = false"
+                    f"data.prompt_template shows the model the answer '{data.layout.answer}'; "
+                    "remove it, or set data.answer_key to confirm"
                 )
+        sample = self._data.sample + self._eval.sample
+        columns = Columns("", [example.columns for example in sample])
+        optional = [field.column for field in self._data.layout.fields if field.optional]
+        for key, names in (
+            ("ignore_columns", config.ignore_columns),
+            ("prompt_template", optional),
+        ):
+            for name in names:
+                if not columns.find(name):
+                    yield f"data.{key}: there is no column '{name}'; {columns}"
+        first_messages = (self._renderer.messages(example)[0]["content"] for example in sample)
+        if config.system_prompt and config.system_prompt not in first_messages:
+            yield "data.system_prompt is not used: the inspected rows have their own system message"
+        if re.search(r"\\n(?![a-z])", config.prompt_template):
+            yield (
+                r"data.prompt_template: the model gets \n as two characters; for a line break, use "
+                "double quotes or a multi-line string in TOML, or $'...' in a shell"
+            )
 
     def _hold_out(self, limit: int) -> tuple[np.ndarray, np.ndarray]:
         """(training rows, evaluation rows). Evaluation takes the prompts with the smallest hashes,
         which depends on neither the seed nor the order of the file."""
-        hashes, first_rows = np.unique(self._eval.prompt_hashes, return_index=True)
+        hashes, first_rows = np.unique(self._eval.entries["prompt"], return_index=True)
         if self._eval is self._data:
             fraction = self._config.eval_fraction
             share = int(round(len(hashes) * fraction, 6))
@@ -131,7 +163,7 @@ class DatasetSource:
                 )
             limit = min(limit, share)
             hashes = hashes[:limit]
-        train = np.flatnonzero(~np.isin(self._data.prompt_hashes, hashes))
+        train = np.flatnonzero(~np.isin(self._data.entries["prompt"], hashes))
         if not len(train):
             raise ConfigError(
                 f"{self._data.name}: every prompt is also an evaluation prompt, so none is left "
@@ -144,6 +176,28 @@ class DatasetSource:
             )
         return train, np.sort(first_rows[:limit])
 
+    def _without_shared_questions(self, rows: np.ndarray) -> np.ndarray:
+        """`rows` without those that differ from an evaluation prompt only in other messages."""
+        entries, held_out = self._data.entries, self._eval is self._data
+        evaluation = entries[self._eval_rows] if held_out else self._eval.entries
+        asking = rows[np.isin(entries["question"], evaluation["question"])[rows]]
+        same, similar = shared_questions(entries[asking], evaluation, held_out)
+        if same.sum() == len(rows):  # none would be left
+            same, similar = similar, same
+        where = "held out" if held_out else f"in {self._eval.name}"
+        which = f"of {self.rows:,} rows, whose last user messages are also {where}"
+        if same.any() and not held_out:
+            self.warnings.append(
+                f"{self._data.name}: not training on {same.sum():,} {which}, with the same answers"
+            )
+        if similar.any():
+            first = self._data[asking[similar][0]].origin
+            self.warnings.append(
+                f"{self._data.name}: training on {similar.sum():,} {which}; remove them unless "
+                f"their other messages change the task (see {first})"
+            )
+        return rows[~np.isin(rows, asking[same])]
+
     def _try_prompt(self, dataset: Dataset, index: int, epoch: int) -> Prompt | None:
         try:
             return self._prompt(dataset, index, epoch)
@@ -152,24 +206,23 @@ class DatasetSource:
             return None
 
     def _prompt(self, dataset: Dataset, index: int, epoch: int) -> Prompt:
-        raw, answer, system, columns, origin = dataset[index]
-        messages = [{"role": "user", "content": raw}] if isinstance(raw, str) else raw
-        system = system or self._config.system_prompt
-        if system and not any(m["role"] in ("system", "developer") for m in messages):
-            messages = [{"role": "system", "content": system}, *messages]
-        try:
-            text = self._chat.render(messages, self._config.chat_template_kwargs)
-        except ValueError as e:
-            raise ConfigError(f"{origin}: {e}") from e
-        raw = raw if isinstance(raw, str) else messages
-        return Prompt(text, answer, epoch, index, columns, raw, origin)
+        row = dataset[index]
+        text = self._renderer.text(row)
+        raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
+        return Prompt(text, row.answer, epoch, index, row.columns, raw, row.origin)
+
+
+def _digest(rows: np.ndarray) -> str:
+    return xxhash.xxh3_64_hexdigest(rows.astype("<i8").tobytes())
 
 
 def _open(data: DataSection, path: str, split: SplitChoice) -> Dataset:
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
         prompt_key=data.prompt_key,
+        prompt_template=data.prompt_template,
         answer_key=data.answer_key,
+        ignore_columns=tuple(data.ignore_columns),
         encoding=data.encoding,
         skip_bad_rows=data.skip_bad_rows,
     )

@@ -25,7 +25,9 @@ class ReadOptions:
 
     max_row_bytes: int
     prompt_key: str = ""
+    prompt_template: str = ""
     answer_key: str = ""
+    ignore_columns: tuple[str, ...] = ()
     encoding: str = ""
     skip_bad_rows: bool = False
 

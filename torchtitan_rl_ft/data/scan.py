@@ -10,21 +10,26 @@ from typing import IO, Any
 import numpy as np
 import xxhash
 
+from torchtitan_rl_ft.data.columns import Row
 from torchtitan_rl_ft.data.formats import read_records
-from torchtitan_rl_ft.data.layout import Layout, Row, detect_layout, unused_context
-from torchtitan_rl_ft.data.messages import Messages
+from torchtitan_rl_ft.data.layout import Layout, detect_layout
+from torchtitan_rl_ft.data.messages import Messages, last_question
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, origin
+from torchtitan_rl_ft.data.template_arguments import row_arguments
 from torchtitan_rl_ft.data.values import decode, encode, row_json
 
 SAMPLE_ROWS = 200
 MAX_REPORTED = 10
 MAX_COLUMNS = 10_000
 INDEX = np.dtype(
-    [(name, "<u8") for name in ("start", "size", "prompt", "answer", "number", "file", "is_line")]
+    [(name, "<u8") for name in ("start", "size", "prompt", "question", "answer", "number")]
+    + [("arguments", "<u4"), ("file", "<u4"), ("is_line", "?")]
 )
-"""Per row: where its JSON is stored, hashes of its prompt and answer, and its origin."""
+"""Per row: where its JSON is stored, its origin, and hashes of its prompt, last user message,
+answer and arguments for the chat template."""
 
-_ENTRY = struct.Struct("<7Q")
+NO_ANSWER_HASH = xxhash.xxh3_64_intdigest(encode(None))
+_ENTRY = struct.Struct("<6Q2I?")
 
 
 @dataclass(frozen=True)
@@ -36,6 +41,8 @@ class Summary:
     """Hash of the rows' values, independent of file names, times and compression."""
 
     warnings: list[str]
+    notable: list[int]
+    """The rows in which a column or an argument of the chat template first has a value."""
 
 
 def scan(name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes]) -> Summary:
@@ -83,7 +90,9 @@ class _Scan:
         self._columns: dict[str, None] = {}
         self._warnings: list[str] = []
         self._problems: list[str] = []
-        self._bad = 0
+        self._good = self._bad = 0
+        self._first_values: dict[str, int] = {}
+        self._unusable: dict[str, list[int]] = {}
 
     def run(self, name: str, out: IO[bytes]) -> Summary:
         index, digest, start = bytearray(), xxhash.xxh3_128(), 0
@@ -91,18 +100,21 @@ class _Scan:
             index += _ENTRY.pack(start, len(data), *fields)
             start += out.write(data)
             digest.update(data)
+            self._good += 1
         out.write(index)
         entries = np.frombuffer(index, INDEX)
-        self._report_bad_rows(name, len(entries))
+        self._report_bad_rows(name, self._good)
         self._warnings += _conflicts(self._files, entries)
-        if not self._options.prompt_key:
-            self._warnings += [
-                f"{name}: the model sees '{self._layout.prompt}' but not '{column}'; merge the "
-                "columns if it needs both, or set data.prompt_key to confirm"
-                for column in unused_context(self._columns, self._layout)
-            ]
-        columns = list(self._columns)
-        return Summary(len(entries), self._layout, columns, digest.hexdigest(), self._warnings)
+        self._warnings += [
+            f"{entry_origin(self._files, entries[rows[0]])}: the chat template does not get "
+            f"'{column}', which does not consist of JSON objects (rows like this: {len(rows):,}); "
+            "correct it, or name it in data.prompt_template or data.ignore_columns"
+            for column, rows in self._unusable.items()
+        ]
+        columns, notable = list(self._columns), sorted(set(self._first_values.values()))
+        return Summary(
+            self._good, self._layout, columns, digest.hexdigest(), self._warnings, notable
+        )
 
     def _good_rows(self) -> Iterator[tuple[bytes, tuple[int, ...]]]:
         for position, file in enumerate(self._files):
@@ -110,7 +122,8 @@ class _Scan:
             for number, stored, unit in read_records(file, self._options, self._warnings):
                 try:
                     data = row_json(stored, self._options)
-                    yield data, (*self._check(decode(data)), number, position, unit == "line")
+                    hashes = self._check(row := decode(data))
+                    yield data, (*hashes, number, self._note(row), position, unit == "line")
                 except BadRow as e:
                     self._bad += 1
                     if self._bad <= MAX_REPORTED:
@@ -120,8 +133,8 @@ class _Scan:
             if not number:
                 self._warnings.append(f"{file.name} is empty: it has no rows")
 
-    def _check(self, row: Row) -> tuple[int, int]:
-        """Hashes of the prompt and the answer. Raises BadRow."""
+    def _check(self, row: Row) -> tuple[int, int, int]:
+        """Hashes of the prompt, its last user message and the answer. Raises BadRow."""
         prompt, answer = self._layout.extract(row)
         if not row.keys() <= self._columns.keys():
             if len(self._columns.keys() | row.keys()) > MAX_COLUMNS:
@@ -131,8 +144,23 @@ class _Scan:
                 self._sample.append(row)
         return (
             _prompt_hash(self._layout.system_prompt(row), prompt),
+            xxhash.xxh3_64_intdigest(last_question(prompt)["content"].strip().encode()),
             xxhash.xxh3_64_intdigest(encode(answer).strip(b'"')),  # 8 and "8" agree
         )
+
+    def _note(self, row: Row) -> int:
+        """Record what a good row is the first to have. Returns the hash of its arguments."""
+        for column in row:
+            if column not in self._first_values and row[column] not in (None, "", [], {}):
+                self._first_values[column] = self._good
+        if not self._layout.arguments:
+            return 0
+        arguments, unusable = row_arguments(row, self._layout.arguments)
+        for name in arguments:
+            self._first_values.setdefault(f"argument {name}", self._good)
+        for column in unusable:
+            self._unusable.setdefault(column, []).append(self._good)
+        return xxhash.xxh32_intdigest(ascii(arguments).encode())
 
     def _report_bad_rows(self, name: str, good: int) -> None:
         if not self._bad:
@@ -146,11 +174,14 @@ class _Scan:
             advice += ", or set data.skip_bad_rows = true to train without them"
         if any(": no answer: " in problem for problem in self._problems):
             advice += '; if the reward needs no answer, set data.answer_key = "none"'
+        if any(": no value for " in problem for problem in self._problems):
+            advice += "; write {name?} for a column that may be empty"
         raise DataError("\n".join([*self._problems, f"{name}: {advice}"]))
 
 
 def _prompt_hash(system: str, prompt: str | Messages) -> int:
-    """Equal for the same words as text or as messages, whatever white space surrounds them."""
+    """Equal for the same words as text or as messages, whatever white space surrounds them.
+    It selects the held-out rows, so a change would keep stored runs from resuming."""
     parts = [prompt.strip()] if isinstance(prompt, str) else [m["content"].strip() for m in prompt]
     try:
         return xxhash.xxh3_64_intdigest(encode([system.strip(), *parts] if system else parts))
@@ -160,8 +191,9 @@ def _prompt_hash(system: str, prompt: str | Messages) -> int:
 
 def _conflicts(files: list[DataFile], entries: np.ndarray) -> Iterator[str]:
     """Warnings about rows that give one prompt different answers."""
-    order = np.argsort(entries["prompt"], kind="stable")
-    prompts, answers = entries["prompt"][order], entries["answer"][order]
+    prompts = entries["prompt"] ^ entries["arguments"]
+    order = np.argsort(prompts, kind="stable")
+    prompts, answers = prompts[order], entries["answer"][order]
     found = np.flatnonzero((prompts[1:] == prompts[:-1]) & (answers[1:] != answers[:-1]))
     for i in found[np.argsort(order[found])][:MAX_REPORTED]:
         first, second = (entry_origin(files, entries[j]) for j in order[i : i + 2])

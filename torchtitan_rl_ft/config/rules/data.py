@@ -12,7 +12,9 @@ from torchtitan_rl_ft.config.sections.data import DataSection
 _LOST_BACKSLASH = {
     "path": r"[\0-\x1f]",
     "eval_path": r"[\0-\x1f]",
-    "system_prompt": r"[\x08\x1b\f\r][a-z]|\t(imes|heta|ext\w*\{)",
+    **dict.fromkeys(
+        ("system_prompt", "prompt_template"), r"[\x08\x1b\f\r][a-z]|\t(imes|heta|ext\w*\{)"
+    ),
 }
 
 
@@ -21,6 +23,12 @@ def data_section(job: Job) -> Iterator[str]:
     if data.prompt_key and data.prompt_key == data.answer_key:
         yield job.broken(
             "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"
+        )
+    if data.prompt_key and data.prompt_template:
+        yield job.broken(
+            "the template names the prompt's columns; unset data.prompt_key",
+            "data.prompt_key",
+            "data.prompt_template",
         )
     try:
         "a".encode(data.encoding or "utf-8")

@@ -26,9 +26,16 @@ class DataSection:
     prompt_key: str = ""
     """Column with the prompt, as text or chat messages. Empty: detect it."""
 
+    prompt_template: str = ""
+    """Builds the prompt from several columns, as in "{passage} {question}" (docs/data.md).
+    Replaces data.prompt_key."""
+
     answer_key: str = ""
     """Column with the reference answer; "a.b" names a nested field. Empty: detect it.
     "none": the rows have no answer."""
+
+    ignore_columns: list[str] = field(default_factory=list)
+    """Columns that the model should not see. They cause no warning, and rewards still get them."""
 
     system_prompt: str = ""
     """System message for prompts that have none."""

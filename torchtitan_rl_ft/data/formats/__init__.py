@@ -38,6 +38,10 @@ def data_suffix(path: Path) -> str:
     return suffix if suffix in FORMATS else ""
 
 
+def is_columnar(path: Path) -> bool:
+    return FORMATS.get(data_suffix(path)) in ("Parquet", "Arrow")
+
+
 def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
     """Every row of a file, good or bad. Raises DataError if the file as a whole is unreadable."""
     try:

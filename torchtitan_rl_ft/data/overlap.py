@@ -1,0 +1,39 @@
+"""Finds training rows that ask an evaluation question within other messages.
+
+Entries are those of `scan.INDEX`: a *question* is the last user message of a *prompt*.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from torchtitan_rl_ft.data.scan import NO_ANSWER_HASH
+
+MAX_WORDINGS = 8
+"""A question in more different prompts than this, such as "Solve it.", is not itself the task."""
+
+
+def shared_questions(
+    train: np.ndarray, evaluation: np.ndarray, one_data_set: bool
+) -> tuple[np.ndarray, np.ndarray]:
+    """Masks of `train`, whose questions are all in `evaluation`: (same task, perhaps the same).
+
+    If a data set gives a question different answers, its other messages hold the task. Two data
+    sets may also just write an answer differently.
+    """
+    both, questions = np.concatenate([train, evaluation]), train["question"]
+    shared = ~np.isin(questions, _with_more_than(MAX_WORDINGS, "prompt", both))
+    for data in [both] if one_data_set else [train, evaluation]:
+        shared &= ~np.isin(questions, _with_more_than(1, "answer", data))
+    agreed = ~np.isin(questions, _with_more_than(1, "answer", both))
+    if 2 * len(np.unique(questions[agreed])) < len(np.unique(questions)):  # they agree by chance
+        return np.zeros_like(shared), shared & (not one_data_set)
+    agreed &= train["answer"] != NO_ANSWER_HASH
+    return shared & agreed, shared & ~agreed
+
+
+def _with_more_than(count: int, field: str, entries: np.ndarray) -> np.ndarray:
+    """The questions that have more than `count` different values of `field`."""
+    _, pairs = np.unique(entries["question"] * 3 + entries[field], return_index=True)
+    questions, counts = np.unique(entries["question"][pairs], return_counts=True)
+    return questions[counts > count]

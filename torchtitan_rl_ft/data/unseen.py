@@ -1,0 +1,210 @@
+"""Warns of parts of a task that the model will not see, judging by the values of sampled rows.
+
+A column is named if the prompts lack its content and it holds media, running text, records, or
+the choices that the answers refer to. Labels, numbers and material for the reward are not named.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.data.columns import blank, fold, lookup
+from torchtitan_rl_ft.data.dataset import Dataset, Example
+from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
+from torchtitan_rl_ft.data.messages import last_question, structure
+from torchtitan_rl_ft.data.prompt_template import choices
+from torchtitan_rl_ft.data.records import excerpt
+
+Cells = list[tuple[Any, Example]]
+"""The values of one column, each with its row."""
+
+READ_CHARS, READ_ITEMS, READ_DEPTH = 2000, 30, 4
+# A worked solution reads like a passage, and a short input like a label; only names tell.
+_FOR_REWARD = re.compile(
+    r"solution|answer(?!.?(choice|option))|explanation|rationale|reasoning|response|completion"
+    r"|generation|output|reward|rubric|verif|chosen|rejected|alias|accept|extra.?info|meta.?data"
+    r"|(?<![a-z])(tests?|testcases|cot|meta)(?![a-z])",
+    re.IGNORECASE,
+)
+_FOR_MODEL = ("context", "passage", "choices", "options", "history", "instruction", "input")
+_MEDIA = re.compile(
+    r"(?i:[^\n]{1,300}\.(png|jpe?g|gif|webp|bmp|tiff?|wav|mp3|flac|ogg|mp4|avi|mov|webm)(\?\S*)?$)"
+    r"|data:(image|audio|video)/|iVBORw0KGg|/9j/|R0lGOD|UklGR"  # Base64 of PNG, JPEG, GIF, RIFF
+)
+_PLACEHOLDER = re.compile(r"<\|?(image|video|audio)([ _]?\d+|_pad)?\|?>")
+_WORD = re.compile(r"[\u0e00-\u0e7f\u3040-\u9fff]{2}|(?<![^\s|,])[(\"$]?\w")
+_LETTER = re.compile(r"\(?([A-Ja-j])[).]?")
+_LAST_INDEX = re.compile(r"(\d+|[A-Ja-j])\)?$")
+
+
+def unseen_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:
+    """`ignored` is `data.ignore_columns`."""
+    used = (*data.layout.inputs, data.layout.answer, *ignored)
+    unseen = _unseen(data.sample, set(map(fold, used)))
+    confirm = "or list the names in data.ignore_columns to confirm"
+    unsupported = "images, audio and video are not supported"
+    if media := [c for c, cells in unseen.items() if any(_is_media(v) for v, _ in cells)]:
+        yield (
+            f"{data.name}: {unsupported}, so the model does not see {_quoted(media)}; remove the "
+            f"rows that need them, {confirm}"
+        )
+    elif not any(_is_media(lookup(e.columns, c)) for e in data.sample for c in ignored):
+        for example in data.sample:
+            if found := _media_in_prompt(example):
+                yield f"{example.origin}: {unsupported}, but the prompt has {found}"
+                break
+    if needed := _needed({c: v for c, v in unseen.items() if c not in media}, data.sample):
+        shown = data.layout.prompt_columns
+        template = r"\n".join(f"{{{c}}}" for c in shown)
+        for column in needed[:10]:
+            template += rf"\n{column}: {{{column}}}" if needed[1:] else rf"\n{{{column}}}"
+        yield (
+            f"{data.name}: the model sees {_quoted(shown)} but not {_quoted(needed)}; add what "
+            f'the task needs, as in data.prompt_template = "{template}", {confirm}'
+        )
+    yield from _label_warnings(data)
+
+
+def _unseen(sample: list[Example], used: set[str]) -> dict[str, Cells]:
+    """Columns and nested fields with content that most of their rows' prompts lack."""
+    found: dict[str, Cells] = defaultdict(list)
+    for example in sample:
+        for path, value in _fields(example.columns, used):
+            found[path].append((value, example))
+    return {c: cells for c, cells in found.items() if not _most([_is_shown(*x) for x in cells])}
+
+
+def _fields(row: dict[str, Any], used: set[str], parent: str = "") -> Iterator[tuple[str, Any]]:
+    """Unused values. Of a partly used object, the other fields."""
+    for name, stored in row.items():
+        if fold(path := parent + name) in used or blank(stored):
+            continue
+        value = structure(stored) if len(str(stored)) <= 10 * READ_CHARS else stored
+        if not any(column.startswith(f"{fold(path)}.") for column in used):
+            if _leaves(value):
+                yield path, value
+        elif isinstance(value, dict | list):
+            items = value.items() if isinstance(value, dict) else enumerate(value[:READ_ITEMS])
+            yield from _fields({str(k): v for k, v in items}, used, f"{path}.")
+
+
+def _needed(unseen: dict[str, Cells], sample: list[Example]) -> list[str]:
+    rewards = set(map(fold, ANSWER_COLUMNS))
+    others = [c for c in unseen if not _FOR_REWARD.search(c) and fold(c) not in rewards]
+    needed = {
+        c for c in others if fold(c) in _FOR_MODEL or _most([_is_content(*x) for x in unseen[c]])
+    }
+    series = defaultdict(list)  # A to D, or ending0 to ending3
+    for column in unseen:
+        series[_LAST_INDEX.sub("#", column)].append(column)
+    for columns in series.values():
+        rows = [({c: lookup(e.columns, c) for c in columns}, e.answer) for e in sample]
+        if columns[1:] and _most([_picks(answer, options) for options, answer in rows]):
+            needed.update(columns)
+    if not needed and _unanswerable(sample):
+        needed = {c for c in others if len({str(value) for value, _ in unseen[c]}) > 1}
+    return [c for c in unseen if c in needed]
+
+
+def _is_shown(value: Any, example: Example) -> bool:
+    """Whether the prompt has the value, or the value is a transcript of question and answer."""
+    leaves, seen = _leaves(value), _seen(example)
+    if all(len(leaf) > 20 and leaf in seen or _has_word(seen, leaf) for leaf in leaves):
+        return True
+    text, question = " ".join(leaves), _leaves(last_question(example.prompt)["content"])[0]
+    _, asked, rest = text.partition(question)
+    return bool(asked) and any(answer[:100] in rest for answer in _leaves(example.answer))
+
+
+def _is_content(value: Any, example: Example) -> bool:
+    if isinstance(value, list) and not all(isinstance(item, str) for item in value):
+        return True  # records, a table or numbers, unlike a list of tags
+    return _picks(example.answer, value) or any(map(_is_prose, _leaves(value)))
+
+
+def _is_prose(text: str) -> bool:
+    words = len(_WORD.findall(text))
+    return words >= 8 or (words >= 3 and text.endswith(tuple(".?!:。？！")))
+
+
+def _is_media(value: Any) -> bool:
+    return any(map(_MEDIA.match, _leaves(value)))
+
+
+def _media_in_prompt(example: Example) -> str:
+    if found := _PLACEHOLDER.search(_seen(example)):
+        return f"the placeholder {found[0]}"
+    messages = [] if isinstance(example.prompt, str) else example.prompt
+    fields = (k for m in messages for k in m.keys() - {"content", "tool_calls"} if _is_media(m[k]))
+    return next((f"a message with '{field}'" for field in fields), "")
+
+
+def _picks(answer: Any, options: Any) -> bool:
+    """Whether `answer` is one of `options`, or its label or position."""
+    if not isinstance(options, list | dict) or len(items := choices(options)) < 2:
+        return False
+    positions = map(str, range(len(items) + 1))
+    return _is_among(answer, [*items, *items.values(), *choices(options, "A"), *positions])
+
+
+def _is_among(answer: Any, names: list[str]) -> bool:
+    known = {name.strip("(). ").casefold() for name in names}
+    return any(leaf.strip("(). ").casefold() in known for leaf in _leaves(answer))
+
+
+def _unanswerable(sample: list[Example]) -> bool:
+    """Whether most answers are letters that the prompt does not offer, or differ for one prompt."""
+    answers, offered = defaultdict(set), []
+    for example in sample:
+        answers[seen := _seen(example)].add(answer := str(example.answer))
+        letter = _LETTER.fullmatch(answer)
+        offered.append(not letter or _has_word(seen.lower(), letter[1].lower()))
+    return not _most(offered) or _most([len(answers[_seen(e)]) > 1 for e in sample])
+
+
+def _label_warnings(data: Dataset) -> Iterator[str]:
+    """Lists in the prompt template whose default form does not suit the answers."""
+    first = data.sample[0]
+    for column in dict.fromkeys(field.column for field in data.layout.fields if not field.style):
+        cells = [(lookup(e.columns, column), e) for e in data.sample if isinstance(e.prompt, str)]
+        lists = [(choices(v), e.answer) for v, e in cells if v and isinstance(v, list)]
+        if _most([not _is_among(answer, [*items, *items.values()]) for items, answer in lists]):
+            problem = f"is labelled A, B, C, but answers such as {excerpt(first.answer)} are not"
+        elif _most([isinstance(v, str) and _picks(e.answer, structure(v)) for v, e in cells]):
+            problem = "is a list stored as text, so its items get no labels"
+        else:
+            continue
+        yield (
+            f"{data.name}: {{{column}}} in data.prompt_template {problem}; write {{{column}:A}}, "
+            f"{{{column}:0}} or {{{column}:1}} for labels, or {{{column}:commas}} for none"
+        )
+
+
+def _leaves(value: Any, depth: int = READ_DEPTH) -> list[str]:
+    """The starts of the first texts and numbers within a value, with single spaces."""
+    if not isinstance(value, list | dict):
+        return [] if blank(value) else [" ".join(str(value).lstrip()[:READ_CHARS].split())]
+    items = list(value.values()) if isinstance(value, dict) else value
+    return [leaf for item in items[:READ_ITEMS] if depth for leaf in _leaves(item, depth - 1)]
+
+
+def _seen(example: Example) -> str:
+    prompt = example.prompt
+    texts = [prompt] if isinstance(prompt, str) else [message["content"] for message in prompt]
+    return " ".join(" ".join([example.system_prompt, *texts]).split())
+
+
+def _has_word(text: str, word: str) -> bool:
+    return word in text and bool(re.search(rf"(?a)(?<!\w){re.escape(word)}(?!\w)", text))
+
+
+def _most(votes: list[bool]) -> bool:
+    return 2 * sum(votes) > len(votes)
+
+
+def _quoted(columns: Sequence[str]) -> str:
+    return listed([excerpt(column) for column in columns])
