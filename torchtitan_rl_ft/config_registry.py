@@ -20,7 +20,8 @@ from torchtitan.config import DebugConfig, ParallelismConfig, TrainingConfig  # 
 
 from torchtitan_rl_ft.config import overlay, registry  # noqa: E402
 from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
-from torchtitan_rl_ft.config.resolve import CPU_DTYPE, PRECISION, Resolved, resolve  # noqa: E402
+from torchtitan_rl_ft.config.loading.automatic import CPU_DTYPE, PRECISION  # noqa: E402
+from torchtitan_rl_ft.config.resolve import Resolved, resolve  # noqa: E402
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, RunFolder  # noqa: E402
 from torchtitan_rl_ft.samples import logprob_temperature  # noqa: E402
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager  # noqa: E402

@@ -11,7 +11,8 @@ from safetensors.numpy import load_file, save_file
 
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.resolve import PRECISION, Resolved, resolve
+from torchtitan_rl_ft.config.loading.automatic import PRECISION
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.models.files import INDEX_FILE, WEIGHTS_FILE
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import job, model_identity, supervisor

@@ -14,7 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading.automatic import automatic_values, on_gpus, splittable_groups
+from torchtitan_rl_ft.config.loading.automatic import (
+    CPU_DTYPE,
+    PRECISION,
+    automatic_values,
+    on_gpus,
+    splittable_groups,
+)
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
@@ -40,10 +46,6 @@ LOWERED = ", lowered so that the layout can split the batch, from "
 AUTOMATIC = "automatic: "
 CHOSEN = "chosen at the start: "
 """Decided once for the whole job. Unlike an automatic value, it is never derived again."""
-
-PRECISION = "training.mixed_precision_param"
-CPU_DTYPE: typing.Final = "float32"
-"""CPU engines compute in float32, and most CPUs emulate bfloat16 slowly."""
 
 
 @dataclass(frozen=True)

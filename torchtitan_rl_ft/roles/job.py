@@ -27,6 +27,7 @@ from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_of, without_locks
 from torchtitan_rl_ft.roles import resuming, transport
 from torchtitan_rl_ft.roles.model_identity import record_model
 from torchtitan_rl_ft.roles.session import SERVING, Session
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.roles.threads import thread_env
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
@@ -111,13 +112,15 @@ def admit(resolved: Resolved) -> None:
         raise
 
 
-def prepare(resolved: Resolved, session: Session) -> start_state.Start:
+def prepare(
+    resolved: Resolved, session: Session, warnings: StartWarnings | None = None
+) -> start_state.Start:
     """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
     the folder's lock, and has admitted a job that resumes.
 
     Raises ConfigError if the state of the folder or session forbids a start, and OSError.
     """
-    folder = resolved.run_folder
+    folder, warnings = resolved.run_folder, warnings or StartWarnings()
     if resolved.sections.cluster.on_ray and (option := mount_of(folder.path).local_locks):
         raise ConfigError(without_locks(folder.path, f"it is mounted with {option}"))
     start = decide_start(resolved)
@@ -132,12 +135,11 @@ def prepare(resolved: Resolved, session: Session) -> start_state.Start:
         if role.name != SERVING or session.serving is None:
             folder.unregister(role.name)
     if session.serving is not None:
-        for warning in resuming.kept_session_warnings(resolved):
-            say(f"warning: {warning}")
+        warnings.add(*resuming.kept_session_warnings(resolved))
     prepare_model(resolved)
     folder.remove_scratch()
     _check_dumps(resolved)
-    _record(resolved)
+    _record(resolved, warnings)
     return start
 
 
@@ -158,21 +160,20 @@ def join(resolved: Resolved) -> Resolved:
         resolved, _ = transport.decide(resolved, Session(resolved))
     _check_dumps(resolved)
     if resumes or not folder.resolved_config.exists():
-        _record(resolved)
+        _record(resolved, StartWarnings())
     else:
         _compare_with_record(resolved)
     folder.token(create=True)
     return resolved
 
 
-def _record(resolved: Resolved) -> None:
+def _record(resolved: Resolved, warnings: StartWarnings) -> None:
     """Make this job's model and configuration the run's, and print what a resume changes."""
     if resumes := start_state.holds_run(resolved):
         resume = resuming.Resume(resolved)
         for change in resume.changes():
-            say(f"resuming with {change}")
-        for warning in resume.warnings():
-            say(f"warning: {warning}")
+            print(f"torchtitan: resuming with {change}", file=sys.stderr, flush=True)
+        warnings.add(*resume.warnings())
         close_unlisted_series(resume.earlier, resolved)
     with model_errors(resolved):
         record_model(resolved, fresh=not resumes)
@@ -185,14 +186,10 @@ def _compare_with_record(resolved: Resolved) -> None:
     if has_trainers(resolved):
         resuming.require_same_model(recorded, resolved)
     if keys := resuming.changed_keys(recorded, resolved):
-        say(
-            f"warning: this role's values differ from {resolved.run_folder.resolved_config}, which "
+        StartWarnings().add(
+            f"this role's values differ from {resolved.run_folder.resolved_config}, which "
             f"trainers follow: {', '.join(keys)}"
         )
-
-
-def say(line: str) -> None:
-    print(f"torchtitan: {line}", file=sys.stderr, flush=True)
 
 
 def _check_dumps(resolved: Resolved) -> None:

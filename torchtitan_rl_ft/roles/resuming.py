@@ -46,7 +46,7 @@ _INITIAL_LOAD = "checkpoint.initial_load_"
 _IN_SAMPLES = (
     "data.apply_chat_template",
     "data.chat_template_kwargs",
-    "data.prompt_template",
+    "data.ignore_columns",
     "data.system_prompt",
     "fault_tolerance.sync_steps",
     "rl.advantage_norm",
@@ -103,9 +103,10 @@ def require_same_model(earlier: Resolved, resolved: Resolved) -> None:
     with model_errors(resolved):
         parts = model_differences(earlier, resolved)
     if parts:
+        was = earlier.get(MODEL_KEY) or model_folder(earlier)
         raise ConfigError(
             f"{resolved.where(MODEL_KEY)}: the run in {resolved.run_folder.path} belongs to "
-            f"another model ({model_folder(earlier)} at its last start); this one differs in: "
+            f"another model ({was} at its last start); this one differs in: "
             f"{', '.join(parts)}. Use the original model, or set job.dump_folder to another folder"
         )
 

@@ -284,6 +284,8 @@ def _loop(
     except ValueError as e:
         key = "data.path" if resolved.sections.data.path else "rl.data_source"
         raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e
+    for cause in getattr(plugged.source, "resume_warnings", ()):
+        context.events.emit(Kind.WARN, cause=cause)
     exports = RunExports(resolved, context.events) if context.trains else None
     evaluator = Evaluator(context, plugged.source, rollout, evaluations, exports)
     drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")

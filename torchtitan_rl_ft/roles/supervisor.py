@@ -74,7 +74,7 @@ def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
                 roles = plan.plan(resolved, visible_gpus(), plan.size_of(model_folder(resolved)))
                 warnings.add(*plan.local_shortfalls(resolved, roles))
             resolved = _with_transport(resolved, session, warnings)
-            start = job.prepare(resolved, session)
+            start = job.prepare(resolved, session, warnings)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
             return run_job(resolved, start, specs, session, warnings)
     except OSError as e:

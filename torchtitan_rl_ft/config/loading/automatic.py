@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from torchtitan_rl_ft.config.derived.debug_mode import DEFAULT_DUMPS, DebugMode
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 from torchtitan_rl_ft.host.gpus import visible_gpus
+
+PRECISION = "training.mixed_precision_param"
+CPU_DTYPE: Final = "float32"
+"""CPU engines compute in float32, and most CPUs emulate bfloat16 slowly."""
 
 
 def automatic_values(

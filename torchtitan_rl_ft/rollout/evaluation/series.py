@@ -28,6 +28,7 @@ UNKNOWN = "unknown"
 KEYS = (
     "data.apply_chat_template",
     "data.chat_template_kwargs",
+    "data.ignore_columns",
     "data.system_prompt",
     "rl.reward_weights",
     "rollout.max_response_tokens",
