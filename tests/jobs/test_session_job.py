@@ -380,11 +380,11 @@ def test_interrupted(job, keep):
 def test_a_retained_session_ends_by_itself(job, serving_dies_too):
     job.start("--rollout.retain_ttl", "3").up()
     if serving_dies_too:  # and before it the reaper, which is started again
-        first = job.session_record().warden
+        first, at_start = job.session_record().warden, len(job.events(Kind.WARN))
         process.kill(first)
         job.wait_for(lambda: job.session_record().warden != first, "another reaper", 10)
-        job.wait_for(lambda: job.events(Kind.WARN), "the warning, which follows the record", 10)
-        assert len(job.events(Kind.WARN)) == 1
+        job.wait_for(lambda: job.events(Kind.WARN)[at_start:], "the warning after the record", 10)
+        assert len(job.events(Kind.WARN)) == at_start + 1
     job.kill()
     killed_s = time.monotonic()
     if serving_dies_too:

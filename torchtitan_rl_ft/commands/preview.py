@@ -128,7 +128,7 @@ def _facts(inputs: Inputs) -> dict[str, Any]:
     ids, unknown = codec.encode(first.text), codec.unknown_tokens(first.text)
     return {
         "rows": None if data is None else data.rows,
-        "eval_prompts": len(inputs.held_out),
+        "eval_prompts": sum(n <= rollout.max_prompt_tokens for n in inputs.held_out_lengths),
         "source": rl.data_source if data is None else data.description,
         # Decoded, the toy model's prompts would be little but its unknown token.
         "prompt": first.text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),

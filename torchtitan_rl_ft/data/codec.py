@@ -63,7 +63,7 @@ class Codec:
         """How many tokens of `text` stand for something that the vocabulary lacks."""
         if (unknown := getattr(self.tokenizer.model, "unk_token", None)) is None:
             return 0
-        count = self.encode(text).count(self.tokenizer.token_to_id(unknown))
+        count = sum(self.tokenizer.id_to_token(i) == unknown for i in self.encode(text))
         return max(0, count - text.count(unknown))
 
     def as_sampled(self, text: str) -> Response:

@@ -131,6 +131,6 @@ def _text(token: Any) -> Any:
     return token.get("content") if isinstance(token, dict) else token
 
 
-def _token(stored: Any, **changes: bool) -> AddedToken:
+def _token(stored: Any, **changes: Any) -> AddedToken:
     fields = (stored if isinstance(stored, dict) else {"content": stored}) | changes
     return AddedToken(**{k: fields[k] for k in _TOKEN_FIELDS if k in fields})

@@ -67,14 +67,17 @@ class Inputs:
         count, source = self.resolved.sections.rl.eval_prompts, self.source
         return source.held_out(count) if count and isinstance(source, HeldOutSource) else ()
 
+    @functools.cached_property
+    def held_out_lengths(self) -> list[int]:
+        return list(map(self._length, self.held_out))
+
     def warnings(self) -> Iterator[str]:
         """All that need no call of the reward."""
         if self.dataset is not None:
             yield from self.dataset.warnings
         yield from self._tokenizer_warnings()
         yield from self._too_long("prompts", self.lengths)
-        held_out = self.held_out[:MEASURED_ROWS]
-        yield from self._too_long("evaluation prompts", list(map(self._length, held_out)))
+        yield from self._too_long("evaluation prompts", self.held_out_lengths)
 
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         timeout_s = self.resolved.sections.rl.reward_timeout_s
