@@ -80,6 +80,11 @@ def test_a_doubtful_overlap_is_counted(tmp_path, test, keys):
     assert data.training_rows == 20 and f": training on {len(test)} of 20" in data.warnings[0]
 
 
+def test_a_question_that_evaluation_asks_alone_is_always_counted(tmp_path):
+    train = [row | {"system": f"You are tutor {i}."} for row in sums(2) for i in range(10)]
+    assert ": training on 10 of 20" in opened(tmp_path, train, sums(1)).warnings[0]
+
+
 @pytest.mark.parametrize(
     "rows",
     [

@@ -5,7 +5,9 @@ import json
 import pytest
 from data_files import jsonl, pairs, source, turn, write
 
+from torchtitan_rl_ft.config.checks import check_inputs
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
 
 ROW = {
     "q": "Q",
@@ -82,6 +84,19 @@ def test_a_likely_mistake_gets_a_warning(tmp_path, template, changes, warning):
     assert not opened(tmp_path, "{q}\n{c}", row).warnings
     (found,) = opened(tmp_path, template, row | changes).warnings
     assert warning in found
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        (r'prompt_template = "{q} \boxed{}"', "single quotes"),
+        ('prompt_template = "{q}"\nprompt_key = "q"', "unset data.prompt_key"),
+    ],
+)
+def test_rules_of_the_key(tmp_path, lines, message):
+    job = write(tmp_path / "job.toml", f'[data]\npath = "a.csv"\n{lines}')
+    (problem,) = check_inputs(resolve(["--job.config_file", str(job)]))
+    assert message in str(problem)
 
 
 def test_evaluation_data_and_resuming(tmp_path):

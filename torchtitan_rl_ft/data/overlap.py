@@ -26,10 +26,12 @@ def shared_questions(
     for data in [both] if one_data_set else [train, evaluation]:
         shared &= ~np.isin(questions, _with_more_than(1, "answer", data))
     agreed = ~np.isin(questions, _with_more_than(1, "answer", both))
-    if 2 * len(np.unique(questions[agreed])) < len(np.unique(questions)):  # they agree by chance
-        return np.zeros_like(shared), shared & (not one_data_set)
-    agreed &= train["answer"] != NO_ANSWER_HASH
-    return shared & agreed, shared & ~agreed
+    by_chance = 2 * len(np.unique(questions[agreed])) < len(np.unique(questions))
+    same = shared & agreed & (train["answer"] != NO_ANSWER_HASH) & (not by_chance)
+    if one_data_set:
+        return same, shared & ~same & (not by_chance)
+    asked_alone = np.isin(questions, evaluation["prompt"])
+    return same, (shared | asked_alone) & ~same
 
 
 def _with_more_than(count: int, field: str, entries: np.ndarray) -> np.ndarray:

@@ -142,11 +142,12 @@ class _Scan:
             self._columns.update(dict.fromkeys(row))
             if len(self._sample) < 2 * SAMPLE_ROWS:
                 self._sample.append(row)
-        return (
-            _prompt_hash(self._layout.system_prompt(row), prompt),
-            xxhash.xxh3_64_intdigest(last_question(prompt)["content"].strip().encode()),
-            xxhash.xxh3_64_intdigest(encode(answer).strip(b'"')),  # 8 and "8" agree
-        )
+        system = self._layout.system_prompt(row)
+        whole = question = _prompt_hash(system, prompt)
+        if system or not isinstance(prompt, str):
+            question = _prompt_hash("", [last_question(prompt)])
+        answer_hash = xxhash.xxh3_64_intdigest(encode(answer).strip(b'"'))  # 8 and "8" agree
+        return whole, question, answer_hash
 
     def _note(self, row: Row) -> int:
         """Record what a good row is the first to have. Returns the hash of its arguments."""
