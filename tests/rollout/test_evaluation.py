@@ -63,8 +63,9 @@ async def test_a_restart_repeats_only_the_unfinished_evaluation(tmp_path):
         await host.train()
         serving.gate.clear()
         await host.train()
-        while len(host.kinds("accept")) < 9:  # the next batch is complete
-            await asyncio.sleep(0.005)
+        serving.asked.clear()
+        await serving.asked.wait()
+        assert host.journal.counts()["issued"] == 6, "a rollout shares the engines with it"
         assert host.journal.head() is None
     serving.gate.set()
     again = host_of(tmp_path, serving, steps=3)

@@ -90,7 +90,7 @@ async def test_every_prompt_is_accounted_for_once(tmp_path: Path, cut: bool) -> 
         assert batch.meta["policy_age/max"] <= 2
     await until(running.done)
     again = [n for n in serving.by_prompt.values() if n > 1]
-    assert again == [2] * GROUPS  # those in flight, once more
+    assert again == [2] * (GROUPS + 1)  # those in flight and the late one, once more
     assert sum((serving.by_prompt - asked).values()) == STEPS * GROUPS - len(finished)
     reasons = host.journal.counts()["dropped"]
     assert list(reasons.values()) == [1] and "too old" in next(iter(reasons))

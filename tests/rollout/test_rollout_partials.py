@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rollout_parts import Host, ScriptedServing
+from journal_cases import seal
+from rollout_parts import Host, Running, ScriptedServing
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.database import FILE_NAME
@@ -193,11 +194,24 @@ async def test_a_restarted_loop_asks_only_for_the_rest(tmp_path: Path) -> None:
     host.close()
 
 
-async def test_what_is_too_old_is_dropped_with_a_reason_and_drawn_anew(tmp_path: Path) -> None:
+async def test_tokens_of_the_same_step_are_continued_by_a_new_version(tmp_path: Path) -> None:
     serving = Growing()
     await killed(tmp_path, serving)
     host = Host(tmp_path, serving, partial_interval_tokens=1)
     host.publish()  # the same step again, as after a restart: version 2
+    async with Running(host):
+        batch = await host.batch()
+    assert set(batch.arrays["versions"].tolist()) == {-1, 1, 2}
+    assert batch.meta["policy_age/max"] == 0
+
+
+async def test_what_is_too_old_is_dropped_with_a_reason_and_drawn_anew(tmp_path: Path) -> None:
+    serving = Growing()
+    await killed(tmp_path, serving)
+    host = Host(tmp_path, serving, partial_interval_tokens=1)
+    host.journal.issue([], cursor=1000)
+    seal(host.journal)  # other groups overtake them
+    await host.train()
     before = len(serving.requests)
     running = asyncio.create_task(host.loop.run())
     batch = await host.batch()

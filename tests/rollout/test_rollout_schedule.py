@@ -23,10 +23,10 @@ def rules(mode="sync", age=0, groups=4, steps=100, start_fraction=0.5) -> Rules:
 
 
 def test_sync_wants_one_batch_of_the_newest_policy():
-    assert wanted(rules(), Policy(1, 0), planned_steps=0) == 4
-    assert wanted(rules(), Policy(1, 0), planned_steps=1) == 0  # sealed, being trained
-    assert wanted(rules(), Policy(7, 5), planned_steps=6) == 0  # step 6 committed, unpublished
-    assert wanted(rules(), Policy(8, 6), planned_steps=6) == 4
+    assert wanted(rules(), 0, planned_steps=0) == 4
+    assert wanted(rules(), 0, planned_steps=1) == 0  # sealed, being trained
+    assert wanted(rules(), 5, planned_steps=6) == 0  # step 6 committed, unpublished
+    assert wanted(rules(), 6, planned_steps=6) == 4
 
 
 def test_sync_ignores_a_larger_age():
@@ -34,20 +34,20 @@ def test_sync_ignores_a_larger_age():
 
 
 def test_async_wants_as_far_ahead_as_the_age_allows():
-    assert wanted(rules("async", 2), Policy(1, 0), planned_steps=0) == 12
-    assert wanted(rules("async", 2), Policy(1, 0), planned_steps=2) == 4
-    assert wanted(rules("async", 2), Policy(1, 0), planned_steps=3) == 0
+    assert wanted(rules("async", 2), 0, planned_steps=0) == 12
+    assert wanted(rules("async", 2), 0, planned_steps=2) == 4
+    assert wanted(rules("async", 2), 0, planned_steps=3) == 0
 
 
 def test_semi_async_prefetches_only_what_may_be_old():
-    assert wanted(rules("semi_async", 1), Policy(1, 0), planned_steps=0) == 4 + 2
-    assert wanted(rules("semi_async", 1), Policy(1, 0), planned_steps=1) == 2
-    assert wanted(rules("semi_async", 1, start_fraction=1.0), Policy(1, 0), 1) == 0
+    assert wanted(rules("semi_async", 1), 0, planned_steps=0) == 4 + 2
+    assert wanted(rules("semi_async", 1), 0, planned_steps=1) == 2
+    assert wanted(rules("semi_async", 1, start_fraction=1.0), 0, 1) == 0
 
 
 def test_nothing_is_wanted_beyond_the_last_step():
-    assert wanted(rules("async", 9, steps=2), Policy(1, 0), planned_steps=1) == 4
-    assert wanted(rules("async", 9, steps=2), Policy(1, 0), planned_steps=2) == 0
+    assert wanted(rules("async", 9, steps=2), 0, planned_steps=1) == 4
+    assert wanted(rules("async", 9, steps=2), 0, planned_steps=2) == 0
 
 
 def test_policy_on_the_chain_keeps_its_step():
@@ -60,7 +60,7 @@ def test_policy_of_another_history_is_behind_the_tip():
     for step, token in ((2, "x"), (9, "y"), (1, "z")):
         policy = known_policy(9, Version(step, token), [GENESIS, "b", "c"])
         assert version_at(policy, 2) == 10
-        assert wanted(rules(), policy, planned_steps=2) == 0
+        assert wanted(rules(), policy.step, planned_steps=2) == 0
     assert version_at(known_policy(3, Version(4, "x"), [GENESIS]), 0) == 4
 
 
@@ -96,7 +96,7 @@ def test_choice_is_never_too_old_nor_short_of_fresh(mode, age, groups, fraction,
     r = rules(mode, age, groups, start_fraction=fraction)
     waiting = [Waiting(i, v) for i, v in enumerate(versions) if v <= now]
     choice = choose(r, waiting, now)
-    by_id = {w.group_id: w.min_version for w in waiting}
+    by_id = {w.group_id: w.policy_step for w in waiting}
     assert len(choice.seal) in (0, groups) and len(set(choice.seal)) == len(choice.seal)
     assert all(now - by_id[i] <= r.max_age for i in choice.seal)
     assert all(now - by_id[i] > r.max_age for i in choice.too_old)
@@ -111,14 +111,13 @@ def test_choice_is_never_too_old_nor_short_of_fresh(mode, age, groups, fraction,
 def test_what_is_wanted_can_be_sealed(mode, age, groups, ahead, fraction):
     """Groups rolled out now for as many as are wanted fill their batches without a drop."""
     r = rules(mode, age, groups, start_fraction=fraction)
-    policy, planned = Policy(10, 5), 5 + ahead
-    stock = [Waiting(i, 10) for i in range(wanted(r, policy, planned))]
+    planned = 10 + ahead
+    stock = [Waiting(i, 10) for i in range(wanted(r, 10, planned))]
     while stock:
-        version = version_at(policy, planned)
-        fresh = [Waiting(1000 + 100 * planned + i, version) for i in range(r.fresh_needed)]
-        if version == 10:
+        fresh = [Waiting(1000 + 100 * planned + i, planned) for i in range(r.fresh_needed)]
+        if planned == 10:
             fresh = []
-        choice = choose(r, stock + fresh, version)
+        choice = choose(r, stock + fresh, planned)
         assert choice.too_old == () and choice.seal
         stock = [w for w in stock if w.group_id not in choice.seal]
         planned += 1

@@ -73,8 +73,9 @@ def sample(n: int, reward: float, version: int = 3) -> tuple[Sample, float]:
     return Sample(list(range(10, 10 + n)), [-0.5] * n, [version] * n, "stop"), reward
 
 
-def sealed(groups, *, loss_norm="token", version=3) -> SealedBatch:
-    return seal(groups, version=version, advantage_norm="std", loss_norm=loss_norm)
+def sealed(groups, *, loss_norm="token", version=3, **keys) -> SealedBatch:
+    keys.setdefault("age_of", lambda sampled_by: version - sampled_by)
+    return seal(groups, version=version, advantage_norm="std", loss_norm=loss_norm, **keys)
 
 
 def test_layout_and_round_trip():
@@ -155,16 +156,9 @@ def test_meta_counts_versions_from_sampling_to_training():
 def test_the_prefix_of_an_older_version_can_be_masked():
     spans = Sample([8] * 4, [-0.5] * 4, [3, 3, 4, 4], "stop"), 1.0
     groups = [group(0, [spans, sample(2, 0.0, version=3)])]
-    off, on = (
-        seal(
-            groups,
-            version=4,
-            advantage_norm="std",
-            loss_norm="token",
-            newest_version_only=newest_version_only,
-        )
-        for newest_version_only in (False, True)
-    )
+    off, on = (sealed(groups, version=4, newest_version_only=only) for only in (False, True))
+    replayed = sealed(groups, version=4, newest_version_only=True, age_of=lambda version: 0)
+    assert replayed.arrays["loss_mask"].tolist() == off.arrays["loss_mask"].tolist()
     assert off.to_bytes() == sealed(groups, version=4).to_bytes()
     assert off.arrays["loss_mask"].tolist() == [0, 0, 0, 1, 1, 1, 1, 0, 0, 0, 1, 1]
     assert on.arrays["loss_mask"].tolist() == [0, 0, 0, 0, 0, 1, 1, 0, 0, 0, 1, 1]
@@ -172,13 +166,7 @@ def test_the_prefix_of_an_older_version_can_be_masked():
     assert on.arrays["logprobs"][3:7].tolist() == [0, 0, -0.5, -0.5]
     assert on.meta["policy_age/max"] == off.meta["policy_age/max"] == 1
     one_version = [group(0, [sample(3, 1.0), sample(2, 0.0), sample(0, 0.5)])]
-    for_one = seal(
-        one_version,
-        version=3,
-        advantage_norm="std",
-        loss_norm="token",
-        newest_version_only=True,
-    )
+    for_one = sealed(one_version, newest_version_only=True)
     assert for_one.to_bytes() == sealed(one_version).to_bytes()
 
 

@@ -64,6 +64,16 @@ class Registry(Tables):
         row = self._db.one("SELECT version, step, token FROM published ORDER BY version DESC")
         return None if row is None else (row[0], Version(row[1], row[2]))
 
+    def published_step(self, version: int) -> int:
+        """The step of the policy with this number. A number that is not recorded yet counts as the
+        one before it."""
+        row = self._db.one(
+            "SELECT step FROM published WHERE version <= ?"
+            " ORDER BY version DESC, published_wall_s DESC LIMIT 1",
+            version,
+        )
+        return 0 if row is None else row[0]
+
     def version_of(self, state: Version) -> int | None:
         """The highest policy number under which `state` was published."""
         row = self._db.one(

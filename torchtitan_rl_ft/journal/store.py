@@ -32,6 +32,9 @@ from torchtitan_rl_ft.journal.partials import Partials, forget
 from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, digest
 
+REISSUED = "+"
+"""Ends the key of a group that repeats the prompt of a dropped one."""
+
 
 @dataclass(frozen=True)
 class NewGroup:
@@ -52,6 +55,10 @@ class PromptGroup:
     meta: dict[str, Any] = field(default_factory=dict)
     min_version: int | None = None
     max_version: int | None = None
+
+    @property
+    def reissued(self) -> bool:
+        return self.key is not None and self.key.endswith(REISSUED)
 
 
 @dataclass(frozen=True)
@@ -214,16 +221,28 @@ class Journal(History, Partials):
         if not reason:
             raise JournalStateError(f"group {group_id}: a drop needs a reason")
         with self._change(), self._db.write() as db:
-            _require(db, group_id, "pending", "accepted")
-            db.execute(
-                "UPDATE groups SET state = 'dropped', reason = ?, samples = NULL,"
-                " changed_wall_s = ? WHERE id = ?",
-                (reason, self._wall_s(), group_id),
-            )
-            forget(db, group_id)
-            self._outbox.put(
-                db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason)
-            )
+            self._drop(db, group_id, reason)
+
+    def reissue(self, group_id: int, reason: str) -> PromptGroup:
+        """Like `drop`, and issue the group's prompt as a new group in the same transaction."""
+        with self._change(), self._db.write() as db:
+            self._drop(db, group_id, reason)
+            query = "SELECT coalesce(key, id), prompt FROM groups WHERE id = ?"
+            key, prompt = db.execute(query, (group_id,)).fetchone()
+            again = NewGroup(json.loads(prompt), f"{key}{REISSUED}")
+            return PromptGroup(_insert_group(db, again, self._wall_s()), again.key, again.prompt)
+
+    def _drop(self, db: sqlite3.Connection, group_id: int, reason: str) -> None:
+        _require(db, group_id, "pending", "accepted")
+        db.execute(
+            "UPDATE groups SET state = 'dropped', reason = ?, samples = NULL,"
+            " changed_wall_s = ? WHERE id = ?",
+            (reason, self._wall_s(), group_id),
+        )
+        forget(db, group_id)
+        self._outbox.put(
+            db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason)
+        )
 
     # Batches --------------------------------------------------------------------------------
 

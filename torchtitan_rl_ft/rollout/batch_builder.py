@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
+from collections.abc import Collection
 from dataclasses import replace
+from functools import cache
 
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -41,6 +44,8 @@ class BatchBuilder:
         )
         self.accepted = {g.group_id: AcceptedGroup.restore(g) for g in self._journal.accepted()}
         """The groups that wait for a batch."""
+        self.reserved: dict[int, int] = {}
+        """Running groups that a batch waits for, with the policy step at which each started."""
 
     @property
     def all_steps_done(self) -> bool:
@@ -54,28 +59,54 @@ class BatchBuilder:
 
     def groups_wanted(self) -> int:
         """How many groups may be in progress without becoming too old to train on."""
-        wanted = schedule.wanted(self.rules, self._policy(), len(self._journal.plan))
-        return wanted - len(self.accepted)
+        planned = len(self._journal.plan)
+        if self.rules.mode == "sync" and self._evaluations.awaits(planned):
+            return 0  # a greedy request changes what SGLang draws for the seeds in its batch
+        return schedule.wanted(self.rules, self._policy().step, planned) - len(self.accepted)
+
+    def reserve(self, group_id: int) -> None:
+        """Keep a place in a batch for a group that starts now, however long it takes."""
+        self.reserved[group_id] = self._policy().step
 
     def why_too_old(self, version: int) -> str | None:
         """Why tokens sampled by `version` cannot go into the next batch, or None if they can."""
-        age, limit = self._training_version() - version, self.rules.max_age
-        return f"{TOO_OLD}: policy age {age}, at most {limit}" if age > limit else None
+        age = self._age(version)
+        return self._age_reason(age) if age > self.rules.max_age else None
 
-    def seal_ready(self) -> None:
-        """Drop the groups that are too old, and seal every batch whose groups are accepted."""
+    def too_late(self, finished: Collection[AcceptedGroup]) -> dict[int, str]:
+        """The finished groups for which no batch has room in time, with the reason by id. The
+        others can be accepted, and will never be too old."""
+        planned, late = len(self._journal.plan), {}
+        waiting = Counter(group.policy_step for group in self._waiting(self.accepted.values()))
+        waiting.update(self.reserved.values())
+        for group in self._waiting(finished):
+            if group.group_id in self.reserved:
+                waiting[self.reserved[group.group_id]] -= 1
+            if schedule.has_room(self.rules, waiting, group.policy_step, planned):
+                waiting[group.policy_step] += 1
+            else:
+                age = max(planned - group.policy_step, self.rules.max_age + 1)
+                late[group.group_id] = self._age_reason(age)
+        return late
+
+    def seal_ready(self) -> dict[int, str]:
+        """Seal every batch whose groups are accepted. Returns accepted groups that are too old,
+        like `too_late`. A job has such groups only if it resumes with a tighter schedule."""
+        too_old = {}
         while len(self._journal.plan) < self.rules.total_steps:
             if self.dumps is not None and self.dumps.full:
-                return
+                break
             choice = self._choose()
-            for group_id in choice.too_old:
-                reason = self.why_too_old(self.accepted.pop(group_id).min_version)
-                self._context.drop_group(group_id, reason or TOO_OLD)
-            if not choice.seal or self._evaluations.awaits(len(self._journal.plan)):
-                return
+            for group_id in sorted(self.accepted.keys() & choice.too_old):
+                age = max(map(self._age, self.accepted.pop(group_id).versions))
+                too_old[group_id] = self._age_reason(age)
+            complete = choice.seal and self.reserved.keys().isdisjoint(choice.seal)
+            if not complete or self._evaluations.awaits(len(self._journal.plan)):
+                break
             if not self.engine_check.poll(self._context.background):
-                return
+                break
             self._seal(choice.seal)
+        return too_old
 
     def shorten_run_to_data(self) -> None:
         """The data, or its signal, has run out: if no further batch can be filled, make the last
@@ -104,7 +135,8 @@ class BatchBuilder:
         groups = [self.accepted.pop(group_id) for group_id in group_ids]
         batch = seal(
             groups,
-            version=self._training_version(),
+            version=schedule.version_at(self._policy(), len(self._journal.plan)),
+            age_of=self._age,
             advantage_norm=rl.advantage_norm,
             loss_norm=rl.loss_norm,
             newest_version_only=rl.mask_off_policy_prefix,
@@ -119,16 +151,22 @@ class BatchBuilder:
         context.starvation.sealed(bool(batch.arrays["advantages"].any()))
 
     def _choose(self) -> schedule.Choice:
-        version, groups = self._training_version(), self.accepted.values()
-        if len(groups) < self.rules.groups_per_step:  # only drops are possible, so skip the rest
-            oldest = version - self.rules.max_age
-            groups = [group for group in groups if group.min_version < oldest]
-        waiting = [schedule.Waiting(group.group_id, group.min_version) for group in groups]
-        return schedule.choose(self.rules, waiting, version)
+        waiting = self._waiting(self.accepted.values())
+        waiting += [schedule.Waiting(*reserved) for reserved in self.reserved.items()]
+        return schedule.choose(self.rules, waiting, len(self._journal.plan))
 
-    def _training_version(self) -> int:
-        """The policy version that will train the next batch."""
-        return schedule.version_at(self._policy(), len(self._journal.plan))
+    def _waiting(self, groups: Collection[AcceptedGroup]) -> list[schedule.Waiting]:
+        planned, age = len(self._journal.plan), cache(self._age)
+        return [schedule.Waiting(g.group_id, planned - max(map(age, g.versions))) for g in groups]
+
+    def _age(self, version: int) -> int:
+        """The age in the next batch of the tokens that `version` sampled."""
+        if not self._context.trains:
+            return 0
+        return max(0, len(self._journal.plan) - self._journal.published_step(version))
+
+    def _age_reason(self, age: int) -> str:
+        return f"{TOO_OLD}: policy age {age}, at most {self.rules.max_age}"
 
     def _policy(self) -> schedule.Policy:
         watch = self._context.policy

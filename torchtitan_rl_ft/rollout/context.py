@@ -10,7 +10,7 @@ from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
-from torchtitan_rl_ft.rollout.serving_client import ServingClient
+from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingClient
 from torchtitan_rl_ft.rollout.starvation import Starvation
 
 
@@ -28,11 +28,18 @@ class RolloutContext:
         self.trains = debug_mode(config.rollout) is not DebugMode.ROLLOUT_ONLY
         """If False, the policy never changes, and the run ends once every batch is dumped."""
         self.background = Background()
-        self.policy = PolicyWatch(serving, self.background.wake)
+        self.policy = PolicyWatch(serving, self._served)
         self.starvation = Starvation(config, events)
         self.metrics = PipelineMetrics()
         ledger.on_published(self.metrics.published)
         self.journal.on_change(self.background.wake)
+
+    def _served(self, policy: ServedPolicy) -> None:
+        """Samples name their policy by number, and their age needs its step. The trainer reports
+        that too, but may die first."""
+        if self.trains:
+            self.journal.add_published(policy.version, policy.state)
+        self.background.wake()
 
     def drop_group(self, group_id: int, reason: str) -> None:
         self.journal.drop(group_id, reason)

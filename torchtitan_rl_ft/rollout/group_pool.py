@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter, deque
+from collections.abc import Mapping
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -54,6 +55,7 @@ class GroupPool:
         self._commit_due_s = 0.0
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
+        self._rewinds = self._journal.rewinds
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
 
@@ -85,6 +87,16 @@ class GroupPool:
             else:
                 task = self._context.background.start(self._roll_out(group.group_id, prompt))
                 self._tasks[task] = group
+                if group.reissued:  # or a slow prompt could be too late each time
+                    self._batches.reserve(group.group_id)
+
+    def reissue(self, reasons: Mapping[int, str]) -> None:
+        """Drop these groups for their age, and queue their prompts again."""
+        for group_id, reason in reasons.items():
+            group = self._journal.reissue(group_id, reason)
+            new_id = group.group_id
+            self._context.events.emit(Kind.ISSUE, groups=1, first=new_id, last=new_id)
+            self.queue.append(group)
 
     def collect_finished(self) -> None:
         """Remove the finished tasks, and accept their groups once that is due. Raises FATAL_ERRORS;
@@ -95,8 +107,23 @@ class GroupPool:
                 raise error
             if error is not None:
                 self._retry_or_drop(group, error)
+        if (rewinds := self._journal.rewinds) != self._rewinds:
+            self._rewinds = rewinds
+            self._suspend()
         if self._finished and self._commit_is_due():
             self._accept_finished()
+        if reserved := self._batches.reserved:
+            running = [*self._tasks.values(), *(group for group, _ in self._finished)]
+            for group_id in reserved.keys() - {group.group_id for group in running}:
+                del reserved[group_id]
+
+    def _suspend(self) -> None:
+        """After a rewind the engines go back to older policies, which must not continue the running
+        groups. These wait in the queue, with their journaled tokens, until the replay is over."""
+        for task, group in reversed(self._tasks.items()):
+            task.cancel()
+            self.queue.appendleft(group)
+        self._tasks.clear()
 
     def _commit_is_due(self) -> bool:
         batches = self._batches
@@ -104,7 +131,10 @@ class GroupPool:
         return fills_batch or not self._tasks or time.monotonic() >= self._commit_due_s
 
     def _accept_finished(self) -> None:
-        finished, self._finished, now_s = self._finished, [], time.monotonic()
+        late = self._batches.too_late([group for group, _ in self._finished])
+        self.reissue(late)
+        finished = [(group, data) for group, data in self._finished if group.group_id not in late]
+        self._finished, now_s = [], time.monotonic()
         self._journal.accept_all(
             [
                 FinishedGroup(

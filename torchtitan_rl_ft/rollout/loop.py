@@ -72,7 +72,7 @@ class RolloutLoop:
         self._evaluator.evaluate_if_due()
         if self._context.policy.current is None:
             return self._enter("waiting_for_policy")
-        self._batches.seal_ready()
+        self._groups.reissue(self._batches.seal_ready())
         self._groups.fill(self._batches.groups_wanted())
         if self._groups.exhausted:
             self._batches.shorten_run_to_data()

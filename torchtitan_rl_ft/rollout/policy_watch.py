@@ -19,7 +19,7 @@ POLL_S = 20.0
 
 
 class PolicyWatch:
-    def __init__(self, client: ServingClient, on_change: Callable[[], None]) -> None:
+    def __init__(self, client: ServingClient, on_change: Callable[[ServedPolicy], None]) -> None:
         self._client, self._on_change = client, on_change
         self.current: ServedPolicy | None = None
         """The newest policy that an engine has served."""
@@ -49,4 +49,4 @@ class PolicyWatch:
                 await pause(0)  # serving may answer early; avoid a busy loop
             else:
                 self.current, self.seen_s = found, time.monotonic()
-                self._on_change()
+                self._on_change(found)

@@ -1,14 +1,14 @@
 """Decides how far rollout may run ahead, and which groups go into a batch. Pure functions.
 
 The batch of step s is trained by the policy after s - 1 commits. The *age* of a sample is the
-number of policy versions between the one that sampled its oldest token and the one that trains on
-it. It is checked once, when the batch is sealed.
+number of steps between the policy that sampled its oldest token and the one that trains on it.
+Steps that are replayed after a rewind do not count again, although they get new version numbers.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -44,7 +44,7 @@ class Waiting:
     """An accepted group that is not sealed."""
 
     group_id: int
-    min_version: int
+    policy_step: int  # of the policy that sampled its oldest token
 
 
 @dataclass(frozen=True)
@@ -70,16 +70,23 @@ def version_at(policy: Policy, step: int) -> int:
     return policy.version + step - policy.step
 
 
-def wanted(rules: Rules, policy: Policy, planned_steps: int) -> int:
-    """How many groups may be accepted or running for the batches after the `planned_steps` sealed
-    ones, such that none that `policy` samples now is too old when it is trained."""
-    total = 0
-    for step in range(planned_steps + 1, rules.total_steps + 1):
-        age = version_at(policy, step - 1) - policy.version
-        if age > rules.max_age:
-            break
-        total += rules.groups_per_step - (rules.fresh_needed if age > 0 else 0)
-    return total
+def wanted(rules: Rules, policy_step: int, planned_steps: int) -> int:
+    """How many groups from the policy of `policy_step` can be trained in time, by the batches after
+    the `planned_steps` sealed ones."""
+    last = min(rules.total_steps - 1, policy_step + rules.max_age)
+    return sum(
+        rules.groups_per_step - (rules.fresh_needed if step > policy_step else 0)
+        for step in range(planned_steps, last + 1)
+    )
+
+
+def has_room(rules: Rules, groups: Mapping[int, int], policy_step: int, planned_steps: int) -> bool:
+    """Whether one more group from `policy_step` will be sealed in time, and delays none of the
+    waiting `groups` for too long. Those are counted by policy step."""
+    return all(
+        sum(n for older, n in groups.items() if older <= step) < wanted(rules, step, planned_steps)
+        for step in range(policy_step, planned_steps + 1)
+    )
 
 
 @dataclass(frozen=True)
@@ -90,18 +97,18 @@ class Choice:
     too_old: tuple[int, ...]
 
 
-def choose(rules: Rules, accepted: Sequence[Waiting], version: int) -> Choice:
-    """Choose the groups of the next batch, which `version` will train.
+def choose(rules: Rules, accepted: Sequence[Waiting], step: int) -> Choice:
+    """Choose the groups of the next batch, which the policy of `step` will train.
 
-    Older groups go first, but at least `fresh_needed` must come from `version` itself.
+    Older groups go first, but at least `fresh_needed` must come from that policy itself.
     """
-    too_old = tuple(g.group_id for g in accepted if version - g.min_version > rules.max_age)
+    too_old = tuple(g.group_id for g in accepted if step - g.policy_step > rules.max_age)
     usable = sorted(
-        (g for g in accepted if version - g.min_version <= rules.max_age),
-        key=lambda g: g.group_id,
+        (g for g in accepted if step - g.policy_step <= rules.max_age),
+        key=lambda g: (g.policy_step, g.group_id),
     )
-    fresh = [g.group_id for g in usable if g.min_version >= version]
-    stale = [g.group_id for g in usable if g.min_version < version]
+    fresh = [g.group_id for g in usable if g.policy_step >= step]
+    stale = [g.group_id for g in usable if g.policy_step < step]
     room = rules.groups_per_step - rules.fresh_needed
     taken = stale[:room]
     missing = rules.groups_per_step - len(taken)

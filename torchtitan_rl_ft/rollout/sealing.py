@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
@@ -65,16 +66,23 @@ class AcceptedGroup:
         log = group.meta.get("reward_log", {})
         return cls(group.group_id, group.samples, group.min_version, group.max_version, log)
 
+    @cached_property
+    def versions(self) -> set[int]:
+        """The policy versions that sampled its tokens."""
+        return {self.min_version, *np.unique(self.arrays["versions"]).tolist()} - {-1}
+
 
 def seal(
     groups: Sequence[AcceptedGroup],
     *,
     version: int,
+    age_of: Callable[[int], int],
     advantage_norm: Literal["std", "none"],
     loss_norm: Literal["token", "sample"],
     newest_version_only: bool = False,
 ) -> SealedBatch:
     """The batch of `groups`, to be trained by policy `version`. The journal assigns its id.
+    `age_of` gives the age of the tokens that a version sampled.
 
     Samples without a reward and tokens without a finite log-prob are masked out of the loss and of
     its denominator. `newest_version_only` also masks the tokens of a sample that are older than its
@@ -93,10 +101,15 @@ def seal(
     finite = np.isfinite(arrays["logprobs"])
     judged = np.isfinite(arrays["rewards"])
     mask = response & finite & judged[sample_of]
+    age_by_version = {v: age_of(v) for v in {v for g in groups for v in g.versions}}
+    max_age = max(age_by_version.values())
+    ages = np.full(len(mask), max_age, np.int32)
+    for sampled_by, age in age_by_version.items():
+        ages[arrays["versions"] == sampled_by] = age
     if newest_version_only:
-        newest = np.full(len(lengths), -1, np.int32)
-        np.maximum.at(newest, sample_of, arrays["versions"])
-        mask &= arrays["versions"] == newest[sample_of]
+        youngest = np.full(len(lengths), max_age, np.int32)
+        np.minimum.at(youngest, sample_of, ages)
+        mask &= ages == youngest[sample_of]
     arrays["logprobs"] = np.where(mask, arrays["logprobs"], 0.0).astype(np.float32)
     arrays |= {
         "sample_offsets": offsets,
@@ -110,7 +123,7 @@ def seal(
         ),
     }
     bad_logprobs = int((response & ~finite).sum())
-    return SealedBatch(0, arrays, _meta(groups, arrays, response, version, bad_logprobs))
+    return SealedBatch(0, arrays, _meta(groups, arrays, ages[response], version, bad_logprobs))
 
 
 def loss_weights(
@@ -135,13 +148,12 @@ def loss_weights(
 def _meta(
     groups: Sequence[AcceptedGroup],
     arrays: dict[str, np.ndarray],
-    response: np.ndarray,
+    ages: np.ndarray,
     version: int,
     bad_logprobs: int,
 ) -> dict[str, Any]:
-    """Batch statistics. Ages are counted per token, in policy versions."""
+    """Batch statistics. `ages` are those of the response tokens."""
     rewards = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
-    ages = version - arrays["versions"][response].astype(np.float64)
     lengths = np.diff(arrays["sample_offsets"]) - arrays["prompt_lens"]
     truncated = np.concatenate([g.arrays["truncated"] for g in groups])
     return {
@@ -151,7 +163,7 @@ def _meta(
         **reward_metrics(g.reward_log for g in groups),
         "policy_version": version,
         "policy_age/mean": _mean(ages),
-        "policy_age/max": int(version - min(g.min_version for g in groups)),
+        "policy_age/max": int(ages.max(initial=0)),
         "response_tokens/mean": _mean(lengths),
         "response_tokens/max": int(lengths.max(initial=0)),
         "truncated/fraction": _mean(truncated),
