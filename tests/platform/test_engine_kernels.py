@@ -11,7 +11,7 @@ import torch
 from torchtitan_rl_ft.platform.sglang_cpu_kernels import (
     ATTENTION_BATCH_TOKENS,
     BatchedAttention,
-    thin_linear,
+    invariant_linear,
 )
 
 
@@ -43,15 +43,32 @@ def test_each_request_attends_to_its_own_tokens_only(requests, dim):
     torch.testing.assert_close(found, torch.cat(expected))
 
 
-@pytest.mark.parametrize("rows", [1, 2, 7, 32])
+@pytest.mark.parametrize("rows", [1, 2, 7, 32, 33])
+@pytest.mark.parametrize("outputs", [100, 6000])
 @pytest.mark.parametrize("biased", [False, True])
-def test_the_product_for_few_rows_is_a_linear_layer(rows, biased):
+def test_the_invariant_product_is_a_linear_layer(rows, outputs, biased):
     torch.manual_seed(0)
-    x, weight = torch.randn(rows, 2, 48)[:, 0], torch.randn(100, 48)
-    bias = torch.randn(100) if biased else None
-    found = thin_linear(x, weight, bias)
+    x, weight = torch.randn(rows, 2, 48)[:, 0], torch.randn(outputs, 48)
+    bias = torch.randn(outputs) if biased else None
+    found = invariant_linear(x, weight, bias)
     torch.testing.assert_close(found, torch.nn.functional.linear(x, weight, bias))
     assert found.is_contiguous()
+
+
+def test_a_query_rounds_alike_when_it_is_prefilled_or_decoded_in_any_batch():
+    torch.manual_seed(0)
+    queries, (keys, values) = torch.randn(600, 9, 64), torch.randn(2, 600, 3, 64)
+
+    def attended(*requests):
+        lengths, new = torch.tensor(requests).T
+        rows = [row for length, n in requests for row in range(length - n, length)]
+        attention = BatchedAttention(torch.arange(600).expand(len(requests), -1), lengths, new)
+        return rows, attention(queries[rows], keys, values, 0.125)
+
+    _, prefilled = attended((600, 600))
+    for requests in [(201, 1)], [(n, 1) for n in range(1, 600, 7)], [(300, 37), (5, 1), (40, 2)]:
+        rows, found = attended(*requests)
+        assert torch.equal(found, prefilled[rows])
 
 
 def test_tokens_and_rotations_are_exactly_sglangs():
@@ -59,6 +76,6 @@ def test_tokens_and_rotations_are_exactly_sglangs():
     done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout.splitlines()[-1]) == {
-        "patched": [thin_linear.__module__] * 2,
+        "patched": [invariant_linear.__module__] * 2,
         "different": [],
     }

@@ -154,7 +154,8 @@ class EngineClient:
         body = {
             "rid": rid,
             "input_ids": [0],
-            "sampling_params": {"max_new_tokens": 1, "temperature": 0.0},
+            # A greedy or truncated request changes what SGLang draws for the seeds in its batch.
+            "sampling_params": {"max_new_tokens": 1, "temperature": 1.0, "top_p": 1.0, "top_k": -1},
             "log_metrics": False,
         }
         if self._half:

@@ -11,7 +11,7 @@
   is removed with the engine.
 * `--enable-deterministic-inference` makes SGLang honor a request's `sampling_seed`. SGLang
   refuses it for the CPU's attention backend, and it installs Triton kernels. Both are patched out.
-* The kernels of decoding are slow. sglang_cpu_kernels.py replaces them.
+* The kernels of decoding are slow and depend on the batch. sglang_cpu_kernels.py replaces them.
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
@@ -220,8 +220,7 @@ def _prefill_shared_prefixes_once() -> None:
 def _allow_deterministic_sampling() -> None:
     """Accept the CPU's attention backend; leave out kernels that exist for CUDA only.
 
-    Per-request seeds then work. The CPU's matrix product may still round differently in another
-    batch, so a token can differ where two candidates are almost equal.
+    Per-request seeds then work. The CPU's batch-invariant kernels are in sglang_cpu_kernels.py.
     """
     import sglang.srt.batch_invariant_ops as batch_invariant_ops
     from sglang.srt.arg_groups import choices

@@ -1,9 +1,13 @@
-"""Faster decoding kernels for SGLang on a CPU. sglang_cpu.py installs them."""
+"""Decoding kernels for SGLang on a CPU. sglang_cpu.py installs them.
+
+They are faster than SGLang's, and batch-invariant: a token's logits depend neither on the other
+requests, nor on whether its context was prefilled or decoded. A fault changes both.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections import defaultdict
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -13,9 +17,12 @@ import torch.nn.functional as F
 ATTENTION_BATCH_TOKENS = 8192
 """Cached tokens, padding included, that one attention call gathers for its requests."""
 
-THIN_ROWS = range(2, 33)
+KEY_BLOCK = 16
+"""The keys of each query are padded to a multiple of this."""
+
+THIN_ROWS = 32
 LARGE_WEIGHT = 2**18
-"""The rows of an input, and the least elements of a weight, for which `thin_linear` is faster."""
+"""The most rows of an input, and least elements of a weight, for a transposed product."""
 
 COMMON_WORD, COMMON_NOISE = 2**32 - 2**22, 7.0
 """1,023 of 1,024 random words are below the first, and their Gumbel noise is below the second."""
@@ -25,27 +32,35 @@ def install() -> None:
     _batch_attention()
     _use_short_rotation()
     _use_pruned_sampling()
-    if torch.backends.mkldnn.is_available() and "AuthenticAMD" in Path("/proc/cpuinfo").read_text():
-        _use_thin_linear()  # measured only on AMD's CPUs, for which MKL is not tuned
+    if torch.backends.mkldnn.is_available() and torch.backends.mkl.is_available():  # x86
+        _use_invariant_linear()
 
 
 class BatchedAttention:
     """Causal attention of R requests over a KV cache, for all layers of one forward pass.
 
     Request r has `lengths[r]` tokens, stored at `slots[r]` of the cache. The last `new[r]` of them
-    are queries.
+    are queries. Each query is a batch item of its own, whose shape, and so its rounding, depends
+    only on its position.
     """
 
     def __init__(self, slots: torch.Tensor, lengths: torch.Tensor, new: torch.Tensor) -> None:
+        requests_T = torch.repeat_interleave(new)
+        positions_T = torch.arange(len(requests_T)) + (lengths - new.cumsum(0))[requests_T]
+        widths_T = (positions_T // KEY_BLOCK + 1) * KEY_BLOCK
+        prefills_T = torch.where(new[requests_T] > 1, requests_T, -1)
+        alike: dict[tuple[int, int], list[int]] = defaultdict(list)
+        for row, key in enumerate(zip(widths_T.tolist(), prefills_T.tolist(), strict=True)):
+            alike[key].append(row)
         self._calls: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
-        query_ends = new.cumsum(0)
-        for n, requests in _attention_batches(lengths, new):
-            from_end, length = torch.arange(-n, 0), lengths[requests, None]
-            columns = torch.arange(int(length.max()))
-            # Pad with the request's last token: a stale slot may hold a NaN, which no mask hides.
-            cached = slots[requests[:, None], columns.minimum(length - 1)]
-            mask = columns <= (length + from_end)[:, None, :, None]
-            self._calls.append((query_ends[requests, None] + from_end, cached, mask))
+        for (width, prefill), queries in alike.items():
+            columns, share_keys = torch.arange(width), prefill >= 0
+            size = KEY_BLOCK if share_keys else max(1, ATTENTION_BATCH_TOKENS // width)
+            for rows in torch.tensor(queries).split(size):
+                requests = requests_T[rows[:1] if share_keys else rows, None]
+                # Pad with the last token: a stale slot may hold a NaN, which no mask hides.
+                cached = slots[requests, columns.minimum(lengths[requests] - 1)]
+                self._calls.append((rows, cached, columns <= positions_T[rows, None, None, None]))
 
     def __call__(
         self, query: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, scale: float
@@ -53,34 +68,17 @@ class BatchedAttention:
         """`query` [T, heads, dim] holds the queries of each request in turn. `keys` and `values`
         are [slots, KV heads, dim]. Returns [T, heads, dim]."""
         output = query.new_empty(*query.shape[:2], values.shape[-1])
-        # In float64, rounding does not depend on the padding that other requests cause. That is of
-        # no use to a wide model, whose matrix products round differently in each batch anyway.
-        dtype = torch.float32 if query[0].numel() ** 2 >= LARGE_WEIGHT else torch.float64
         for rows, cached, mask in self._calls:
             k, v = (
                 cache.index_select(0, cached.flatten()).view(*cached.shape, *cache.shape[1:])
                 for cache in (keys, values)
             )
-            q, k, v = (x.to(dtype).transpose(1, 2) for x in (query[rows], k, v))
-            shape = q.shape[:3]
-            if rows.shape[1] == 1:  # the heads that share a KV head become its queries
-                q = q.reshape(*k.shape[:2], -1, q.shape[-1])
-            attended = F.scaled_dot_product_attention(q, k, v, mask, scale=scale, enable_gqa=True)
-            output[rows] = attended.reshape(*shape, -1).transpose(1, 2).to(output.dtype)
+            k, v = (x.float().transpose(1, 2).expand(len(rows), -1, -1, -1) for x in (k, v))
+            # The heads that share a KV head become its queries.
+            q = query[rows].float().reshape(*k.shape[:2], -1, query.shape[-1])
+            attended = F.scaled_dot_product_attention(q, k, v, mask, scale=scale)
+            output[rows] = attended.flatten(1, 2).to(output.dtype)
         return output
-
-
-def _attention_batches(
-    lengths: torch.Tensor, new: torch.Tensor
-) -> Iterator[tuple[int, torch.Tensor]]:
-    """Yield a number of new tokens and the indices of requests that have it, longest first."""
-    longest_first = lengths.argsort(descending=True, stable=True)
-    for n in new.unique().tolist():
-        requests = longest_first[new[longest_first] == n]
-        while len(requests):
-            size = max(1, ATTENTION_BATCH_TOKENS // int(lengths[requests[0]]))
-            yield n, requests[:size]
-            requests = requests[size:]
 
 
 def _batch_attention() -> None:
@@ -166,20 +164,26 @@ def _use_pruned_sampling() -> None:
     sampler.multinomial_with_seed = multinomial_with_seed
 
 
-def thin_linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
-    """`F.linear` for an input of few rows. oneDNN computes the transposed product, so that it
-    repacks the small input instead of the large weight."""
-    product = torch.ops.mkldnn._linear_pointwise(weight, x.T.contiguous().T, None, "none", [], "")
-    output = product.T.contiguous()
+def invariant_linear(
+    x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None
+) -> torch.Tensor:
+    """`F.linear` by oneDNN, which rounds a row alike in every input of two or more rows."""
+    if len(x) == 1:
+        return invariant_linear(x.repeat(2, 1), weight, bias)[:1]
+    product = torch.ops.mkldnn._linear_pointwise
+    if len(x) <= THIN_ROWS and weight.numel() >= LARGE_WEIGHT:
+        # The transposed product repacks the small input instead of the large weight.
+        output = product(weight, x.T.contiguous().T, None, "none", [], "").T.contiguous()
+    else:
+        output = product(x, weight, None, "none", [], "")
     return output if bias is None else output.add_(bias)
 
 
-def _is_thin(x: torch.Tensor, weight: torch.Tensor) -> bool:
-    fits = x.dim() == 2 and len(x) in THIN_ROWS and weight.numel() >= LARGE_WEIGHT
-    return fits and x.dtype == weight.dtype == torch.float32
+def _is_plain(x: torch.Tensor, weight: torch.Tensor) -> bool:
+    return x.dim() == 2 and len(x) > 0 and x.dtype == weight.dtype == torch.float32
 
 
-def _use_thin_linear() -> None:
+def _use_invariant_linear() -> None:
     from sglang.srt.layers.logits_processor import LogitsProcessor
     from sglang.srt.layers.quantization.unquant import UnquantizedLinearMethod
     from sglang.srt.layers.vocab_parallel_embedding import VocabParallelEmbedding
@@ -187,14 +191,14 @@ def _use_thin_linear() -> None:
     linear, head = UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head
 
     def apply(self: Any, layer: Any, x: torch.Tensor, bias: torch.Tensor | None = None) -> Any:
-        if _is_thin(x, layer.weight):
-            return thin_linear(x, layer.weight, bias)
+        if _is_plain(x, layer.weight):
+            return invariant_linear(x, layer.weight, bias)
         return linear(self, layer, x, bias)
 
     def compute_lm_head(self: Any, hidden_states: Any, lm_head: Any, *args: Any, **kw: Any) -> Any:
         weight: Any = lm_head.weight if isinstance(lm_head, VocabParallelEmbedding) else None
-        if weight is not None and _is_thin(hidden_states, weight):
-            return thin_linear(hidden_states, weight, None)
+        if weight is not None and _is_plain(hidden_states, weight):
+            return invariant_linear(hidden_states, weight, None)
         return head(self, hidden_states, lm_head, *args, **kw)
 
     UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head = apply, compute_lm_head
