@@ -14,7 +14,12 @@ from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, SAMPLE_LOG_RATIO
+from torchtitan_rl_ft.trainer.losses.rows import (
+    BEHAVIOUR_LOGPROB,
+    CHANNELS,
+    SAMPLE_LOG_RATIO,
+    TARGET,
+)
 
 VOCAB = 11
 
@@ -92,6 +97,24 @@ def test_grpo_equals_the_formula():
     logits = logits_for(mb)
     loss, _ = PolicyLoss.Config().build()(logits, mb.labels_BSC)
     assert float(loss) == pytest.approx(expected_loss(batch, logits), rel=1e-5)
+
+
+@pytest.mark.parametrize("kind", OBJECTIVES)
+def test_an_engines_rounding_does_not_reach_an_on_policy_gradient(kind):
+    def gradient(engine_error, on_policy):
+        mb = only_micro_batch(sealed(SAMPLES))
+        logits, labels = logits_for(mb), mb.labels_BSC
+        targets = labels[..., TARGET, None].long().clamp(min=0)
+        exact = logits.detach().log_softmax(-1).gather(-1, targets)[..., 0]
+        labels[..., BEHAVIOUR_LOGPROB] = exact - engine_error
+        labels[..., SAMPLE_LOG_RATIO] = engine_error
+        PolicyLoss.Config(kind=kind, on_policy=on_policy).build()(logits, labels)[0].backward()
+        return logits.grad
+
+    assert torch.equal(gradient(1e-4, True), gradient(-1e-5, True))
+    torch.testing.assert_close(gradient(1e-4, True), gradient(0.0, False))
+    assert not torch.equal(gradient(1e-4, False), gradient(-1e-5, False))
+    assert torch.equal(gradient(0.01, True), gradient(0.01, False)), "a real gap is corrected"
 
 
 def test_tis_gradient_is_the_weighted_policy_gradient():

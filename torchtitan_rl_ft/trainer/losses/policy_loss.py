@@ -21,6 +21,9 @@ from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logp
 
 MAX_LOG_RATIO = 20.0  # exp(20) is far outside every clip range and far inside float32
 
+ROUNDING = 1e-3
+"""An upper bound on how much float32 log-probs of the same weights differ between two batches."""
+
 
 class Stat(IntEnum):
     """Indices of the sums over trained tokens that `take_stats` returns."""
@@ -62,6 +65,10 @@ class PolicyLoss(BaseLoss):
 
         temperature: float = 1.0
         """Logits are divided by it, as they were for the engine's log-probs."""
+
+        on_policy: bool = False
+        """The weights in training have sampled the batch. A log-ratio below ROUNDING then counts as
+        0, so that the gradient does not depend on how the engine batched its requests."""
 
         record: bool = False
         """Keep the policy's log-probs of each call, for `take_logprobs`."""
@@ -126,6 +133,8 @@ class PolicyLoss(BaseLoss):
             log_ratio = labels[..., SAMPLE_LOG_RATIO] + (logprob - logprob.detach())
         else:
             log_ratio = logprob - behaviour
+        if c.on_policy:
+            log_ratio = log_ratio - torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
         unbounded = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
         ratio = unbounded.clamp(max=c.ratio_cap)
         clipped = unbounded.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
