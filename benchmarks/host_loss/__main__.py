@@ -100,7 +100,7 @@ def main() -> int:
     found |= {"recovery": recovery, "restart": restart}
     aims = {
         "stall_ratio": Aim(max(ratios), 0.2),
-        "lost_samples": Aim(recovery["samples"]["lost"], 0),
+        "lost_samples": Aim(recovery["samples"]["lost"] + restart["samples"]["lost"], 0),
     }
     return finish("host_loss", found, aims, verify=args.verify, out=args.out)
 

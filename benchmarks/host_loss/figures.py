@@ -8,6 +8,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from benchmarks.live.driver import lost_groups
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.journal.audit import audit_rows, snapshot
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -39,18 +40,16 @@ def stalls_s(commits_s: Sequence[float], cuts: Sequence[Cut]) -> list[float]:
 
 
 def samples(folder: RunFolder, per_group: int) -> dict[str, int]:
-    """A sample is lost if an event says that it was accepted, and the journal has neither trained
-    it, nor dropped it for a reason, nor kept it for the next step. That includes a prompt group
-    that had to be accepted twice. Raises ValueError if the audit fails."""
-    accepted = [e.data["group"] for e in read_events(folder.events) if e.kind is Kind.ACCEPT]
+    """A dropped sample counts as lost, and so does one that had to be accepted twice. Raises
+    ValueError if the audit fails."""
+    accepted = [e for e in read_events(folder.events) if e.kind is Kind.ACCEPT]
     with snapshot(folder.journal) as rows:
         audit = audit_rows(rows)
-        settled = {id for (id,) in rows("SELECT id FROM groups WHERE state != 'pending'")}
     if audit.problems:
         raise ValueError(f"{folder.journal}: {'; '.join(audit.problems)}")
     return {
         "accepted": per_group * len(accepted),
         "trained": sum(commit.samples for commit in audit.history),
         "dropped": per_group * sum(audit.dropped.values()),
-        "lost": per_group * (len(accepted) - len(settled.intersection(accepted))),
+        "lost": per_group * len(lost_groups(folder)),
     }

@@ -5,13 +5,13 @@ from __future__ import annotations
 import itertools
 import math
 import statistics
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
 from benchmarks.live.arms import LOADS, Arm, config_hash
-from benchmarks.live.driver import DISCARDED, Ran, Restart
+from benchmarks.live.driver import DISCARDED, Ran, Restart, lost_groups
 from benchmarks.live.trace import WINDOW_STEPS, TraceFault
 from benchmarks.report import transport_of
 from torchtitan_rl_ft.events.accounts import Ettr
@@ -20,12 +20,10 @@ from torchtitan_rl_ft.events.model import fold
 from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outage import PHASES, Outage
 from torchtitan_rl_ft.events.types import decode_all
-from torchtitan_rl_ft.journal.ledger_report import LedgerReport
+from torchtitan_rl_ft.journal import drop_kinds
+from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.reports.save_advice import SaveAdvice, optimum_interval_s
 from torchtitan_rl_ft.run_folder import RunFolder
-
-TOO_OLD = "too old"
-"""The prefix of the reason for dropping a stale prompt group."""
 
 
 def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
@@ -70,7 +68,7 @@ def account(arm: Arm, trace: Sequence[TraceFault], ran: Ran) -> dict[str, Any]:
         },
         "recoveries": {role: len(each) for role, each in recoveries.items()},
         "restarts_of_the_job": len(ran.restarts),
-        "samples": samples(arm, LedgerReport.of(folder.journal)),
+        "samples": samples(arm, folder),
     }
 
 
@@ -189,16 +187,16 @@ def medians(phases: Sequence[dict[str, float]]) -> dict[str, float]:
     return {name: statistics.median(p[name] for p in phases) for name in phases[0]}
 
 
-def samples(arm: Arm, journal: LedgerReport) -> dict[str, int]:
-    """Count samples like `torchtitan report --ledger`: trained, too_old (dropped for their policy
-    age, as without faults), and lost (dropped otherwise, or missing). Raises ValueError if the
-    audit fails."""
-    if journal.audit.problems:
-        raise ValueError(f"{journal.folder}: {journal.audit.problems}")
-    load = LOADS[arm.load]
-    dropped = Counter({TOO_OLD: 0, "": 0})
-    for reason, groups in journal.audit.dropped.items():
-        dropped[TOO_OLD if reason.startswith(TOO_OLD) else ""] += groups * load.samples
-    trained = sum(c.samples for c in journal.audit.history)
+def samples(arm: Arm, folder: RunFolder) -> dict[str, int]:
+    """Count the samples that were trained, lost (see `lost_groups`) or missing, and dropped as
+    too_old. Raises ValueError if the audit fails."""
+    found, load = audit(folder.journal), LOADS[arm.load]
+    if found.problems:
+        raise ValueError(f"{folder.journal}: {found.problems}")
+    trained = sum(c.samples for c in found.history)
     missing = abs(arm.steps * load.prompt_groups * load.samples - trained)
-    return {"trained": trained, "lost": dropped[""] + missing, "too_old": dropped[TOO_OLD]}
+    return {
+        "trained": trained,
+        "lost": load.samples * len(lost_groups(folder)) + missing,
+        "too_old": load.samples * drop_kinds.by_kind(found.dropped.items())["too_old"],
+    }

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
 from job_run import COMMAND, CONFIG, SUPERVISOR  # noqa: E402
 from job_run import Job as TestJob  # noqa: E402
+from lost_groups import lost_groups as lost_groups  # noqa: E402
 
 POLL_S = 0.01
 """The longest delay in noticing an exit, which matches our supervisor's."""

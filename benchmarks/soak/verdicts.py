@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from benchmarks.live.driver import Job
+from benchmarks.live.driver import Job, lost_groups
 from benchmarks.soak.watch import Failed
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.journal import drop_kinds
@@ -46,28 +46,26 @@ def _accounts(job: Job) -> tuple[Audit, list[str]]:
     try:
         with snapshot(job.folder.journal) as rows:
             found = audit_rows(rows)
-            groups = rows("SELECT id, state, batch_id FROM groups")
+            groups = rows("SELECT id, batch_id FROM groups")
+        lost = lost_groups(job.folder)
     except JournalError as e:
         return Audit(), [str(e)]
-    return found, [*found.problems, *_losses(found), *_against_events(groups, events)]
+    return found, [
+        *found.problems,
+        *lost.values(),
+        *_shrunk(found),
+        *_against_events(groups, events),
+    ]
 
 
-def _losses(found: Audit) -> Iterator[str]:
-    """Only rl.max_policy_age may drop a prompt group, and no batch may shrink."""
-    for reason, count in found.dropped.items():
-        if drop_kinds.kind(reason) != "too_old":
-            yield f"{count} prompt groups were dropped: {reason}"
+def _shrunk(found: Audit) -> Iterator[str]:
     if len(sizes := {commit.samples for commit in found.history}) > 1:
         yield f"batches differ in size: {sorted(sizes)}"
 
 
 def _against_events(groups: list[tuple[Any, ...]], events: list[Event]) -> Iterator[str]:
     """A journal that forgot a write is consistent in itself; the events still show the write."""
-    kept = {group for group, state, _ in groups if state != "pending"}
-    for group, count in Counter(e.data["group"] for e in events if e.kind is Kind.ACCEPT).items():
-        if count > 1 or group not in kept:
-            yield f"the accepted samples of group {group} were lost"
-    sealed = {(group, batch) for group, _, batch in groups if batch is not None}
+    sealed = {(group, batch) for group, batch in groups if batch is not None}
     sealed |= {
         (g, e.data["batch"]) for e in events if e.kind is Kind.SEAL for g in e.data["groups"]
     }

@@ -64,7 +64,7 @@ def problems(job, supervisor="pass", steps=2, hang_s=30):
 
 def test_a_complete_job_passes(job):
     job.log.emit(Kind.ACCEPT, group=1)
-    job.journal.drop(*issue(job.journal, 1), "too old: version 1")
+    job.journal.reissue(*issue(job.journal, 1), "too old: version 1")
     assert problems(job) == {}
 
 
@@ -99,6 +99,7 @@ def train_a_sample_twice(job):
         (lambda job: job.log.emit(Kind.ACCEPT, group=5), "samples of group 5 were lost"),
         (lambda job: [job.log.emit(Kind.ACCEPT, group=1) for _ in range(2)], "group 1 were lost"),
         (lambda job: job.journal.drop(*issue(job.journal, 1), "generation failed"), "dropped"),
+        (lambda job: job.journal.drop(*issue(job.journal, 1), "too old: age 1"), "dropped"),
         (lambda job: train(job, groups=1), "batches differ in size: [2, 4]"),
     ],
 )

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from ettr_by_hand import strict_by_hand
 from job_run import Job
+from lost_groups import lost_groups
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.ettr import measure
@@ -117,10 +118,12 @@ def back(job: Job, name: str, since_mono_s: float) -> bool:
     return False
 
 
-def check_history(job: Job, *, may_drop: str | None = None) -> None:
+def check_history(job: Job, *, reissues: bool = False) -> None:
+    """`reissues`: the job is asynchronous, so a late prompt may be generated again."""
     found = job.audit()
     assert found.problems == []
-    assert [reason for reason in found.dropped if not may_drop or may_drop not in reason] == []
+    assert lost_groups(job.folder) == {}
+    assert reissues or found.dropped == {}
     assert [c.step for c in found.history] == list(range(1, len(found.history) + 1))
 
 
@@ -263,7 +266,7 @@ def test_interrupted_in_a_step_then_killed_then_finished(job):
     assert all(p.alive() for p in kept.values())
     assert job.engine_statuses() == [200, 200]
     assert job.generate_status() == 503  # nobody owns it
-    check_history(job, may_drop="too old")
+    check_history(job)
     killed, saved = batches(job), job.newest_checkpoint()
     counts = job.audit().counts
     last_sealed = (counts["trained"] + counts["sealed"]) // GROUPS_PER_STEP
@@ -310,6 +313,6 @@ def check_resumed(job: Job, before: dict[int, int], saved: int) -> None:
     again = [e.step for e in events[at:] if e.kind is Kind.COMMIT]
     assert again == list(range(saved + 1, saved + 1 + len(again)))
     # Accepted for the step after the last, which is trained by another policy now.
-    check_history(job, may_drop="too old")
+    check_history(job)
     now = batches(job)
     assert {step: now[step] for step in before} == before

@@ -67,7 +67,7 @@ def test_random_kills_of_every_role(tmp_path, seed, overrides):
             # Mostly time for some steps, sometimes the next fault falls into the recovery.
             time.sleep(rnd.choice([0.3, 2, 5, 10, 20]))
             assert job.processes["supervisor"].poll() is None, job.story()
-            check_history(job, may_drop="too old")
+            check_history(job, reissues="async" in overrides)
         settle(job)
         go_on(job, 5)
         steps = job.step() + 2
@@ -75,7 +75,7 @@ def test_random_kills_of_every_role(tmp_path, seed, overrides):
         assert job.end() == 130
         job.start("--recovery.auto_continue_train", "--training.steps", str(steps), *overrides)
         assert job.end(timeout_s=150) == 0, job.story()
-        check_history(job, may_drop="too old")
+        check_history(job, reissues="async" in overrides)
         found = job.audit()
         print(f"{faults} faults, {len(found.history)} steps, counts {found.counts}")
         assert job.left() == []

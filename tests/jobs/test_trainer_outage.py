@@ -13,6 +13,7 @@ from typing import Any
 import httpx
 import pytest
 from job_run import Job
+from lost_groups import lost_groups
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.log import Event, Kind
@@ -111,14 +112,14 @@ def test_rollouts_go_on_to_the_bound_while_trainers_are_down(job: Job) -> None:
     assert kept <= set(accepted(job))
     found = job.audit()
     assert found.problems == []
-    assert all("too old" in reason for reason in found.dropped)
+    assert lost_groups(job.folder) == {}
     ages = [row["policy_age/max"] for row in job.metrics()]
     assert max(ages) <= MAX_AGE and ages[-1] > 0
 
 
 def test_everything_is_killed_and_goes_on_with_blank_engines(job: Job) -> None:
     """The policy of the restored trainer is served before anything is asked for; what was accepted
-    before is used where it is young enough."""
+    before is trained."""
     job.kill()
     engines: dict[str, ProcessId] = {n: job.process_of(n) for n in ("engine-0", "engine-1")}
     job.command("stop", str(job.folder.path))
@@ -141,7 +142,7 @@ def test_everything_is_killed_and_goes_on_with_blank_engines(job: Job) -> None:
     assert set(accepted(job).values()) == {1}
     found = job.audit()
     assert found.problems == [] and len(found.history) == last
-    assert all("too old" in reason for reason in found.dropped)
+    assert lost_groups(job.folder) == {}
     assert max(row["policy_age/max"] for row in job.metrics()) <= MAX_AGE
     assert {c.step: c.batch_id for c in before.history}.items() <= {
         c.step: c.batch_id for c in found.history

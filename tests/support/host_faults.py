@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
-from collections import Counter
 from collections.abc import Callable
 
 import psutil
 from cluster_job import ClusterJob
 from job_run import FAKES
+from lost_groups import lost_groups
 from namespace_host import Host, HostProcess
 
 from torchtitan_rl_ft.events.log import Event, Kind
@@ -75,34 +75,14 @@ class EndlessJob(ClusterJob):
 
     def check_history(self) -> None:
         """The ledger is consistent, every accepted sample is in it once, and versions grow."""
-        accepted = Counter(e.data["group"] for e in self.events(Kind.ACCEPT))
         assert self.audit().problems == []
-        assert set(accepted.values()) == {1}, "a prompt group was generated twice"
-        with snapshot(self.folder.journal) as rows:
-            kept = rows("SELECT id FROM groups WHERE state IN ('accepted', 'sealed')")
-        assert set(accepted) - {group for (group,) in kept} <= self._outdated_by_a_new_start()
+        assert lost_groups(self.folder) == {}
         published = [e.version for e in self.events(Kind.PUBLISH) if e.role == "serving"]
         assert all(a < b for a, b in itertools.pairwise(published)), published
         for name in self.engines:
             installed = [e.version for e in self.events(Kind.INSTALL, subject=name)]
             assert installed == sorted(installed), name
         self.hosts.assert_no_foreign_address()
-
-    def _outdated_by_a_new_start(self) -> set[int]:
-        """The one way to lose an accepted group: it was not sealed yet when the job died, and the
-        next start published a newer policy, so `rl.max_policy_age` forbids training on it."""
-        waiting, left_over, outdated = set(), set(), set()
-        for event in self.events():
-            if event.kind is Kind.ACCEPT:
-                waiting.add(event.data["group"])
-            elif event.kind is Kind.SEAL:
-                waiting -= set(event.data["groups"])
-            elif event.kind is Kind.RUN:
-                left_over |= waiting
-            elif event.kind is Kind.DROP:
-                assert event.data["drop_kind"] == "too_old" and event.data["group"] in left_over
-                outdated.add(event.data["group"])
-        return outdated
 
     def wait_for_no_orphans(self) -> None:
         """Until every process on a worker is Ray's own, or runs below one of Ray's actors, and no
