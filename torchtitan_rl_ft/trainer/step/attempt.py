@@ -96,6 +96,9 @@ class Attempt:
     guards: NumericGuards
     phases: PhaseClock
     skip_zero_gradient: bool = False
+    one_of_two: bool = False
+    """When alone, compute the shares of two groups and add them, as their all-reduce would. The
+    loss of the other group then changes no bit, at the cost of a second copy of the gradients."""
 
     def plan(
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
@@ -112,17 +115,16 @@ class Attempt:
         self.phases.enter("forward_backward")
         reruns = {}
         for rank in self.guards.shares_to_rerun(work.step, work.quorum):
-            loss, _ = self.accumulate(work.batch, self._views(work, rank))
+            _, loss, _ = self._share(work, rank)
             reruns[rank] = fingerprint(loss, local_gradients(self.parameters), with_total=True)
             self.loss.take_stats()
             self.model.discard()
             self.model.seed_step()
-        views = self._views(work, work.rank)
+        samples, loss, logprobs = self._share(work, work.rank)
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
-        samples = np.concatenate([views[self.dp.rank], skipped])
-        return Local(samples, *self.accumulate(work.batch, views), reruns)
+        return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns)
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
         """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
@@ -220,11 +222,28 @@ class Attempt:
         error = self.group.errored()
         return "" if error is None else f"{type(error).__name__}: {error}"
 
-    def _views(self, work: Work, rank: int) -> list[np.ndarray]:
-        """The samples of each data-parallel rank of the group with this rank in the quorum."""
-        degree = self.dp.degree
-        views = work.views(np.arange(work.batch.n_samples), work.quorum.participants * degree)
-        return views[rank * degree : (rank + 1) * degree]
+    def _share(self, work: Work, rank: int) -> tuple[np.ndarray, float, np.ndarray | None]:
+        """Compute the gradients of the group with this rank in the quorum. Returns this
+        data-parallel rank's samples, and the result of `accumulate` for them."""
+
+        def compute(share: int, shares: int) -> tuple[np.ndarray, float, np.ndarray | None]:
+            degree = self.dp.degree
+            views = work.views(np.arange(work.batch.n_samples), shares * degree)
+            views = views[share * degree : (share + 1) * degree]
+            return views[self.dp.rank], *self.accumulate(work.batch, views)
+
+        if work.quorum.participants > 1 or not self.one_of_two:
+            return compute(rank, work.quorum.participants)
+        samples, loss, logprobs = compute(0, 2)
+        first = local_gradients(self.parameters)
+        self.model.discard()
+        self.model.seed_step()
+        more_samples, more_loss, more_logprobs = compute(1, 2)
+        for gradient, kept in zip(local_gradients(self.parameters), first, strict=True):
+            gradient.add_(kept)
+        if logprobs is not None:
+            logprobs += more_logprobs
+        return np.concatenate([samples, more_samples]), loss + more_loss, logprobs
 
     def _n_logprobs(self, batch: SealedBatch) -> int:
         return batch.n_tokens if self.loss.config.record else 0
