@@ -55,6 +55,7 @@ class GroupPool:
         self._commit_due_s = 0.0
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
+        self._warned_too_long = bool(self._config.data.path)  # a file is measured at the start
         self._rewinds = self._journal.rewinds
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
@@ -84,6 +85,10 @@ class GroupPool:
             if (length := len(self._rollout.encode(prompt))) > max_tokens:
                 reason = f"{TOO_LONG}: {length} tokens, at most {max_tokens}"
                 self._context.drop_group(group.group_id, reason)
+                if not self._warned_too_long:
+                    self._warned_too_long = True
+                    cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
+                    self._context.events.emit(Kind.WARN, cause=cause)
             else:
                 task = self._context.background.start(self._roll_out(group.group_id, prompt))
                 self._tasks[task] = group
