@@ -83,6 +83,7 @@ def finished(
             ratio_cap=rl.ratio_cap,
             kl_coef=rl.kl_coef,
             temperature=logprob_temperature(rollout.temperature, rollout.top_k),
+            on_policy=rl.mode == "sync" and not job.sections.fault_tolerance.semi_sync_method,
             record=bool(rollout.save_debug_train_data),
         ),
     )

@@ -292,6 +292,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             ),
             phases=phases,
             skip_zero_gradient=config.rl.skip_zero_gradient,
+            # A GPU may lack room for the copy.
+            one_of_two=config.loss.on_policy
+            and config.fault_tolerance.replica_groups == 2
+            and self.device.type == "cpu",
         )
 
     def _bind_checkpoints(self) -> None:
