@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import json
 import re
 import unicodedata
 from decimal import Decimal
@@ -12,12 +14,27 @@ from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 _BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
 _BRACE = re.compile(r"\\.|[{}]")
 _HASHES = re.compile(r"####[ \t]*([^#\n]+)\Z")
+_TAGGED = re.compile(
+    r"<((?:final[_ -]?)?answer|solution)>((?:(?!<\1>).)*?)</\1>", re.DOTALL | re.IGNORECASE
+)
+_NUMBER = re.compile(r"(-?(?:[1-9]\d{0,2}(?:,\d{3})+|\d+))(?:\.0+|(\.\d+))?(?:[eE]([-+]?\d{1,3}))?")
+
+_QUOTED = r"""(?:"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*')"""
+_ITEM = re.compile(rf"{_QUOTED}|-?\d++\.?+\d*+(?:[eE][-+]?\d++)?")
+_LIST = re.compile(rf"(?:array\()?\[\s*((?:(?:{_ITEM.pattern})[,\s]*)++)\](?:,\s+dtype=\S+|\))?")
+_NUMPY_SCALAR = re.compile(rf"np\.(?:str_|int\d+|float\d+)\(({_ITEM.pattern})\)")
+_ESCAPE = re.compile(r"""\\(?:[\\'"/n]|x[0-9a-f]{2}|u[0-9a-fA-F]{4})""")
 
 
 def exact_match(prompt: Prompt, response: Response) -> float:
     """1 if the final answer is the same text as a reference answer, otherwise 0."""
-    given = final_answer(after_thinking(response.text, prompt.text))
-    return float(given in map(final_answer, references(prompt.answer)))
+    return float(same_text(prompt.answer, after_thinking(response.text, prompt.text)))
+
+
+def same_text(answer: Any, response: str) -> bool:
+    """The reference as it is stored also counts: 1e-05, or the whole text of a list."""
+    stored = [] if isinstance(answer, list) else [str(answer)]
+    return final_answer(response) in map(final_answer, references(answer) + stored)
 
 
 def after_thinking(response: str, prompt: str = "") -> str:
@@ -29,13 +46,21 @@ def after_thinking(response: str, prompt: str = "") -> str:
 
 
 def final_answer(text: str) -> str:
-    """The marked answer, or else the whole text, without surrounding white space."""
-    return unicodedata.normalize("NFC", marked_answer(text) or text).strip()
+    """The marked answer, or else the whole text, without surrounding white space. A number has one
+    spelling: 2250 for 2,250 and 2250.0, and 1e9 for 1E+09."""
+    text = unicodedata.normalize("NFC", marked_answer(text) or text).strip()
+    if number := _NUMBER.fullmatch(text):
+        whole, fraction, exponent = number.groups("")
+        return whole.replace(",", "") + fraction + (exponent and f"e{int(exponent)}")
+    return text
 
 
 def marked_answer(text: str) -> str | None:
-    """The content of the last complete `\\boxed{}`, or else what follows `####` on the last
-    line."""
+    """The content of the last complete `\\boxed{}`, or else what follows `####` on the last line.
+    The last `<answer>` element overrides those before it."""
+    if tags := list(_TAGGED.finditer(text)):
+        inside, after = tags[-1].group(2), text[tags[-1].end() :]
+        return marked_answer(after) or marked_answer(inside) or inside
     end = len(text)
     for box in reversed(list(_BOX.finditer(text))):
         depth = 1
@@ -50,14 +75,38 @@ def marked_answer(text: str) -> str | None:
 
 def references(answer: Any) -> list[str]:
     """The accepted answers of a row as text; a list holds alternatives. Raises ValueError."""
+    return (isinstance(answer, str) and _items(answer)) or _texts(answer)
+
+
+def _texts(answer: Any) -> list[str]:
     if isinstance(answer, list):
-        return [text for item in answer for text in references(item)]
+        return [text for item in answer for text in _texts(item)]
     if answer is None or isinstance(answer, dict):
         raise ValueError(
             "this reward needs a reference answer that is text, a number or a list: name its "
             "column with data.answer_key"
         )
-    if isinstance(answer, float):  # 0.00001 rather than 1e-05; both 8.0 and 8
-        number = Decimal(repr(answer))
-        return list(dict.fromkeys(format(n, "f") for n in (number, number.normalize())))
+    if isinstance(answer, float):  # 0.00001 rather than 1e-05
+        return [format(Decimal(repr(answer)).normalize(), "f")]
     return [str(answer)]
+
+
+def _items(text: str) -> list[str]:
+    """The items of a list as JSON, Python or NumPy writes it. Empty for several bare numbers,
+    which are one answer: an interval, a vector or a sequence."""
+    found = _LIST.fullmatch(_NUMPY_SCALAR.sub(r"\1", text.strip()))
+    items = _ITEM.findall(found.group(1)) if found else []
+    if len(items) > 1 and not re.search(_QUOTED, "".join(items)):
+        return []
+    return [value for item in items if (value := _unquoted(item))]
+
+
+def _unquoted(item: str) -> str:
+    if item[0] not in "'\"":
+        return item.removesuffix(".")  # NumPy writes 44.0 as 44.
+    if "\\" in _ESCAPE.sub("", item):  # LaTeX whose backslashes were not escaped
+        return item[1:-1]
+    try:
+        return json.loads(item)
+    except ValueError:
+        return ast.literal_eval(item)
