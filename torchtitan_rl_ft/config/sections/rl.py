@@ -25,8 +25,9 @@ class RLSection:
     only."""
 
     max_policy_age: NonNegativeInt = 0
-    """Maximum number of policy versions between generating a sample and training on it. Older
-    samples are dropped and counted when a batch is sealed. semi_async and async need at least 1."""
+    """Maximum number of steps between the policy that generates a sample and the one that trains on
+    it. A prompt whose samples come later is generated again. semi_async and async need at least
+    1."""
 
     groups_per_step: PositiveInt = 16
     """Prompts per training step. In semi-sync training, prompts per inner step."""
