@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.host.process import wait_gone
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.rewards.scores import reward_log, reward_metrics
+from torchtitan_rl_ft.rewards.scores import Score, reward_log, reward_metrics
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -101,6 +101,51 @@ async def test_trl_gets_messages_for_a_chat_prompt(load):
 
 
 @pytest.mark.parametrize(
+    "source",
+    [
+        "def f(completions, answer):\n"
+        "    return [c[0]['content'] == a for c, a in zip(completions, answer)]",
+        "async def f(prompts, completions):\n"
+        "    assert [m.get('content') for m in prompts[0] if m.get('role') == 'user'] == ['1+2']\n"
+        "    return [c[-1]['content'] == '3' for c in completions]",
+    ],
+)
+async def test_trl_gets_messages_for_a_text_prompt_if_it_reads_messages(load, source):
+    rewards = await load(source)
+    assert await values(rewards, "3", "4") == [1, 0], load.warnings
+    assert await values(rewards, "", "3") == [0, 1], load.warnings
+
+
+async def test_a_trl_function_for_text_that_fails_gets_no_messages(load):
+    rewards = await load("def f(completions): return [c[0] == '3' for c in completions]")
+    assert await values(rewards, "3", "") == [None, None]
+    assert "IndexError" in load.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("spec", "parameters", "result"),
+    [
+        ("mine.py:f", "prompt: str, reply: str", "prompt + reply == '1+2>3'"),
+        ("mine:f", "a: 'str', b: str | None", "a + b == '1+2>3'"),
+        ("mine:f", "prompt, completion", "'+' in prompt and completion.strip() == '3'"),
+        ("mine:f", "prompt, response", "response == prompt.answer and prompt != prompt.text"),
+        ("mine:f", "p: str, r: str", "asdict(replace(deepcopy(r)))['text'] == p.answer"),
+    ],
+)
+async def test_a_native_function_may_take_its_arguments_for_text(load, spec, parameters, result):
+    imports = "from copy import deepcopy\nfrom dataclasses import asdict, replace\n"
+    rewards = await load(f"{imports}def f({parameters}): return {result}", spec=spec)
+    assert await values(rewards, "3", "4") == [1, 0], load.warnings
+
+
+def test_numbers_whose_names_collide_are_all_logged():
+    score = Score.of({"score": 1, "mean": 2, "mean_": 3, "failed": 4, "x/failed": 5, 0: 6, "0": 7})
+    metrics = reward_metrics([reward_log({"f": [score, score]})])
+    names = ["failed", "mean", "mean__", "mean_", "failed_", "x/failed", "0_", "0"]
+    assert metrics == {f"rewards/f/{name}": value for value, name in enumerate(names)}
+
+
+@pytest.mark.parametrize(
     ("failure", "message"),
     [
         ("re.match('(a+)+$', 'a' * 99 + '!')", "timed out after 2 s (rl.reward_timeout_s)"),
@@ -179,6 +224,19 @@ async def test_a_file_imports_its_neighbour_and_may_have_a_taken_name(load, tmp_
         "import math, neighbour\ndef f(solution_str): return math.sqrt(neighbour.N)"
     )
     assert await values(await load("", spec="my rewards/math.py:f"), "") == [7]
+
+
+async def test_a_file_hides_no_library_and_a_neighbour_that_does_is_named(load, tmp_path, capfd):
+    (tmp_path / "wave.py").write_text("N = 7")
+    (tmp_path / "sched.py").write_text("never imported")
+    (tmp_path / "colorsys.py").write_text(
+        "def f(solution_str):\n"
+        "    import colorsys, wave\n"
+        "    return colorsys.rgb_to_hsv(wave.N, 0, 0)[2]"
+    )
+    assert await values(await load("", spec="colorsys.py:f"), "") == [7], load.warnings
+    (warning,) = capfd.readouterr().err.splitlines()
+    assert "wave.py hides the library wave" in warning
 
 
 async def test_a_class_in_a_file_is_constructed_and_closed(load, tmp_path):

@@ -8,10 +8,12 @@ import hashlib
 import importlib
 import importlib.util
 import inspect
+import logging
 import os
 import sys
 import traceback
 from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -20,6 +22,8 @@ from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.plugins.stacks import wrap_exit
+
+logger = logging.getLogger(__name__)
 
 
 def find(key: str, spec: str) -> Any:
@@ -96,12 +100,47 @@ def _import(spec: PluginSpec) -> ModuleType:
     return importlib.import_module(spec.location)
 
 
+class _NameClashes:
+    """An import hook for names that both a library and a file in a plug-in's folder have."""
+
+    def __init__(self) -> None:
+        self._plugins: set[Path] = set()
+
+    def watch(self, plugin: Path) -> None:
+        if self not in sys.meta_path:
+            sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+        self._plugins.add(plugin)
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """The library, if a plug-in has its name. A plug-in's neighbour wins, as for a script."""
+        folders = {plugin.parent for plugin in self._plugins}
+        files = {file for folder in folders if (file := folder / f"{name}.py").is_file()}
+        if path is not None or not files:
+            return None
+        others = [
+            entry for entry in sys.path if Path(entry).resolve() not in {*folders, Path.cwd()}
+        ]
+        library = PathFinder.find_spec(name, others)
+        if library is None or library.origin is None:
+            return None
+        if files & self._plugins:
+            return library
+        logger.warning(
+            "warning: %s hides the library %s: rename the file to use the library", min(files), name
+        )
+        return None
+
+
+_CLASHES = _NameClashes()
+
+
 @functools.cache
 def _import_file(path: Path) -> ModuleType:
-    """The file can import its neighbours. It does not replace a loaded module of its name."""
+    """The file can import its neighbours. It replaces no library or loaded module of its name."""
     sys.path.insert(0, str(path.parent))
+    _CLASHES.watch(path)
     name = path.stem
-    while name in sys.modules:
+    while name in sys.modules or _CLASHES.find_spec(name):
         name += "_"
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None

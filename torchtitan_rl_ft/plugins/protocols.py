@@ -64,7 +64,8 @@ class Response:
     """One sampled answer."""
 
     text: str
-    """Decoded without special tokens."""
+    """Decoded without end, padding, start and unknown tokens. Other special tokens, such as tags,
+    stay."""
 
     token_ids: Sequence[int]
     """As sampled, the end token included."""

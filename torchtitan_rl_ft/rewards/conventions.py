@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
+import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Self
 
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.rewards.scores import keeping_all
 
 Function = Callable[..., Any]
 
@@ -63,8 +66,52 @@ def detect(function: Function) -> Convention | None:
     return TRL if "prompts" in names else None
 
 
+class _Text(str):
+    """A string that also has the fields of a dataclass, the first of which is `text`."""
+
+    def __new__(cls, text: str, **fields: Any) -> Self:
+        return super().__new__(cls, text)
+
+
+class _PromptText(_Text, Prompt):
+    pass
+
+
+class _ResponseText(_Text, Response):
+    pass
+
+
+def native_caller(function: Function) -> Function:
+    """Wraps a `(prompt, response)` function that may take its arguments for text.
+
+    The response is also a string unless it is declared as something else. A prompt may be a key in
+    state that plug-ins share, so it becomes one only if the signature asks for text.
+    """
+    parameters = list(_parameters(function).values())
+    if len(parameters) < 2:
+        return function
+    first, second = parameters[:2]
+    response_is_text = _is_text(second, default=True)
+    prompt_is_text = _is_text(first, default=_is_text(second, default=second.name == "completion"))
+
+    def call(prompt: Prompt, response: Response, /, **options: Any) -> Any:
+        return function(
+            _PromptText(**vars(prompt)) if prompt_is_text else prompt,
+            _ResponseText(**vars(response)) if response_is_text else response,
+            **options,
+        )
+
+    return call
+
+
+def _is_text(parameter: inspect.Parameter, default: bool) -> bool:
+    if parameter.annotation is parameter.empty:
+        return default
+    return bool(re.search(r"\bstr\b", str(parameter.annotation)))
+
+
 def _native(function: Function, call: Call) -> Any:
-    return function(call.prompt, call.responses[0], **call.options)
+    return native_caller(function)(call.prompt, call.responses[0], **call.options)
 
 
 def _verl(function: Function, call: Call) -> Any:
@@ -82,6 +129,35 @@ def _verl(function: Function, call: Call) -> Any:
 
 
 def _trl(function: Function, call: Call) -> Any:
+    """As in TRL, a text prompt gives text. A function that reads it as messages gets messages."""
+
+    def again_with_messages(error: Exception) -> Any:
+        if isinstance(call.prompt.raw, list) or not _read_text_as_messages(error):
+            raise error
+        prompt = replace(call.prompt, raw=[{"role": "user", "content": call.prompt.question}])
+        return _call_trl(function, replace(call, prompt=prompt))
+
+    async def awaited(results: Awaitable[Any]) -> Any:
+        try:
+            return await results
+        except (TypeError, AttributeError, IndexError) as e:
+            return await again_with_messages(e)
+
+    try:
+        results = _call_trl(function, call)
+    except (TypeError, AttributeError, IndexError) as e:
+        return again_with_messages(e)
+    return awaited(results) if inspect.isawaitable(results) else results
+
+
+def _read_text_as_messages(error: Exception) -> bool:
+    """True if code that uses the keys of a message failed on a string."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    uses_keys = any(key in frame.f_code.co_consts for key in ("content", "role"))
+    return uses_keys and str(error).startswith(("string ind", "'str' object"))
+
+
+def _call_trl(function: Function, call: Call) -> Any:
     prompt, n = call.prompt, len(call.responses)
     chat = isinstance(prompt.raw, list)
     logged: dict[str, Any] = {}
@@ -105,7 +181,7 @@ def _trl(function: Function, call: Call) -> Any:
     def checked(values: Any) -> list[Any]:
         if not isinstance(values, Iterable) or len(values := list(values)) != n:
             raise ValueError(f"expected a list of {n} rewards, got {values!r:.80}")
-        return [{**logged, "score": value} for value in values]
+        return [keeping_all(logged, {"score": value}) for value in values]
 
     async def awaited(values: Awaitable[Any]) -> list[Any]:
         return checked(await values)

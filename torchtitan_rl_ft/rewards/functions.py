@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins.guard import Launch
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
-from torchtitan_rl_ft.rewards.conventions import NATIVE
+from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
 from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerRefused, WorkerTimeout
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.threads import DaemonThreads
@@ -59,6 +59,7 @@ class InProcessReward:
     def __init__(self, reward: Reward, timeout_s: float, start: Start = unguarded) -> None:
         """`timeout_s` limits the calls for one group together, from when they start."""
         self._reward, self._timeout_s, self._start = reward, timeout_s, start
+        self._call = native_caller(reward)
         called = reward if inspect.isroutine(reward) else reward.__call__
         self._is_async = inspect.iscoroutinefunction(called)
         self._threads, self._free_threads = DaemonThreads(), asyncio.Semaphore(THREADS)
@@ -78,7 +79,7 @@ class InProcessReward:
     async def _on_loop(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
         async def score(response: Response) -> Score:
             try:
-                return Score.of(await self._reward(prompt, response))
+                return Score.of(await self._call(prompt, response))
             except (Exception, SystemExit) as e:  # the user's code
                 return _failed(e)
 
@@ -91,7 +92,7 @@ class InProcessReward:
             scores = []
             try:
                 for response in responses:
-                    scores.append(Score.of(self._reward(prompt, response)))
+                    scores.append(Score.of(self._call(prompt, response)))
             except BaseException as e:  # the user's code
                 scores.append(_failed(e))
             return scores

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -31,11 +31,11 @@ class Score:
             return cls(_finite(result))
         if "score" not in result:
             raise ValueError(f'the reward is a dict without "score"; its keys: {list(result)}')
-        extras = {
-            str(key): float(value)
-            for key, value in result.items()
-            if key != "score" and _is_number(value)
-        }
+        extras: dict[str, float] = {}
+        for key, value in result.items():
+            if key != "score" and _is_number(value):
+                name = key if isinstance(key, str) else _unused_name(str(key), result)
+                extras[name] = float(value)
         return cls(_finite(result["score"]), extras)
 
 
@@ -51,7 +51,8 @@ def reward_log(scores: Mapping[str, Sequence[Score]]) -> RewardLog:
     log: RewardLog = defaultdict(list)
     for name, results in scores.items():
         for score in results:
-            values = {**score.extras, "mean": score.value, "failed": int(bool(score.error))}
+            own = {"mean": score.value, "failed": int(bool(score.error))}
+            values = keeping_all(score.extras, own)
             for key, value in values.items():
                 if value is not None:
                     log[f"rewards/{name}/{key}"].append(value)
@@ -64,7 +65,20 @@ def reward_metrics(logs: Iterable[RewardLog]) -> dict[str, float]:
     for log in logs:
         for key, values in log.items():
             joined[key] += values
-    return {k: sum(v) if k.endswith("/failed") else sum(v) / len(v) for k, v in joined.items()}
+    counts = {key for key in joined if key.split("/")[2:] == ["failed"]}
+    return {k: sum(v) if k in counts else sum(v) / len(v) for k, v in joined.items()}
+
+
+def keeping_all(logged: Mapping[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+    """Both sets of values. A logged one whose name is taken gets a trailing underscore."""
+    taken = {*logged, *own}
+    return {_unused_name(k, taken) if k in own else k: v for k, v in logged.items()} | own
+
+
+def _unused_name(name: str, taken: Container[str]) -> str:
+    while name in taken:
+        name += "_"
+    return name
 
 
 def _finite(value: Any) -> float | None:

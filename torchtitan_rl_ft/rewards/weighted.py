@@ -152,7 +152,7 @@ async def open_rewards(
     rewards = WeightedRewards([], warn, limit)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
-            if not rl.isolate_rewards and _runs_in_process(spec):
+            if not rl.isolate_rewards and runs_in_process(spec):
                 start = functools.partial(guard.start, _label(spec)) if guard else unguarded
                 function = InProcessReward(
                     load_reward(spec, context), rollout.request_timeout_s, start
@@ -175,7 +175,7 @@ def load_reward(spec: str, context: PluginContext) -> Reward:
     return reward
 
 
-def _runs_in_process(spec: str) -> bool:
+def runs_in_process(spec: str) -> bool:
     """True for a `module:name` plug-in in this package's own form."""
     if spec in BUILT_IN_REWARDS or PluginSpec.parse(spec).is_file:
         return False

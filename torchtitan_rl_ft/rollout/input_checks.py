@@ -20,7 +20,7 @@ from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import DataSource, HeldOutSource, PluginContext, Prompt
-from torchtitan_rl_ft.rewards.weighted import WeightedRewards, _runs_in_process, open_rewards
+from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
 from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_reference
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Inputs:
 
     def _may_share_state(self, spec: str) -> bool:
         """Such a reward may count on being the only instance, beside its prompt source."""
-        if self.resolved.sections.rl.isolate_rewards or not _runs_in_process(spec):
+        if self.resolved.sections.rl.isolate_rewards or not runs_in_process(spec):
             return False
         return self.dataset is None or inspect.isclass(loading.find("rl.reward", spec))
 
