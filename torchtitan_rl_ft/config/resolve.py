@@ -3,6 +3,7 @@ registry function, which overrides the defaults. Each value keeps its origin."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -228,6 +229,7 @@ def resolve_overrides(
             written = spelled(section, key, file.data[section])
             draft.put(f"{section}.{key}", value, file.place(section, written))
     draft.put_overrides(overrides)
+    draft.keep_run_folder()
     anchor_paths(draft.values, Path.cwd())
     if draft.values["data"]["path"]:
         draft.put_data_defaults()
@@ -253,6 +255,21 @@ class _Draft:
     def put_overrides(self, overrides: Sequence[Override]) -> None:
         for override in overrides:
             self.put(override.path, override.value, COMMAND_LINE)
+
+    def keep_run_folder(self) -> None:
+        """Earlier releases ignored a registry function's `dump_folder`, so its run may be in the
+        default folder."""
+        path = "job.dump_folder"
+        if not self.origins[path].startswith(REGISTRY):
+            return
+        default = load_schema().find(path).default
+        with contextlib.suppress(ConfigError):  # no run is there
+            earlier = Resolved.read(default, only_to_look=True)
+            same = all(
+                earlier.values["job"][k] == self.values["job"][k] for k in ("module", "config")
+            )
+            if same and not earlier.given(path):
+                self.put(path, default, f"{CHOSEN}this registry function has a run there")
 
     def put_data_defaults(self) -> None:
         def put_default(path: str, value: Any) -> None:

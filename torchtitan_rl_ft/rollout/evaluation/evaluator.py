@@ -77,7 +77,7 @@ class Evaluator:
         record = await evaluate_greedily(
             self._rollout, prompts, policy, concurrency, self._log.floor
         )
-        record = {"series": self._log.series, **record}
+        record["series"] = self._log.series
         reward = record["reward/mean"]
         if reward is not None and self._exports is not None:
             await self._exports.evaluated(policy, record)  # while the engines still serve it
