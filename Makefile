@@ -1,7 +1,9 @@
 # make run        create the environment, install, train a tiny model (a few minutes on 2 cores)
 # make demo       train a pretrained model while a trainer group and an engine are killed
-# make test       the core tests, with real kills of every role (15 to 25 minutes)
-# make test-all   the core and the extended tests (80 to 100 minutes); see CONTRIBUTING.md
+# make test-fast  the quick tests, without real jobs (under 2 minutes)
+# make test       the core tests, with real kills of every role (about 15 minutes)
+# make test-all   the core and the extended tests (about 2 hours); see CONTRIBUTING.md
+# make ci-plan    list the extended tests in the order in which .ci/run would take them
 # make soak       long runs with random faults
 # make slurm      a job that a real Slurm preempts and requeues (7 minutes; needs Slurm's packages)
 # make cluster-test  hosts are lost under real jobs on Ray (25 minutes; needs root)
@@ -9,13 +11,15 @@
 # make wheel      build the wheel into dist/
 #
 # The environment is .venv, or what VENV names. ARGS goes to the command: make run ARGS="--rl.seed 1"
-# AREA limits `test` and `test-all` to folders of tests/: make test AREA=serving
+# AREA limits `test-fast`, `test` and `test-all` to folders of tests/: make test AREA=serving
+# They run in WORKERS processes. WORKERS=0 runs them in pytest's own, as --pdb and -s need.
 
 SHELL := /bin/bash
 VENV ?= .venv
 PYTHON ?= python3
 ARGS ?=
 AREA ?=
+WORKERS ?= 2
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 
 # What the environment depends on: the interpreter, pyproject.toml up to its tool settings, and
@@ -33,7 +37,7 @@ export OMP_NUM_THREADS ?= 1
 # These jobs and tests are sized for a CPU, also on a host with GPUs.
 export CUDA_VISIBLE_DEVICES =
 
-.PHONY: run demo test test-all test-extended test-left-out test-host-loss
+.PHONY: run demo test-fast test test-all test-extended test-left-out test-host-loss ci-plan
 .PHONY: soak slurm cluster-test lint format wheel environment environment-key clean
 
 run: environment
@@ -46,14 +50,19 @@ demo: environment
 QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
 REGULAR := not soak and not slurm and not cluster
+PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 # Written by .ci/run.
+HISTORY ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/torchtitan_rl_ft/test-history.json
 LEFT_OUT := outputs/ci-left-out.txt
 
+test-fast: environment
+	@$(PYTEST) $(PARALLEL) -m "$(REGULAR)" --fast $(AREA:%=tests/%) $(ARGS)
+
 test: environment
-	@$(PYTEST) -m "$(REGULAR) and not extended" $(AREA:%=tests/%) $(ARGS)
+	@$(PYTEST) $(PARALLEL) -m "$(REGULAR) and not extended" $(AREA:%=tests/%) $(ARGS)
 
 test-all: environment
-	@$(PYTEST) -m "$(REGULAR)" $(AREA:%=tests/%) $(ARGS)
+	@$(PYTEST) $(PARALLEL) -m "$(REGULAR)" $(AREA:%=tests/%) $(ARGS)
 
 test-extended: environment
 	@$(PYTEST) -m "$(REGULAR) and extended" $(ARGS)
@@ -62,6 +71,9 @@ test-left-out: environment
 	@[ -f $(LEFT_OUT) ] || { echo "$(LEFT_OUT) does not exist: run .ci/run first"; exit 1; }
 	@if [ -s $(LEFT_OUT) ]; then $(PYTEST) -m "$(REGULAR) and extended" @$(LEFT_OUT) $(ARGS); \
 		else echo ".ci/run left nothing out"; fi
+
+ci-plan:
+	@$(PYTHON) tests/rotation.py $(if $(HISTORY),"$(HISTORY)")
 
 soak: environment
 	@mkdir -p benchmarks/results

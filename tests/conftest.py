@@ -1,49 +1,114 @@
-"""Hooks of the whole suite: test tiers, time limits, and signal handling."""
+"""Hooks of the whole suite: tiers, shards, parallel workers, time limits, and signal handling."""
 
+import argparse
 import compileall
+import fcntl
+import gc
+import os
+import re
 import signal
+import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+from rotation import History, shards
 from suite_deadline import Deadline
-from tiers import priority
+from tiers import ALONE, EXTENDED, SLOW, is_listed, seconds_of
 
 ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
+NOT_FAST = {*EXTENDED, *ALONE, *SLOW}
+
+
+def shard(text: str) -> tuple[int, int]:
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not match or not 1 <= int(match[1]) <= int(match[2]):
+        raise argparse.ArgumentTypeError(f"expected I/N with 1 <= I <= N, got {text!r}")
+    return int(match[1]), int(match[2])
 
 
 def pytest_addoption(parser) -> None:
-    parser.addoption(
-        "--deadline",
-        type=float,
-        metavar="UNIX_TIME",
-        help="start a test only if its timeout expires before this time",
-    )
-    parser.addoption(
-        "--left-out",
-        type=Path,
-        metavar="FILE",
-        help="write the test files that --deadline left unfinished to FILE",
-    )
+    add = parser.addoption
+    add("--fast", action="store_true", help="leave out the tests that tests/tiers.py lists")
+    add("--shard", type=shard, metavar="I/N", help="run part I of N of the selected files")
+    add("--deadline", type=float, metavar="UNIX_TIME", help="follow CI's rotation until this time")
+    add("--history", type=Path, metavar="FILE", help="where --deadline keeps each file's last run")
+    add("--left-out", type=Path, metavar="FILE", help="where --deadline lists the files it left")
 
 
 def pytest_configure(config) -> None:
     config.addinivalue_line("markers", "extended: not run by `make test`; see tests/tiers.py")
-    if (end := config.getoption("deadline")) is not None:
-        config.pluginmanager.register(Deadline(end, config.getoption("left_out")))
+    option = config.option
+    if option.deadline is not None:
+        deadline = Deadline(option.deadline, History(option.history), option.left_out)
+        config.pluginmanager.register(deadline)
+    if hasattr(config, "workerinput"):
+        config.pluginmanager.register(MachineLock(Path(option.basetemp).parent))
+
+
+class MachineLock:
+    """Keeps the other pytest-xdist workers idle while one runs a file that needs the machine."""
+
+    def __init__(self, shared_folder: Path) -> None:
+        self.lock = os.open(shared_folder, os.O_RDONLY)
+        self.alone: set[Path] = set()
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, items) -> None:
+        listed = {*ALONE, *EXTENDED}
+        self.alone = {item.path for item in items if is_listed(item.nodeid, listed)}
+        items.sort(key=lambda item: item.path in self.alone)
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # before the test's timeout starts
+    def pytest_runtest_protocol(self, item, nextitem):
+        fcntl.flock(self.lock, fcntl.LOCK_EX if item.path in self.alone else fcntl.LOCK_SH)
+        result = yield
+        if nextitem is None or nextitem.path != item.path:
+            fcntl.flock(self.lock, fcntl.LOCK_UN)
+        return result
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_sessionfinish(self) -> None:
+        """With `-x`, a worker stops in the middle of a file."""
+        fcntl.flock(self.lock, fcntl.LOCK_UN)
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config, items):
-    """Mark tests before `-m` selects them. Under a deadline, run files in order of priority."""
-    order = {}
-    for item in items:
-        if (place := priority(item.nodeid)) is not None:
-            item.add_marker("extended")
-            order.setdefault(item.path, place)
-    yield
-    if config.getoption("deadline") is not None:
-        items.sort(key=lambda item: order.get(item.path, -1))
+def pytest_collection():
+    """Cache bytecode even with PYTHONDONTWRITEBYTECODE, or every child process would compile the
+    package again. Keep the garbage collector from scanning the imported libraries over and over."""
+    for folder in ("torchtitan_rl_ft", "tests/fakes", "tests/support"):
+        compileall.compile_dir(ROOT / folder, quiet=2)
+    gc.disable()
+    try:
+        with patch.object(sys, "dont_write_bytecode", False):
+            return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_ignore_collect(collection_path, config) -> bool | None:
+    """Importing a file can take longer than its tests."""
+    return True if config.option.fast and collection_path.name in NOT_FAST else None
+
+
+def pytest_itemcollected(item) -> None:
+    if is_listed(item.nodeid, EXTENDED):
+        item.add_marker("extended")
+
+
+@pytest.hookimpl(trylast=True)  # after `-m` and `-k`
+def pytest_collection_modifyitems(config, items) -> None:
+    kept = [i for i in items if not (config.option.fast and is_listed(i.nodeid, NOT_FAST))]
+    if config.option.shard:
+        number, count = config.option.shard
+        files = shards(seconds_of(item.path.name for item in kept), count)[number - 1]
+        kept = [item for item in kept if item.path.name in files]
+    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    items[:] = kept
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -64,10 +129,3 @@ def pytest_sessionstart() -> None:
     for signum in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(signum) is signal.SIG_IGN:
             signal.signal(signum, lambda *_: None)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _bytecode() -> None:
-    """With PYTHONDONTWRITEBYTECODE, every child process would compile these sources again."""
-    for folder in ("torchtitan_rl_ft", "tests/fakes", "tests/support"):
-        compileall.compile_dir(ROOT / folder, quiet=2)

@@ -1,117 +1,155 @@
-"""Which tests `make test` leaves to `make test-all`. This list is the only place that decides.
+"""Which command runs a test. These lists are the only place that decides.
 
-An entry is a file name or `file::test`. Every test that is not listed runs in `make test`. CI works
-through the list from the top for as long as it has time.
+An entry is a file name or `file::test`. A test that is not listed runs in `make test-fast` and in
+`make test`.
 """
 
+# ruff: noqa: E501
+
+from collections.abc import Container, Iterable
 from pathlib import Path
 
-EXTENDED = [
+# Left out of `make test`. The values are estimated seconds on two cores, which balance the shards.
+EXTENDED = {
     # Whole jobs.
-    "test_smoke.py::test_every_check_passes_and_leaves_no_files",
-    "test_poisoned_job.py",
-    "test_forked_job.py",
-    "test_recipes_job.py",
-    "test_elastic_job.py::test_below_a_minimum_the_job_saves_and_ends",
-    "test_elastic_job.py::test_a_repeated_error_ends_the_job_which_resumes_from_its_last_commit",
-    "test_model_families_real.py",
-    "test_gpu_schedule.py",
-    "test_main_job_faults.py::test_a_trainer_and_an_engine_are_killed_together",
-    "test_main_job_faults.py::test_stopped_trainer_comes_back",
-    "test_main_job_faults.py::test_interrupted_in_a_step_then_killed_then_finished",
-    "test_main_job_input.py",
-    "test_debug_modes.py",
-    "test_wheel.py",
-    "test_semi_sync_job.py",
-    "test_preempted_job.py",
-    "test_one_engine_job.py",
-    "test_observed_job.py",
-    "test_main_job_roles.py",
-    "test_chaos_job.py",
-    "test_session_job.py",
-    "test_holders_job.py",
-    "test_standby_job.py",
-    "test_resubmit_job.py",
-    "test_placed_job.py",
-    "test_trainer_outage.py",
-    "test_wedged_groups.py",
-    "test_supervisor_by_hand.py",
-    "test_supervisor_stop.py",
-    "test_transport_of_job.py",
-    "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault",
-    "test_colocated_job.py",
+    "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
+    "test_poisoned_job.py": 90,
+    "test_forked_job.py": 60,
+    "test_recipes_job.py": 80,
+    "test_elastic_job.py::test_below_a_minimum_the_job_saves_and_ends": 70,
+    "test_elastic_job.py::test_a_repeated_error_ends_the_job_which_resumes_from_its_last_commit": 70,
+    "test_model_families_real.py": 130,
+    "test_gpu_schedule.py": 120,
+    "test_main_job_faults.py::test_a_trainer_and_an_engine_are_killed_together": 60,
+    "test_main_job_faults.py::test_stopped_trainer_comes_back": 60,
+    "test_main_job_faults.py::test_interrupted_in_a_step_then_killed_then_finished": 60,
+    "test_main_job_input.py": 100,
+    "test_debug_modes.py": 150,
+    "test_wheel.py": 90,
+    "test_semi_sync_job.py": 70,
+    "test_preempted_job.py": 130,
+    "test_one_engine_job.py": 120,
+    "test_observed_job.py": 60,
+    "test_main_job_roles.py": 90,
+    "test_chaos_job.py": 70,
+    "test_session_job.py": 180,
+    "test_holders_job.py": 120,
+    "test_standby_job.py": 120,
+    "test_resubmit_job.py": 90,
+    "test_placed_job.py": 40,
+    "test_trainer_outage.py": 90,
+    "test_wedged_groups.py": 80,
+    "test_supervisor_by_hand.py": 60,
+    "test_supervisor_stop.py": 40,
+    "test_transport_of_job.py": 30,
+    "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault": 130,
+    "test_colocated_job.py": 60,
     # Real trainers.
-    "test_fenced_trainers.py",
-    "test_spanning_trainers.py",
-    "test_colocated_trainers.py",
-    "test_simulated_device.py",
-    "test_ended_groups.py",
-    "test_trainer_isolation.py",
-    "test_exactly_once.py",
-    "test_packed_trainers.py",
-    "test_trainer_checkpoints.py",
-    "test_replica_loss.py",
-    "test_trainer_exits.py",
-    "test_numeric_safety.py",
-    "test_semi_sync_groups.py",
-    "test_double_faults.py",
-    "test_trainer_uploads.py",
-    "test_trainer_input.py",
-    "test_observed_trainers.py",
-    "test_joiners.py",
-    "test_group_timeouts.py",
-    "test_inprocess_restart.py",
-    "test_standby_trainers.py",
-    "test_wedged_ranks.py",
-    "test_chaos_trainers.py",
-    "test_quorum_members.py",
-    "test_trainer_groups.py::test_stop_and_resume_goes_on_with_the_same_batches",
+    "test_fenced_trainers.py": 70,
+    "test_spanning_trainers.py": 40,
+    "test_colocated_trainers.py": 40,
+    "test_simulated_device.py": 40,
+    "test_ended_groups.py": 60,
+    "test_trainer_isolation.py": 40,
+    "test_exactly_once.py::test_bitwise_where_the_number_of_groups_never_changed": 40,
+    "test_exactly_once.py::test_without_a_checkpoint_the_journal_is_replayed_from_the_initial_weights": 30,
+    "test_exactly_once.py::test_everything_resumes_from_one_step_whatever_else_is_there": 20,
+    "test_exactly_once.py::test_two_groups_of_two_ranks_go_on_as_three_of_one": 20,
+    "test_packed_trainers.py": 60,
+    "test_trainer_checkpoints.py": 80,
+    "test_replica_loss.py": 70,
+    "test_trainer_exits.py": 60,
+    "test_numeric_safety.py": 40,
+    "test_semi_sync_groups.py": 90,
+    "test_double_faults.py": 40,
+    "test_trainer_uploads.py": 40,
+    "test_trainer_input.py": 20,
+    "test_observed_trainers.py": 40,
+    "test_joiners.py": 90,
+    "test_group_timeouts.py": 40,
+    "test_inprocess_restart.py": 40,
+    "test_standby_trainers.py": 60,
+    "test_wedged_ranks.py": 40,
+    "test_chaos_trainers.py": 40,
+    "test_quorum_members.py": 20,
+    "test_trainer_groups.py::test_stop_and_resume_goes_on_with_the_same_batches": 40,
     # Real engines.
-    "test_engine_logprobs.py",
-    "test_serving_real.py",
-    "test_rollout_real.py",
-    "test_streamed_requests_real.py",
-    "test_weights_real.py",
-    "test_pipeline_engine.py",
-    "test_bfloat16_job.py",
-    "test_detection_real.py",
-    "test_replaced_engine.py",
-    "test_engine_groups_real.py",
-    "test_gateway_real.py",
-    "test_engine_keys_real.py::test_every_route_needs_a_key",
-    "test_engine_keys_real.py::test_a_server_that_would_bypass_the_key_does_not_start",
+    "test_engine_logprobs.py": 40,
+    "test_serving_real.py": 200,
+    "test_rollout_real.py": 60,
+    "test_streamed_requests_real.py": 100,
+    "test_weights_real.py": 60,
+    "test_pipeline_engine.py": 40,
+    "test_bfloat16_job.py": 60,
+    "test_detection_real.py": 60,
+    "test_replaced_engine.py": 60,
+    "test_engine_groups_real.py": 60,
+    "test_gateway_real.py": 60,
+    "test_engine_keys_real.py::test_every_route_needs_a_key": 30,
+    "test_engine_keys_real.py::test_a_server_that_would_bypass_the_key_does_not_start": 30,
     # Serving over fake engines, weight transfer, and the status page.
-    "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind",
-    "test_engine_scaling.py",
-    "test_weight_servers.py",
-    "test_node_servers.py",
-    "test_serving_detection.py",
-    "test_engine_adoption.py",
-    "test_version_growth.py",
-    "test_engine_groups.py",
-    "test_colocated_engines.py",
-    "test_external_engines.py",
-    "test_engine_lending.py",
-    "test_engine_profiles.py",
-    "test_gateway_faults.py",
-    "test_weight_servers_of_session.py",
-    "test_nixl_crash.py",
-    "test_nixl_frozen.py",
-    "test_status_page_real.py",
+    "test_engine_lifecycle.py::test_thirty_kills_leave_nothing_behind": 30,
+    "test_engine_scaling.py": 30,
+    "test_weight_servers.py": 30,
+    "test_node_servers.py": 30,
+    "test_serving_detection.py": 70,
+    "test_engine_adoption.py": 60,
+    "test_version_growth.py": 30,
+    "test_engine_groups.py": 30,
+    "test_colocated_engines.py": 30,
+    "test_external_engines.py": 30,
+    "test_engine_lending.py": 30,
+    "test_engine_profiles.py": 30,
+    "test_gateway_faults.py": 30,
+    "test_weight_servers_of_session.py": 30,
+    "test_nixl_crash.py": 30,
+    "test_nixl_frozen.py": 30,
+    "test_status_page_real.py": 60,
     # The slowest unit tests.
-    "test_checkpoint_saves.py",
-    "test_engine_arguments.py::test_every_spelling_means_what_it_means_to_sglang",
-    "test_config_resolve.py::test_the_functions_of_another_module_are_called_in_a_child",
-    "test_config_resolve.py::test_a_registry_of_ones_own_reaches_every_role_and_the_trainer",
-    "test_protocol_simulation.py::test_the_simulation_does_provoke_what_it_claims",
-    "test_standby.py::test_a_promotion_that_fails_falls_back_to_a_restart",
-    "test_standby_places.py::test_a_standby_that_dies_before_it_comes_leaves_no_place_borrowed",
-    "test_shard_ranks.py",
-]
+    "test_checkpoint_saves.py": 40,
+    "test_engine_arguments.py::test_every_spelling_means_what_it_means_to_sglang": 10,
+    "test_config_resolve.py::test_the_functions_of_another_module_are_called_in_a_child": 10,
+    "test_config_resolve.py::test_a_registry_of_ones_own_reaches_every_role_and_the_trainer": 10,
+    "test_protocol_simulation.py::test_the_simulation_does_provoke_what_it_claims": 10,
+    "test_standby.py::test_a_promotion_that_fails_falls_back_to_a_restart": 10,
+    "test_standby_places.py::test_a_standby_that_dies_before_it_comes_leaves_no_place_borrowed": 10,
+    "test_shard_ranks.py": 40,
+}
+
+# Core tests beside which no other test runs: they need both cores, or have short time limits.
+ALONE = {
+    "test_released_job.py",
+    "test_main_job.py",
+    "test_main_job_faults.py",
+    "test_elastic_job.py",
+    "test_own_job.py",
+    "test_trainer_groups.py",
+    "test_exactly_once.py",
+    "test_transcript_real.py",
+}
+
+# The other core tests that `make test-fast` leaves out.
+SLOW = {
+    "test_suite_tiers.py",
+}
 
 
-def priority(node_id: str) -> int | None:
-    """The position of a test in EXTENDED; None for a test of `make test`."""
+def is_listed(node_id: str, entries: Container[str]) -> bool:
     path, _, test = node_id.partition("[")[0].partition("::")
     file = Path(path).name
-    return next((n for n, entry in enumerate(EXTENDED) if entry in (file, f"{file}::{test}")), None)
+    return file in entries or f"{file}::{test}" in entries
+
+
+def extended_seconds() -> dict[str, float]:
+    """The estimated duration of each file's extended tests."""
+    files: dict[str, float] = {}
+    for entry, seconds in EXTENDED.items():
+        file = entry.partition("::")[0]
+        files[file] = files.get(file, 0) + seconds
+    return files
+
+
+def seconds_of(files: Iterable[str]) -> dict[str, float]:
+    """A file without extended tests counts as a short one."""
+    estimates = extended_seconds()
+    return {file: estimates.get(file, 5) for file in files}

@@ -55,6 +55,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+# Importing aiohttp loads every certificate twice, a quarter of the time to start. No TLS is used.
+os.environ["SSL_CERT_FILE"] = os.devnull
+
 import numpy as np
 from aiohttp import web
 from fake_disaggregation import gather_nodes, join_node_0

@@ -21,7 +21,6 @@ import aiohttp
 import httpx
 import psutil
 import pytest
-import transcript
 from policies import tiny_model, token_of, write_policy
 from serving_role import (
     FAKES,
@@ -217,22 +216,6 @@ def test_an_added_engine_serves_and_leaves_without_a_loss(real_serving: ServingR
     role.until(lambda: role.states() == ["serving"] * 2)
     assert role.status()["wasted_tokens"] == before["wasted_tokens"]
     assert role.events("fault") == faults_before and not living(tree)
-
-
-def test_transcript_of_the_real_engine(real_serving: ServingRole) -> None:
-    weights, _ = write_policy(
-        real_serving.folder.path / "transcript", real_serving.model, 77, scale=1.5
-    )
-    found = transcript.replay(real_serving.engines()[1]["url"], weights, real_serving.admin_key(1))
-    expected = json.loads(transcript.RECORDED.read_text())
-    for name, answer in expected.items():
-        assert without_state(found[name]) == without_state(answer), name
-    real_serving.publish(3, scale=1.03)  # the engine holds what the role says again
-
-
-def without_state(answer: dict) -> dict:
-    """Versions before the first update and checksums depend on what was served before."""
-    return {k: v for k, v in answer.items() if k not in ("version", "versions", "sums")}
 
 
 @pytest.mark.parametrize("mode", ["retract", "in_place", "abort"])

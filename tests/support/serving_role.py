@@ -1,4 +1,4 @@
-"""One pair of real SGLang engines behind a real serving role, for the whole session."""
+"""One pair of real SGLang engines behind a real serving role, for the tests of one file."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def serving_role(run: Path, **rollout: Any) -> Iterator[ServingRole]:
         role.client.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def real_serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
     """Two real engines that serve a version."""
     # Several tests kill its engines.
