@@ -79,7 +79,9 @@ def test_evaluations_of_another_series_are_not_compared(run):
         run.steps(1)
         run.evaluate(reward, series=1)
     assert run.row("held-out").startswith("mean reward -9.500 after step 1 -> -9.000 after step 2")
-    plotted = summary_of(run.resolved, "ended").evaluations
+    summary = replace(summary_of(run.resolved, "ended"), rewards=[0.5, -9.0])
+    assert "reward     -9.000 at the end" in "".join(render_brief(summary, "run"))
+    plotted = summary.evaluations
     assert plotted == followed(run.folder.path, 2).model.eval_curve.points == [(1, -9.5), (2, -9.0)]
 
 

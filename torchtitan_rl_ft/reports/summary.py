@@ -49,6 +49,7 @@ class Summary:
     rewards: list[float]
     evaluations: list[tuple[int, float]]  # step and held-out reward
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
+    task_changed: bool  # the evaluations belong to several series
     fault_count: FaultCount
     time_lost: TimeLost | None
     saving: SaveAdvice | None
@@ -121,6 +122,7 @@ def summarise(
         rewards=list(rewards.values()),
         evaluations=[(e.step, e.reward) for e in evaluations],
         held_out=evaluations[:1] + evaluations[1:][-1:],
+        task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
         fault_count=FaultCount.of(model),
         time_lost=TimeLost.of(whole_run or model),
         saving=SaveAdvice.of(model.segments) if model.segments else None,
@@ -255,6 +257,8 @@ def _some(shown: list[str], lines: Sequence[str]) -> list[str]:
 def _reward_text(summary: Summary, unit: str) -> str:
     if not summary.rewards:
         return "none: no step was committed"
+    if summary.task_changed:
+        return f"{summary.rewards[-1]:.3f} at the end (the reward or the prompts have changed)"
     n = min(MEAN_OF_STEPS, len(summary.rewards))
     means = f"means of the first and last {n} {unit}"
     return f"{summary.first_reward:.3f} -> {summary.last_reward:.3f} ({means})"
