@@ -263,7 +263,7 @@ def test_the_tiny_jobs_pass_the_full_check(
         (["--optimizer.name", "Adan"], "[optimizer] is invalid: Optimizer Adan not added"),
         (
             ["--module", "llama3", "--config", "llama3_debugmodel"],
-            "not an RLFaultTolerantTrainer.Config",
+            "must use RLFaultTolerantTrainer.Config",
         ),
     ],
 )

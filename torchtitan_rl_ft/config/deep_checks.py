@@ -32,11 +32,6 @@ def _trainer_config(resolved: Resolved, scratch: Path) -> Any:
     """The tiny model is created in `scratch`, not in the run folder. Raises ConfigError."""
     job = resolved.sections.job
     config = registry.call(job.module, job.config)
-    if not hasattr(config, "fault_tolerance") or not hasattr(config, "rl"):
-        raise ConfigError(
-            f"{resolved.where('job.config')}: the registry function returns "
-            f"{type(config).__qualname__}, not an RLFaultTolerantTrainer.Config"
-        )
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError, build_model_spec
 
     config = overlay.apply(config, resolved)
