@@ -1,11 +1,15 @@
 """A real engine's log-probs are those that the trainer computes, however it samples."""
 
+import asyncio
+
+import aiohttp
 import httpx
 import pytest
 import torch
 from job_run import Job
 from transformers import AutoModelForCausalLM
 
+from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.samples import logprob_temperature
 
 pytestmark = pytest.mark.timeout(240)
@@ -33,6 +37,29 @@ def test_logprobs_are_tempered_but_not_truncated(real_serving, policy, temperatu
         logprobs = (logits / logprob_temperature(temperature, top_k)).log_softmax(-1)
         expected = logprobs[range(len(answer)), answer].tolist()
         assert sample["logprobs"] == pytest.approx(expected, abs=1e-4)
+
+
+async def test_a_sample_depends_on_no_batch_continuation_or_health_check(real_serving, policy):
+    url = real_serving.engines()[0]["url"]
+    async with aiohttp.ClientSession() as http:
+
+        async def logprobs_and_tokens(seed, prefix=()):
+            sampling = {
+                "sampling_seed": seed,
+                "ignore_eos": True,
+                "max_new_tokens": 60 - len(prefix),
+            }
+            body = {"input_ids": [*PROMPT, *prefix], "sampling_params": sampling}
+            async with http.post(url + "/generate", json=body | {"return_logprob": True}) as answer:
+                return (await answer.json())["meta_info"]["output_token_logprobs"]
+
+        alone = await logprobs_and_tokens(0)
+        url = real_serving.engines()[1]["url"]  # which has not cached the answer
+        assert await logprobs_and_tokens(0, [token for _, token, _ in alone[:25]]) == alone[25:]
+        for _ in range(5):
+            samples = [logprobs_and_tokens(seed) for seed in range(8)]
+            probes = [EngineClient(http, url, "engine").probe(60) for _ in range(8)]
+            assert (await asyncio.gather(*probes, *samples))[len(probes)] == alone
 
 
 def test_samples_that_arrive_together_prefill_their_prompt_once(real_serving, policy):

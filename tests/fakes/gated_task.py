@@ -1,0 +1,34 @@
+"""A task with long answers. The reward of prompt i waits until the file $GATE has over i bytes."""
+
+import asyncio
+import os
+import random
+
+from torchtitan_rl_ft.rollout.protocols import Prompt
+
+
+class Numbers:
+    def __init__(self, context):
+        self.seed, self.position = context.seed, 0
+
+    def next(self, n):
+        self.position += n
+        return [self.prompt(i) for i in range(self.position - n, self.position)]
+
+    def held_out(self, n):
+        return [self.prompt(-1 - i) for i in range(n)]
+
+    def prompt(self, index):
+        return Prompt(f"{random.Random(f'{self.seed} {index}').randrange(10**6)}>", index=index)
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+async def reward(prompt, response):
+    while prompt.index >= os.path.getsize(os.environ["GATE"]):
+        await asyncio.sleep(0.02)
+    return float(sum(character in prompt.text for character in response.text))

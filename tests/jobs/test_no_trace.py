@@ -1,0 +1,156 @@
+"""Pairs of sync jobs with one seed. One is left alone, and the other loses every role and then the
+whole job. They must train on the same tokens and end with the same weights."""
+
+import time
+
+import psutil
+import pytest
+from job_run import FAKES, SUPERVISOR, WAIT_S, Job
+from lost_groups import lost_groups
+from sample_digests import DUMPS, sample_digests
+from weight_distance import load_weights, share_of_update
+
+from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.chaos.targets import WORKER_TITLES
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.run_folder import ProcessId
+
+pytestmark = pytest.mark.timeout(480)
+
+STEPS, GROUPS = 10, 4
+KEYS = f"""
+    --training.steps {STEPS} --rl.groups_per_step {GROUPS} --checkpoint.interval 3
+    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward --optimizer.lr 1e-3
+    --rollout.engines 1 --rollout.max_response_tokens 64 --training.seq_len 128
+    --recovery.partial_interval_tokens 4 --recovery.role_max_restarts 10
+    --recovery.auto_continue_train --rl.reward_timeout_s {WAIT_S}
+"""
+EVALUATES, NO_EVALUATION = "--rl.eval_interval 2", "--rl.eval_prompts 0"
+
+
+class GatedJob(Job):
+    def __init__(self, folder, keys):
+        folder.mkdir()
+        super().__init__(folder / "run")
+        self.keys, self.gate = [*KEYS.split(), *DUMPS, *keys.split()], folder / "gate"
+        self.env["GATE"] = str(self.gate)
+        self.import_from(FAKES)
+
+    def allow_half_of(self, step):
+        with open(self.gate, "ab") as gate:
+            gate.truncate(step * GROUPS - GROUPS // 2)
+
+    def run_to_half_of(self, step):
+        """Until half of the step's batch is accepted. The job waits there."""
+        self.allow_half_of(step)
+        self.wait_event(Kind.ACCEPT, step * GROUPS - GROUPS // 2)
+
+    def run_into_answers_of(self, step):
+        """Run the engine in short bursts, and leave it frozen in the middle of an answer."""
+        self.run_to_half_of(step - 1)
+        (scheduler,) = (
+            process
+            for process in faults.tree(self.process_of("engine-0"))
+            if psutil.Process(process.pid).cmdline()[0].startswith(WORKER_TITLES["scheduler"])
+        )
+        self.allow_half_of(step)
+        end = time.monotonic() + WAIT_S
+        while True:
+            frozen = faults.stop(scheduler, whole_tree=False)
+            time.sleep(0.04)
+            with snapshot(self.folder.journal) as rows:
+                if rows(
+                    f"SELECT 1 FROM partials WHERE group_id > {(step - 1) * GROUPS}"
+                    " GROUP BY group_id, sample HAVING count(finish_reason) = 0"
+                ):
+                    return frozen
+            assert time.monotonic() < end, self.story()
+            faults.resume(frozen)
+            time.sleep(0.01)
+
+    def strike(self, *names):
+        for victim in [self.process_of(name) for name in names]:
+            assert faults.kill(victim, whole_tree="serving" not in names)  # engines outlive it
+
+    def finish(self):
+        self.allow_half_of(STEPS + 1)
+        assert self.end() == 0, self.story()
+        assert self.audit().problems == [] and self.audit().dropped == {}
+        assert lost_groups(self.folder) == {}
+        assert {row["policy_age/max"] for row in self.metrics()} == {0}
+
+
+def kill_everything(job, groups, minimum):
+    job.allow_half_of(2)
+    job.start(*job.keys)
+    job.run_to_half_of(2)
+    if minimum < groups:
+        with faults.stopped(ProcessId.of(job.processes[SUPERVISOR].pid), whole_tree=False):
+            job.strike("trainer-1")
+            job.run_to_half_of(3)
+        assert job.audit().history[1].participants < groups
+    else:
+        job.strike("trainer-1")
+        job.run_to_half_of(3)
+    job.strike("rollout", "lighthouse")
+    job.wait_event(Kind.SPAWN, 2, subject="rollout")
+
+    job.run_into_answers_of(4)
+    job.strike("engine-0", "relay-0")
+    frozen = job.run_into_answers_of(5)
+    assert any(move.data["tokens"] for move in job.events(Kind.MOVE)), "no answer was continued"
+    job.strike("serving")
+    faults.resume(frozen)
+
+    frozen = job.run_into_answers_of(6)
+    job.strike(*(f"trainer-{group}" for group in range(groups)))
+    job.wait_event(Kind.SUPERSEDE)
+    faults.resume(frozen)
+
+    job.run_to_half_of(9)
+    assert job.newest_checkpoint() == 6
+    job.kill()
+    for victim in {*job.alive(), *job.session_processes()}:
+        faults.kill(victim)
+    job.wait_for_none_alive(30)
+    job.allow_half_of(STEPS + 1)
+    job.start(*job.keys)
+
+
+def weight_difference(folder, seed, groups, minimum, calm_keys, killed_keys):
+    keys = f"--rl.seed {seed} --fault_tolerance.min_replica_size {minimum}"
+    keys += f" --fault_tolerance.replica_groups {groups}"
+    with GatedJob(folder / "calm", f"{keys} {calm_keys}") as calm:
+        calm.allow_half_of(STEPS + 1)
+        calm.start(*calm.keys).finish()
+    with GatedJob(folder / "killed", f"{keys} {killed_keys}") as killed:
+        kill_everything(killed, groups, minimum)
+        killed.finish()
+    assert killed.audit().superseded == 4
+    runs = calm.folder.path, killed.folder.path
+    for step in range(1, STEPS + 1):
+        assert sample_digests(runs[0], step) == sample_digests(runs[1], step), f"step {step}"
+    weights = map(load_weights, (runs[0] / "model", runs[0] / "export", runs[1] / "export"))
+    difference = share_of_update(*weights)
+    print(f"seed {seed}, at least {minimum} of {groups} groups: {difference:.1e} of the update")
+    return difference
+
+
+def test_kills_and_evaluation_change_no_token_and_no_bit_of_the_weights(tmp_path):
+    assert weight_difference(tmp_path, 0, 2, 1, NO_EVALUATION, EVALUATES) == 0
+
+
+TWO_RANKS = "--fault_tolerance.ranks_per_group 2 --parallelism.data_parallel_shard_degree 2"
+
+
+@pytest.mark.parametrize(
+    ("job", "limit"),
+    [
+        pytest.param((1, 3, 3, EVALUATES, EVALUATES), 0, id="full-quorum"),
+        pytest.param((2, 3, 1, "--rollout.engines 2", NO_EVALUATION), 1e-4, id="another-order"),
+        pytest.param((3, 2, 1, TWO_RANKS, TWO_RANKS), 0, id="two-ranks"),
+    ],
+)
+def test_other_seeds_and_layouts(tmp_path, job, limit):
+    assert weight_difference(tmp_path, *job) <= limit
