@@ -1,18 +1,18 @@
-"""Do faults cost accuracy?
+"""Do faults leave a trace in the samples or the weights?
 
     python -m benchmarks.accuracy_under_faults [--out FILE] [--seeds 0 1 2] [--section.key value]
 
 For each seed, smollm2_135m.toml trains once without faults and once while every role gets one
 SIGKILL: a trainer group, an engine, rollout, serving, the lighthouse, the weight server and the
 supervisor. The seed draws their order and moments. A job whose supervisor is killed is resumed at
-once. The job stops after 15 of its 20 steps, so that the six runs take about half an hour. Keep its
+once. The job stops after 10 of its 20 steps, so that the six runs take about half an hour. Keep its
 batch and learning rate: with 4 prompts and 2e-5, seed 0 learns to repeat the prompt, with or
-without faults. Further arguments go to the job.
+without faults. Trainers start cold, so that a survivor has to train alone. Further arguments go to
+the job.
 
-The aim is that the arms' mean held-out accuracies differ by no more than the spread of the seeds,
-at the end and at every earlier evaluation. The spread is the range of the runs without faults, and
-at least one prompt. Every kill must strike, and every run must end with a clean ledger and leave
-nothing behind.
+The aims are that both runs of a seed train on the same tokens in the same steps, and that their
+weights differ by at most 1e-4 of the update. Every kill must strike, and every run must end with a
+clean ledger and leave nothing behind. Weights are not stored, so --resume reuses only whole pairs.
 
 The plot is written beside --out. --redraw draws it again from that file, and runs nothing.
 """
@@ -21,15 +21,17 @@ from __future__ import annotations
 
 import json
 import sys
+import tempfile
 from functools import partial
+from pathlib import Path
 
 from benchmarks import report
-from benchmarks.accuracy_under_faults import comparison, kills, plot
+from benchmarks.accuracy_under_faults import comparison, kills, pair, plot
 from benchmarks.accuracy_under_faults.comparison import CALM, KILLED
 from benchmarks.learning import example_job, series
 from benchmarks.learning.record import stored_runs
 
-FULL = "--training.steps 15 --rl.eval_interval 5"
+FULL = "--training.steps 10 --rl.eval_interval 5 --recovery.fork_server false"
 QUICK = (
     "--training.steps 4 --rl.eval_interval 2 --rl.eval_prompts 10 --rl.groups_per_step 2 "
     "--rollout.max_response_tokens 8"
@@ -57,14 +59,21 @@ def main() -> int:
     arms = series.Series(args, overrides)
     for seed in args.seeds or ([0] if args.quick else [0, 1, 2]):
         seeded = [*arguments, "--rl.seed", str(seed)]
-        for part in args.parts:
-            trace = kills.draw(seed, steps) if part == KILLED else []
-            arms.measure(f"{part}/{seed}", partial(example_job.run, arguments=seeded, trace=trace))
+        calm, killed = f"{CALM}/{seed}", f"{KILLED}/{seed}"
+        if killed not in arms.runs or arms.runs[killed].difference is None:
+            for part in args.parts:
+                arms.runs.pop(f"{part}/{seed}", None)
+        with tempfile.TemporaryDirectory() as scratch:
+            both = {"arguments": seeded, "kept": Path(scratch) / CALM}
+            if CALM in args.parts:
+                arms.measure(calm, partial(pair.run_calm, **both))
+            if KILLED in args.parts:
+                arms.measure(
+                    killed, partial(pair.run_killed, trace=kills.draw(seed, steps), **both)
+                )
 
-    for p in comparison.points(arms.runs, prompts):
-        print(f"step {p.step}: {p.calm} % without faults, {p.killed} % with kills")
     figures = {"arguments": arguments, "prompts": prompts, **arms.figures()}
-    aims = comparison.aims(arms.runs, prompts, steps)
+    aims = comparison.aims(arms.runs)
     code = report.finish("accuracy_under_faults", figures, aims, verify=args.verify, out=args.out)
     if args.out is not None:
         plot.save(arms.runs, args.out.with_suffix(".png"))

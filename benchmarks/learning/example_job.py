@@ -18,8 +18,6 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.run_folder import ProcessId
 
-NO_FINAL_FILES = ("--recovery.disable_last_saving", "--export.final", "false")
-
 STALL_S = 240.0
 """The longest wait for a run's next step, or for its end."""
 
@@ -40,9 +38,10 @@ def run(
     arguments: Sequence[str],
     trace: Sequence[TraceFault] = (),
     target: float = math.inf,
+    outputs: Sequence[str] = ("--export.final", "false"),
 ) -> Run:
     """Train to the last step, or until an evaluation reaches the accuracy `target`. A job whose
-    supervisor is killed is resumed at once."""
+    supervisor is killed is resumed at once. `outputs` are arguments that choose its files."""
     folder.mkdir(parents=True)
     steps = resolved(arguments).get("training.steps")
     with (
@@ -50,7 +49,7 @@ def run(
         PeakMemory(MEMORY_INTERVAL_S) as memory,
         injecting(job, trace),
     ):
-        driver = _Driver(job, [*arguments, *NO_FINAL_FILES], target)
+        driver = _Driver(job, [*arguments, "--recovery.disable_last_saving", *outputs], target)
         verdicts = judged(job, lambda: driver.drive(steps))["problems"]
         problems = [problem for found in verdicts.values() for problem in found]
         if problems:
@@ -91,7 +90,7 @@ class _Driver:
                 answers = round(row["response_tokens/mean"] * row["samples"])
                 counts = row["samples"], self._tokens[step] - answers, answers
                 skipped = round(row.get("skipped_samples", 0))
-                found.append(Step(step, self._since(mono_s), *counts, skipped))
+                found.append(Step(step, self._since(mono_s), *counts, skipped, row["participants"]))
         return found
 
     def _wait_for_step(self, step: int) -> None:

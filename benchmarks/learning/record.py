@@ -11,7 +11,7 @@ import msgspec
 
 class Step(msgspec.Struct):
     """The first completion of a step. Tokens are totals over its samples, and `skipped` counts the
-    samples that needed no forward pass."""
+    samples that needed no forward pass. `groups` counts the replica groups that trained it."""
 
     step: int
     at_s: float
@@ -19,6 +19,7 @@ class Step(msgspec.Struct):
     prompt_tokens: int
     answer_tokens: int
     skipped: int = 0
+    groups: int | None = None
 
 
 class Evaluation(msgspec.Struct):
@@ -34,6 +35,14 @@ class Kill(msgspec.Struct):
     at_s: float
 
 
+class Difference(msgspec.Struct):
+    """From the run of the same seed without faults. `weights` is a share of that run's update."""
+
+    samples: int
+    different_samples: int
+    weights: float
+
+
 class Run(msgspec.Struct):
     """`arguments` are the trainer's settings. `problems` lists an early end, a hang, findings of
     the ledger's audit and leftover processes."""
@@ -44,6 +53,7 @@ class Run(msgspec.Struct):
     kills: list[Kill]
     peak_gb: float
     problems: list[str]
+    difference: Difference | None = None
 
     def step_s(self) -> float:
         """The median time between steps, or 0 with fewer than two."""

@@ -109,5 +109,6 @@ def _describe(run: Run) -> Sequence[str]:
         f"{len(run.steps)} steps of {run.step_s():.1f} s, {run.peak_gb:.1f} GB",
         *(f"{e.accuracy:.0%} at step {e.step} ({e.at_s:.0f} s)" for e in run.evaluations),
         *(f"killed {kill.subject} ({kill.at_s:.0f} s)" for kill in run.kills),
+        *([str(run.difference)] if run.difference else []),
         *(f"PROBLEM: {problem}" for problem in run.problems),
     ]

@@ -1,47 +1,53 @@
-"""The section on held-out accuracy with and without faults."""
+"""The section on pairs of jobs with and without faults."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from benchmarks.accuracy_under_faults.comparison import CALM, KILLED, arm, points
-from benchmarks.learning.record import stored_runs
+from benchmarks.accuracy_under_faults.comparison import CALM, KILLED, arm
+from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
 
 
 def accuracy_under_faults_headline(r: Result) -> str:
-    first, *_, last = points(stored_runs(r.figures), r.figures["prompts"])
-    met = r.aims["final_difference_points"]["met"]
-    return f"""with every role killed once, SmolLM2-135M's held-out accuracy rises from
-        {span(first.killed, ".0f")} % to {span(last.killed, ".0f")} %, against
-        {span(last.calm, ".0f")} % without faults ({count(len(last.calm), "seed")},
-        {"within" if met else "**outside**"} their spread)."""
+    killed = [run for run in arm(stored_runs(r.figures), KILLED).values() if run.difference]
+    first, last = (
+        span((100 * run.evaluations[i].accuracy for run in killed), ".0f") for i in (0, -1)
+    )
+    apart = r.aims["weight_difference"]["value"]
+    weights = f"differ by up to {apart:.1e} of the update" if apart else "are bitwise equal"
+    return f"""with every role killed once, {r.value("different_samples")} of SmolLM2-135M's
+        {sum(run.difference.samples for run in killed):,} samples differ from those without faults,
+        and the weights {weights} ({count(len(killed), "seed")}). Held-out accuracy rises from
+        {first} % to {last} %."""
 
 
 def accuracy_under_faults(r: Result) -> list[str]:
     f, runs = r.figures, stored_runs(r.figures)
-    rows = [
-        (p.step, _each(p.calm), _each(p.killed), f"{p.difference:+.1f}", f"{p.spread:.0f}")
-        for p in points(runs, f["prompts"])
-    ]
-    head = ("step", "without faults, %", "with kills, %", "difference of means", "spread")
-    calm_s, killed_s = (
-        span((e.at_s for run in arm(runs, name).values() for e in run.evaluations[-1:]), ".0f")
-        for name in (CALM, KILLED)
+    calm = arm(runs, CALM)
+    head = (
+        *("seed", "samples that differ", "weight difference", "steps trained by one group"),
+        *("accuracy without faults", "with kills"),
     )
+    rows = [
+        (
+            *(seed, f"{d.different_samples} of {d.samples}", f"{d.weights:.2g}"),
+            *(sum(step.groups == 1 for step in run.steps), _end(calm[seed]), _end(run)),
+        )
+        for seed, run in arm(runs, KILLED).items()
+        if (d := run.difference)
+    ]
     return [
         f"""`smollm2_135m.toml` runs with `{" ".join(f["arguments"])}`, twice for each seed. In the
         second run, a trainer group, an engine, rollout, serving, the lighthouse, the weight server
         and the supervisor get one SIGKILL each, in random order. The job is resumed at once after
-        its supervisor's. The table has each seed's greedy accuracy on {f["prompts"]} held-out
-        prompts. The spread is the range of the runs without faults, and at least one prompt.""",
+        its supervisor's. Trainers start cold, so that a survivor has to train alone. The weight
+        difference is the distance between the two exports, over the distance that training moved
+        the weights. Accuracy is that of the last step, on {f["prompts"]} held-out prompts.""",
         "\n".join(markdown_table(head, rows)),
-        f"""{count(sum(len(run.kills) for run in runs.values()), "kill")} struck. The last
-        evaluation came after {killed_s} s with them, and after {calm_s} s without. Early ends,
-        hangs, findings of the ledger's audit and leftovers: {r.value("problems")}.""",
+        f"""{count(sum(len(run.kills) for run in runs.values()), "kill")} struck. Early ends, hangs,
+        lost samples, findings of the ledger's audit and leftovers: {r.value("problems")}.""",
     ]
 
 
-def _each(percents: Sequence[float]) -> str:
-    return ", ".join(f"{percent:.0f}" for percent in percents)
+def _end(run: Run) -> str:
+    return f"{100 * run.evaluations[-1].accuracy:.0f} % after {run.evaluations[-1].at_s:.0f} s"

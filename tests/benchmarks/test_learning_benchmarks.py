@@ -9,7 +9,7 @@ import pytest
 from benchmarks import pages, report
 from benchmarks.accuracy_under_faults import comparison, kills, plot
 from benchmarks.learning import example_job, series
-from benchmarks.learning.record import Evaluation, Kill, Run, Step, stored_runs
+from benchmarks.learning.record import Difference, Evaluation, Kill, Run, Step, stored_runs
 from benchmarks.versus_trl import figures, install, loads, trl_side
 from torchtitan_rl_ft.chaos import plan
 
@@ -24,10 +24,13 @@ def stepped(step_s, answer_tokens=64):
     return Run([], steps, [], [], 5.0, [])
 
 
-def seeds(calm, killed):
-    return {f"no_faults/{i}": learned(*curve) for i, curve in enumerate(calm)} | {
-        f"kills/{i}": learned(*curve, killed=len(kills.ROLES)) for i, curve in enumerate(killed)
-    }
+def pairs(*differences):
+    runs = {}
+    for seed, difference in enumerate(differences):
+        runs[f"no_faults/{seed}"] = learned(9, 98 + seed)
+        runs[f"kills/{seed}"] = learned(9, 90 + seed, killed=len(kills.ROLES))
+        runs[f"kills/{seed}"].difference = difference
+    return runs
 
 
 def missed(aims):
@@ -49,32 +52,32 @@ def test_every_role_is_killed_once_and_before_the_last_steps(steps):
 
 
 @pytest.mark.parametrize(
-    ("killed", "misses"),
+    ("difference", "misses"),
     [
-        ([(9, 55, 100), (9, 60, 99)], set()),
-        ([(9, 20, 100), (9, 30, 100)], {"steps_outside_spread"}),
-        ([(9, 50, 100), (9, 60, 90)], {"steps_outside_spread", "final_difference_points"}),
-        ([(9, 50, 100), (9, 60)], {"final_evaluation_compared"}),
+        (Difference(48, 0, 9e-5), set()),
+        (Difference(48, 1, 0.0), {"different_samples"}),
+        (Difference(48, 0, 2e-4), {"weight_difference"}),
+        (None, {"pairs_compared"}),
     ],
 )
-def test_accuracy_is_compared_within_the_spread_without_faults(killed, misses):
-    runs = seeds([(9, 50, 100), (9, 60, 100)], killed)
-    assert missed(comparison.aims(runs, prompts=100, steps=6)) == misses
+def test_every_pair_must_have_equal_samples_and_weights(difference, misses):
+    assert missed(comparison.aims(pairs(Difference(48, 0, 0.0), difference))) == misses
 
 
 def test_a_kill_that_missed_and_a_finding_are_misses():
-    runs = seeds([(9, 100)], [(9, 100)])
+    runs = pairs(Difference(48, 0, 0.0))
     runs["kills/0"].kills.pop()
     runs["kills/0"].problems.append("a batch was trained twice")
-    assert missed(comparison.aims(runs, 100, 3)) == {"kills_that_missed", "problems"}
+    assert missed(comparison.aims(runs)) == {"kills_that_missed", "problems"}
 
 
 def test_the_accuracy_section_and_plot_follow_from_the_file(tmp_path):
-    runs = seeds([(9, 98), (9, 100)], [(9, 90), (9, 94)])
+    runs = pairs(Difference(48, 0, 0.0), Difference(48, 5, 0.25))
     found = {"arguments": ["--training.steps", "3"], "prompts": 100}
-    text = page(tmp_path, "accuracy_under_faults", found, runs, comparison.aims(runs, 100, 3))
-    assert "from 9 % to 90 to 94 %, against 98 to 100 % without faults" in text
-    assert "| 3 | 98, 100 | 90, 94 | -7.0 | 2 |" in text and "**outside**" in text
+    text = page(tmp_path, "accuracy_under_faults", found, runs, comparison.aims(runs))
+    assert "5 of SmolLM2-135M's 96 samples differ" in text and "from 9 % to 90 to 91 %" in text
+    assert "differ by up to 2.5e-01 of the update" in text and "**Missed:**" in text
+    assert "| 1 | 5 of 48 | 0.25 | 0 | 99 % after 70 s | 91 % after 70 s |" in text
 
     stored = json.loads((tmp_path / "accuracy_under_faults.json").read_text())
     plot.save(stored_runs(stored["figures"]), tmp_path / "plot.png")
