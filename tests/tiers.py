@@ -13,6 +13,7 @@ from pathlib import Path
 EXTENDED = {
     # Whole jobs.
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
+    "test_against_reference.py": 330,
     "test_poisoned_job.py": 90,
     "test_forked_job.py": 60,
     "test_recipes_job.py": 80,

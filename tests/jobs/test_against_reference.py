@@ -1,0 +1,275 @@
+"""Real jobs export the weights that an independent trainer computes from the same samples.
+
+To cover a feature, teach it to tests/support/reference_trainer.py, and add a `Case` with a mistake
+that only this feature exposes. `pytest -rP` prints the distances.
+"""
+
+import json
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import pytest
+import token_rewards
+import torch
+from job_run import COMMAND, FAKES, SUPERVISOR, Job
+from reference_trainer import Reference, Reward, SemiSyncReference
+from weight_distance import load_weights, share_of_update
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+
+LIMIT = 1e-4  # of the distance that training moved the weights
+LOGPROB_LIMIT = 2e-3
+
+# Other keys have their defaults, which the reference takes from the docs.
+JOB = {
+    "job.use_gpus": False,
+    "training.steps": 12,
+    "training.seq_len": 32,
+    "training.local_batch_size": 2,  # several micro-batches
+    "optimizer.lr": 2e-3,
+    "fault_tolerance.enable": True,
+    "fault_tolerance.replica_groups": 2,
+    "rl.groups_per_step": 6,
+    "rl.samples_per_prompt": 4,
+    "rl.eval_prompts": 0,
+    "rollout.engines": 1,
+    "rollout.max_prompt_tokens": 16,
+    "rollout.max_response_tokens": 10,
+    "rollout.retain_ttl": 0,
+    "rollout.save_debug_rollout_data": "dumps/{rollout_id}.safetensors",
+}
+SCHEDULE = {
+    "lr_scheduler.warmup_steps": 3,
+    "lr_scheduler.decay_ratio": 0.75,
+    "lr_scheduler.min_lr_factor": 0.1,
+}
+ASYNC = {"rl.mode": "async", "rl.max_policy_age": 2}
+WINDOWS = {
+    "training.steps": 4,
+    "lr_scheduler.warmup_steps": 2,
+    "fault_tolerance.min_replica_size": 2,
+    "fault_tolerance.sync_steps": 3,
+}
+
+
+class LosesASample(Reference):
+    def train_step(self, step, batch):
+        if step == 2:
+            batch.advantages[batch.advantages.abs().argmax()] = 0
+        super().train_step(step, batch)
+
+
+class RepeatsAStep(Reference):
+    def train_step(self, step, batch):
+        for _ in range(2 if step == 3 else 1):
+            super().train_step(step, batch)
+
+
+class ForgetsMoments(Reference):
+    def train_step(self, step, batch):
+        if step == 8:
+            self.optimizer.state.clear()
+        super().train_step(step, batch)
+
+
+class LagsInTheSchedule(Reference):
+    def learning_rate(self, step):
+        return super().learning_rate(step - 1 if step >= 8 else step)
+
+
+class IgnoresSampleAge(Reference):
+    def ratio(self, logprobs, batch):
+        return (logprobs - logprobs.detach()).exp()
+
+
+class AveragesWithoutFlatGroups(Reference):
+    def loss(self, model, batch):
+        if batch.advantages.any():
+            batch.mask &= (batch.advantages != 0)[:, None]
+        return super().loss(model, batch)
+
+
+class ForgetsInnerMoments(SemiSyncReference):
+    def train_step(self, step, batch):
+        for _, optimizer in self.groups:
+            optimizer.state.clear()
+        super().train_step(step, batch)
+
+
+def healed_both_groups(job):
+    return {event.name for event in job.events(Kind.HEAL)} >= {"trainer-0", "trainer-1"}
+
+
+def replayed_steps(job):
+    return bool(job.events(Kind.SUPERSEDE))
+
+
+def left_responses_unjudged(job):
+    return any(row["reward/missing"] for row in job.metrics())
+
+
+def skipped_samples(job):
+    return any(row["skipped_samples"] for row in job.metrics())
+
+
+@dataclass(frozen=True)
+class Case:
+    keys: dict
+    reward: Reward = token_rewards.graded
+    reference: type[Reference] = Reference
+    faults: tuple[str, ...] = ()
+    exits: tuple[ExitCode, ...] = (ExitCode.DONE,)  # the job is started once for each
+    shows: tuple[Callable[[Job], bool], ...] = ()  # what must have happened in the job
+    # Each of these mistakes alone must make the reference disagree with the job.
+    wrong_keys: dict = field(default_factory=dict)
+    wrong_references: tuple[type[Reference], ...] = ()
+
+
+CASES = {
+    # The defaults. One group trains alone until the other is back.
+    "grpo_sync": Case(
+        {"training.steps": 8},
+        faults=("kill trainer-1 at step 4",),
+        shows=(left_responses_unjudged,),
+        wrong_keys={
+            "rl.loss_norm": "sample",
+            "rl.advantage_norm": "none",
+            "optimizer.weight_decay": 0,
+            "optimizer.beta2": 0.999,
+            "training.max_norm": math.inf,
+        },
+        wrong_references=(LosesASample, RepeatsAStep),
+    ),
+    # Both groups are replaced in turn, so the export comes from a healed optimizer and schedule.
+    "grpo_kl_heal": Case(
+        {**ASYNC, **SCHEDULE, "rl.kl_coef": 0.1, "fault_tolerance.min_replica_size": 2},
+        faults=("kill trainer-1 at step 2", "kill trainer-0 at step 7"),
+        shows=(healed_both_groups,),
+        wrong_keys={"rl.kl_coef": 0, "rl.clip_ratio_high": 1.0},
+        wrong_references=(LosesASample, RepeatsAStep, ForgetsMoments, LagsInTheSchedule),
+    ),
+    # All trainers die and replay the journal. Later the job saves, exits and is resumed.
+    "cispo_resume": Case(
+        {
+            **ASYNC,
+            **SCHEDULE,
+            "rl.loss": "cispo",
+            "rl.clip_ratio_low": 1.0,
+            "rl.advantage_norm": "none",
+            "rl.overlong_buffer_tokens": 4,
+            "recovery.exit_interval": 7,
+            "recovery.auto_continue_train": True,
+        },
+        faults=("kill trainer-0 at step 2", "kill trainer-1 at step 2"),
+        exits=(ExitCode.REQUEUE, ExitCode.DONE),
+        shows=(replayed_steps,),
+        wrong_keys={"rl.loss": "tis", "rl.overlong_penalty": 0},
+        wrong_references=(RepeatsAStep, ForgetsMoments, LagsInTheSchedule, IgnoresSampleAge),
+    ),
+    "gspo_two_ranks": Case(
+        {
+            **ASYNC,
+            **SCHEDULE,
+            "rl.loss": "gspo",
+            "rl.loss_norm": "sample",
+            "rl.clip_ratio_low": 0.03,
+            "rl.clip_ratio_high": 0.04,
+            "rollout.temperature": 0.8,
+            "fault_tolerance.ranks_per_group": 2,
+            "parallelism.data_parallel_shard_degree": 2,
+        },
+        reward=token_rewards.rare,
+        shows=(skipped_samples,),
+        wrong_keys={"rl.loss": "grpo", "rollout.temperature": 1.0, "training.max_norm": math.inf},
+        wrong_references=(AveragesWithoutFlatGroups, IgnoresSampleAge),
+    ),
+    "tis_local_sgd": Case(
+        {
+            **WINDOWS,
+            "fault_tolerance.semi_sync_method": "local_sgd",
+            "rl.loss": "tis",
+            "rl.ratio_cap": 1.2,
+        },
+        reference=SemiSyncReference,
+        wrong_keys={"fault_tolerance.sync_steps": 2, "rl.ratio_cap": 2.0},
+        wrong_references=(ForgetsInnerMoments,),
+    ),
+    "grpo_diloco": Case(
+        {**WINDOWS, "fault_tolerance.semi_sync_method": "diloco"},
+        reference=SemiSyncReference,
+        wrong_keys={
+            "fault_tolerance.outer_lr": 1.0,
+            "fault_tolerance.outer_momentum": 0.8,
+            "fault_tolerance.replica_groups": 1,
+        },
+        wrong_references=(ForgetsInnerMoments,),
+    ),
+}
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+def test_the_export_equals_the_reference(case, tmp_path):
+    compare(run_job(tmp_path, case), case)
+
+
+def run_job(folder, case):
+    keys = {
+        **JOB,
+        **case.keys,
+        "job.dump_folder": str(folder / "run"),
+        "rl.reward": f"token_rewards:{case.reward.__name__}_reward",
+        "chaos.enable": bool(case.faults),
+        "chaos.faults": case.faults,
+    }
+    (folder / "job.toml").write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in keys.items()))
+    with Job(folder / "run") as job:
+        job.import_from(FAKES)
+        for code in case.exits:
+            job.spawn(SUPERVISOR, *COMMAND, "run", "job.toml")
+            assert job.end(timeout_s=240) == code, job.story()
+    return job
+
+
+def compare(job, case):
+    assert [shown.__name__ for shown in case.shows if not shown(job)] == []
+    run, keys = job.folder.path, JOB | case.keys
+    initial, exported = load_weights(run / "model"), load_weights(run / "export")
+
+    def distance(name, reference):
+        share = share_of_update(initial, reference.train(), exported)
+        print(f"{name}: {share:.1e} of the update")
+        return share
+
+    reference = case.reference(run, keys, case.reward)
+    assert distance("reference", reference) < LIMIT
+
+    served = served_steps(reference)
+    if not replayed_steps(job):  # a later version is a later step
+        assert [served[version] for version in sorted(served)] == sorted(set(served.values()))
+
+    for key, value in case.wrong_keys.items():
+        assert distance(key, case.reference(run, keys | {key: value}, case.reward)) > 10 * LIMIT
+    for wrong in case.wrong_references:
+        assert distance(wrong.__name__, wrong(run, keys, case.reward)) > 10 * LIMIT
+
+
+@torch.no_grad()
+def served_steps(reference):
+    """The step whose weights each version had in the engines. All tokens of a version must have
+    the log-probs of that one step, and it must not be too old for their batch."""
+    served = {}
+    for step in reference.steps:
+        batch = reference.batch(step)
+        errors = {
+            old: (reference.logprobs(reference.policies[old], batch) - batch.engine_logprobs).abs()
+            for old in range(max(0, step - 1 - reference.keys["rl.max_policy_age"]), step)
+        }
+        for version in batch.versions[batch.mask].unique().tolist():
+            tokens = batch.mask & (batch.versions == version)
+            error, old = min((float(each[tokens].max()), old) for old, each in errors.items())
+            assert error < LOGPROB_LIMIT, f"version {version} in step {step}"
+            assert served.setdefault(version, old) == old, f"version {version} in step {step}"
+    return served
