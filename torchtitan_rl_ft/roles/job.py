@@ -183,7 +183,7 @@ def _record(resolved: Resolved, warnings: StartWarnings) -> None:
 def _compare_with_record(resolved: Resolved) -> None:
     """For a role that joins a job which another role has recorded. Raises ConfigError."""
     recorded = resuming.earlier_job(resolved)
-    if has_trainers(resolved):
+    if start_state.holds_run(resolved):
         resuming.require_same_model(recorded, resolved)
     if keys := resuming.changed_keys(recorded, resolved):
         StartWarnings().add(

@@ -223,7 +223,8 @@ class Resume:
     def _journal(self, query: str) -> Any:
         if journaling(self._job.sections.rollout):
             with contextlib.suppress(sqlite3.Error):  # the rollout role reports damage
-                return start_state.journal_value(self._job.run_folder, query)
+                path = self._job.run_folder.journal / start_state.JOURNAL_FILE
+                return start_state.journal_value(path, query)
         return None
 
 

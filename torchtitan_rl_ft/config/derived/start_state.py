@@ -129,7 +129,7 @@ def observe(resolved: Resolved) -> FolderState:
     return FolderState(
         path=str(folder.path),
         checkpoint=_has_checkpoint(resolved),
-        journal=_has_journal(folder),
+        journal=_has_journal(folder.journal / JOURNAL_FILE),
         session_alive=living_serving(folder) is not None
         or SessionFolder(identify(resolved).id).living(),
     )
@@ -156,15 +156,14 @@ def living_serving(folder: RunFolder) -> RoleAddress | None:
 
 def holds_run(resolved: Resolved) -> bool:
     """Whether the run folder holds a checkpoint or a journal that this job would continue."""
-    options = StartOptions.of(resolved)
+    options, journal = StartOptions.of(resolved), resolved.run_folder.journal / JOURNAL_FILE
     return not options.debugging and (
-        _has_checkpoint(resolved) or (options.journaling and _has_journal(resolved.run_folder))
+        _has_checkpoint(resolved) or (options.journaling and _has_journal(journal))
     )
 
 
-def journal_value(folder: RunFolder, query: str) -> Any:
+def journal_value(path: Path, query: str) -> Any:
     """The first value that `query` selects, or None. Raises sqlite3.Error."""
-    path = folder.journal / JOURNAL_FILE
     # A closed journal has no write-ahead log, and an ordinary reader would create one.
     options = "mode=ro" if Path(f"{path}-wal").exists() else "mode=ro&immutable=1"
     with closing(sqlite3.connect(f"{path.as_uri()}?{options}", uri=True, timeout=5.0)) as db:
@@ -177,12 +176,12 @@ def _has_checkpoint(resolved: Resolved) -> bool:
     return any(folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
 
 
-def _has_journal(folder: RunFolder) -> bool:
+def _has_journal(path: Path) -> bool:
     """True unless the journal is missing or was never written to by a run."""
-    if not (folder.journal / JOURNAL_FILE).exists():
+    if not path.exists():
         return False
     try:
-        return bool(journal_value(folder, "SELECT EXISTS (SELECT 1 FROM groups)"))
+        return bool(journal_value(path, "SELECT EXISTS (SELECT 1 FROM groups)"))
     except sqlite3.OperationalError as e:
         # The writer was killed before it created the tables, or it lives and holds the lock.
         return "no such table" not in str(e)

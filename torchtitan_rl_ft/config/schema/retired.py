@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 _QUANTIZE = (
-    "remove it, or set model_spec in a registry function; the model must keep its "
-    "parameters and architecture (docs/configuration.md)"
+    "quantized training is untested; remove it, or give a registry function a model_spec that "
+    "keeps the model's parameters and architecture (docs/configuration.md)"
 )
 _REMOVED = "TorchTitan 0.3 has no equivalent; remove it"
 _MODULE = "select your own module with job.module and job.config"
