@@ -2,9 +2,7 @@
 
 import argparse
 import compileall
-import fcntl
 import gc
-import os
 import re
 import signal
 import sys
@@ -12,6 +10,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from machine_lock import MachineLock
 from rotation import History, shards
 from suite_deadline import Deadline
 from tiers import ALONE, EXTENDED, SLOW, is_listed, seconds_of
@@ -45,33 +44,6 @@ def pytest_configure(config) -> None:
         config.pluginmanager.register(deadline)
     if hasattr(config, "workerinput"):
         config.pluginmanager.register(MachineLock(Path(option.basetemp).parent))
-
-
-class MachineLock:
-    """Keeps the other pytest-xdist workers idle while one runs a file that needs the machine."""
-
-    def __init__(self, shared_folder: Path) -> None:
-        self.lock = os.open(shared_folder, os.O_RDONLY)
-        self.alone: set[Path] = set()
-
-    @pytest.hookimpl(trylast=True)
-    def pytest_collection_modifyitems(self, items) -> None:
-        listed = {*ALONE, *EXTENDED}
-        self.alone = {item.path for item in items if is_listed(item.nodeid, listed)}
-        items.sort(key=lambda item: item.path in self.alone)
-
-    @pytest.hookimpl(wrapper=True, tryfirst=True)  # before the test's timeout starts
-    def pytest_runtest_protocol(self, item, nextitem):
-        fcntl.flock(self.lock, fcntl.LOCK_EX if item.path in self.alone else fcntl.LOCK_SH)
-        result = yield
-        if nextitem is None or nextitem.path != item.path:
-            fcntl.flock(self.lock, fcntl.LOCK_UN)
-        return result
-
-    @pytest.hookimpl(trylast=True)
-    def pytest_sessionfinish(self) -> None:
-        """With `-x`, a worker stops in the middle of a file."""
-        fcntl.flock(self.lock, fcntl.LOCK_UN)
 
 
 @pytest.hookimpl(wrapper=True)

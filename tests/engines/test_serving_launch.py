@@ -30,7 +30,8 @@ def launcher(tmp_path: Path, on_cpu: bool = True, **rollout: object) -> SGLangCo
     return SGLangCommands(section, tmp_path / "model", RunFolder(tmp_path), on_cpu=on_cpu)
 
 
-def test_an_engine_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_on_a_cpu(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -> None:
+    tmp_path = tmp_path_factory.mktemp("r")  # short enough for sockets
     monkeypatch.setenv(TOKEN_ENV, "secret")
     made = launcher(tmp_path)
     launch = prepared(made, 1)

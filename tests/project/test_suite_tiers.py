@@ -23,7 +23,7 @@ def test_2(n): pass
 LOGS_ITS_SPAN = """
 import time
 import pytest
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(autouse=True)
 def span():
     with open("log", "ab", buffering=0) as log:
         log.write(__name__[-1].encode())
@@ -71,7 +71,7 @@ def both_tests(names):
 
 @pytest.fixture
 def suite(tmp_path):
-    for name in ("conftest.py", "rotation.py", "suite_deadline.py", "tiers.py"):
+    for name in ("conftest.py", "machine_lock.py", "rotation.py", "suite_deadline.py", "tiers.py"):
         shutil.copy(TESTS / name, tmp_path)
     (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 60\n")
     return tmp_path
@@ -114,8 +114,8 @@ def test_no_worker_runs_beside_a_file_that_needs_the_machine(suite):
     write(suite, "abcd", LOGS_ITS_SPAN, ALONE={"test_a.py"}, EXTENDED={"test_c.py": 1})
     assert len(passed_tests(suite, *PARALLEL)) == 8
     log = (suite / "log").read_text()
-    assert "aa" in log and "cc" in log
-    assert set(log[:2]) == set(log[2:4]) == {"b", "d"}
+    assert "aaaa" in log and "cccc" in log
+    assert set(log[:2]) == {"b", "d"}
 
 
 def test_a_worker_that_stops_at_a_failure_frees_the_machine(suite):
