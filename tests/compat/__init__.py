@@ -1,1 +1,1 @@
-"""What release 0.1.0 (commit 5b6c6ea) offered and stored. See docs/development.md."""
+"""What the releases offered and stored. See "Compatibility" in CONTRIBUTING.md."""

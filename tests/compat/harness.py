@@ -1,6 +1,7 @@
 """Drives the `torchtitan` command as a user does. Imports nothing of the package."""
 
 import contextlib
+import hashlib
 import json
 import os
 import re
@@ -15,33 +16,18 @@ from pathlib import Path
 
 import psutil
 
-RELEASE = Path(__file__).with_name("release")
+from .releases import FIRST
+
 PLUGIN = Path(__file__).with_name("plugin")
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 TOKEN = "token-of-the-compatibility-tests"
 TIMEOUT_S = 240
 PLACEHOLDERS = ("/WORKSPACE", "released.invalid")
 
-# The job that wrote release/killed_run.tar.xz.
-JOB = (
-    *("run", "job.toml", "--job.dump_folder", "run"),
-    *("--training.steps", "100000", "--checkpoint.interval", "4"),
-    *("--rl.data_source", "released_plugin:Questions"),
-    *("--rl.reward", "released_plugin:Score?offset=10"),
-    *("--rl.filter", "released_plugin:every_fifth"),
-    *("--rollout.engines", "1", "--rollout.session_id", "released"),
-    *("--rollout.weight_transport", "disk"),
-    *("--rollout.save_debug_rollout_data", "rollouts/{rollout_id}.safetensors"),
-    *("--rollout.save_debug_train_data", "trained/{rollout_id}.safetensors"),
-    "--recovery.auto_continue_train",
-    "--recovery.exit_signal_handler",
-    "--recovery.run_workload_inspector_server",
-)
 
-
-def unpack(folder):
-    """Extract run/, job.toml and session/ of the killed job. Returns the run folder."""
-    with tarfile.open(RELEASE / "killed_run.tar.xz") as archive:
+def unpack(folder, release=FIRST):
+    """Extract the killed job: run/, session/, job.toml and its inputs. Returns the run folder."""
+    with tarfile.open(release.folder / "killed_run.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
     relocate(folder, PLACEHOLDERS, (str(folder.resolve()), socket.gethostname()))
@@ -51,11 +37,23 @@ def unpack(folder):
 def relocate(folder, old, new):
     """Rewrite what a job stored, from one (working folder, host name) to another."""
     (old_path, old_host), (path, host) = old, new
-    for file in folder.glob("*/**/*.json*"):
+    patterns = ("*/**/*.json*", "run/leases/*", "session/memory")
+    for file in (file for pattern in patterns for file in folder.glob(pattern)):
         text = re.sub(rf"\b{re.escape(old_host)}\b", host, file.read_text())
         file.write_text(text.replace(old_path, path))
     edit_journal(folder, "UPDATE checkpoints SET path = replace(path, ?, ?)", old_path, path)
     edit_journal(folder, "UPDATE members SET host = ?", host)
+    if (history := folder / "run/plugins/history.json").exists():
+        before, after = (plugin_fingerprint(folder, at) for at in (old_path, path))
+        assert before in history.read_text()
+        history.write_text(history.read_text().replace(before, after))
+
+
+def plugin_fingerprint(folder, path):
+    """How release 1501a2d identifies the reward and filter of its job, if that is in `path`."""
+    source = (folder / "reward.py").read_text()
+    text = f"{path}/reward.py:compute_score{source}reward:crash_on_one_prompt{source}"
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def edit_journal(folder, statement, *values):
@@ -72,13 +70,14 @@ def read_lines(path):
 class Workspace:
     """A working folder with its own serving sessions. Ends its processes on exit."""
 
-    def __init__(self, path):
-        self.path, self.run = path, path / "run"
+    def __init__(self, path, release=FIRST):
+        self.path, self.run, self.release = path, path / "run", release
         self.sessions = path / "state" / "torchtitan_rl_ft" / "sessions"
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("TORCHTITAN_RL_FT_")}
         imports = [str(PLUGIN), str(path), *filter(None, [self.env.get("PYTHONPATH")])]
         self.env |= {
             "XDG_STATE_HOME": str(path / "state"),
+            "HF_HUB_OFFLINE": "1",
             "TORCHTITAN_RL_FT_TOKEN": TOKEN,
             "PYTHONPATH": os.pathsep.join(imports),
         }
@@ -101,7 +100,7 @@ class Workspace:
 
     def restore(self):
         """Put the killed run and its dead serving session in place."""
-        unpack(self.path)
+        unpack(self.path, self.release)
         shutil.copytree(self.path / "session", self.sessions / "released")
         return self
 
@@ -126,7 +125,7 @@ class Workspace:
     def start(self, *words):
         with open(self.path / "job.log", "ab") as log:
             self.job = subprocess.Popen(
-                [*COMMAND, *map(str, words)],
+                [*COMMAND, *(str(self.path if x == PLACEHOLDERS[0] else x) for x in words)],
                 env=self.env,
                 cwd=self.path,
                 stdin=subprocess.DEVNULL,

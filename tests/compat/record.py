@@ -1,6 +1,6 @@
-"""Writes release/. Run it with a checkout of the release, never with later code:
+"""Writes the pins of a release. Run it with a checkout of that release, never with later code:
 
-PYTHONPATH=RELEASE_CHECKOUT:tests python -P -m compat.record [run] [interface] [outputs]
+PYTHONPATH=RELEASE_CHECKOUT:tests python -P -m compat.record COMMIT [run] [interface] [outputs]
 """
 
 import json
@@ -12,23 +12,27 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+import torchtitan_rl_ft
+
 from . import surface
-from .harness import JOB, PLACEHOLDERS, RELEASE, Workspace, edit_journal, relocate
+from .harness import PLACEHOLDERS, Workspace, edit_journal, relocate, unpack
+from .releases import FIRST, RELEASES
 from .resumed_job import resume
 
 # Fields of a live job whose presence depends on timing, or whose names are messages.
 VOLATILE = re.compile(
     r"\.(metrics|faults|dropped|data|head|longest_s|lost_s|recoveries\[\])\.|^\.phase_s\."
-    r"|events\[\]\.(cause|new|old|phase|step|version)|time/(attach|starting|heal)"
+    r"|events\[\]\.(cause|failing|new|old|phase|step|version)|time/(attach|starting|heal)"
 )
 # In the other documents of a live job a value may be null for a moment, so only names are pinned.
-TYPED = ("metrics.jsonl", "eval.json", "serving /v1/generate")
+TYPED = (".jsonl", ".json", "serving /v1/generate")
+CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}>"
 
 
 def record_run(workspace):
     """Kill a job that has a checkpoint, a commit after it and an untrained batch."""
-    shutil.copy(RELEASE / "configs/rl_ft_debug.toml", workspace.path / "job.toml")
-    workspace.start(*JOB)
+    write_inputs(workspace)
+    workspace.start(*workspace.release.job)
     workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
     workspace.job.kill()
     workspace.job.wait()
@@ -37,15 +41,29 @@ def record_run(workspace):
         archive(workspace, Path(folder))
 
 
+def write_inputs(workspace):
+    if workspace.release is FIRST:
+        shutil.copy(FIRST.folder / "configs/rl_ft_debug.toml", workspace.path / "job.toml")
+        return
+    shutil.copytree(Path(__file__).with_name("data_job"), workspace.path, dirs_exist_ok=True)
+    with tempfile.TemporaryDirectory() as folder:
+        shutil.move(unpack(Path(folder)) / "model", workspace.path)
+    (workspace.path / "model/chat_template.jinja").write_text(CHAT_TEMPLATE)
+
+
 def archive(workspace, copy):
-    """Store the run and its session without logs, scratch files, paths or the host name."""
-    local = shutil.ignore_patterns("logs", "phases", "serving", "*.lock", "*.log", "token")
-    shutil.copytree(workspace.run, copy / "run", ignore=local)
+    """Store the run and its session without logs, scratch files, keys or the host name."""
+    scratch = ("logs", "phases", "serving", "state", "__pycache__", "*.lock", "*.log", "token")
+    local = shutil.ignore_patterns(*scratch, "torchtitan_rl_ft-*")
+    shutil.copytree(workspace.path, copy, ignore=local, dirs_exist_ok=True)
     shutil.copytree(workspace.sessions / "released", copy / "session", ignore=local)
-    shutil.copy(workspace.path / "job.toml", copy)
+    code = f"{re.escape(sys.prefix)}|{re.escape(str(Path(torchtitan_rl_ft.__file__).parents[1]))}"
+    for file in copy.glob("*/**/*.json*"):
+        text = re.sub(r'(?<="admin_key": ")[^"]+', "removed", file.read_text())
+        file.write_text(re.sub(code, "/INSTALLED", text))
     relocate(copy, (str(workspace.path), socket.gethostname()), PLACEHOLDERS)
     edit_journal(copy, "VACUUM")
-    with tarfile.open(RELEASE / "killed_run.tar.xz", "w:xz") as tar:
+    with tarfile.open(workspace.release.folder / "killed_run.tar.xz", "w:xz") as tar:
         tar.add(copy, ".", filter=without_owner)
 
 
@@ -54,41 +72,62 @@ def without_owner(member):
 
 
 def record_interface(workspace):
-    store("flags", {command: surface.flags(workspace, command) for command in surface.COMMANDS})
-    sections = re.findall(r"^\[(\w+)\]", workspace.output("help"), re.M)
-    store("keys", {k: v for s in sections for k, v in surface.keys(workspace, s).items()})
-    base, *_ = jobs = [surface.values(workspace, RELEASE / "configs" / c) for c in surface.CONFIGS]
-    store("values", {key: [job[key] for job in jobs] for key in base})
+    release, output = workspace.release, workspace.output
+    store(release, "flags", {name: surface.flags(output, name) for name in release.commands})
+    sections = re.findall(r"^\[(\w+)\]", output("help"), re.M)
+    store(release, "keys", {k: v for s in sections for k, v in surface.keys(output, s).items()})
+    base, *_ = jobs = [surface.values(workspace, config) for config in release.configs]
+    store(release, "values", {key: [job[key] for job in jobs] for key in base})
     # The names are those of the release's documentation; only their signatures are recorded.
-    store("python", {name: surface.parameters(name) for name in surface.pinned("python")})
+    store(release, "python", {name: surface.parameters(name) for name in release.pinned("python")})
+    if release is not FIRST:  # which had neither message types nor clusters
+        store(release, "messages", {n: surface.message(n) for n in release.pinned("messages")})
+        record_cluster_plan(release)
+
+
+def record_cluster_plan(release):
+    from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+    from torchtitan_rl_ft.run_folder import RunFolder
+
+    ClusterPlan(
+        head_address="127.0.0.1",
+        resource="GPU",
+        nodes_per_group=2,
+        nodes={"trainer-0": ["node1", "node2"], "engine-0": ["node2"]},
+        left_out=["engine-1"],
+        node_ids=["id1", "id2"],
+    ).write(RunFolder(release.folder))
 
 
 def record_outputs(workspace):
-    workspace.restore()
+    release = workspace.restore().release
     stored = surface.documents(workspace)
-    store_fields("stored_fields", {title: surface.fields(d) for title, d in stored.items()})
+    store_fields(release, "stored_fields", {t: surface.fields(d) for t, d in stored.items()})
     job = resume(workspace)
-    store_fields("live_fields", {t: stable(t, surface.fields(d)) for t, d in job.documents.items()})
+    live = {title: stable(title, surface.fields(d)) for title, d in job.documents.items()}
+    store_fields(release, "live_fields", live)
     occasional = re.compile("time_(publish|checkpoint|attach|starting|heal)")
-    store("prometheus", {k: v for k, v in job.prometheus.items() if not occasional.search(k)})
+    metrics = {name: kind for name, kind in job.prometheus.items() if not occasional.search(name)}
+    store(release, "prometheus", metrics)
 
 
 def stable(title, paths):
-    return {p for p in paths if not VOLATILE.search(p) and (title in TYPED or ":" not in p)}
+    return {p for p in paths if not VOLATILE.search(p) and (title.endswith(TYPED) or ":" not in p)}
 
 
-def store_fields(name, documents):
+def store_fields(release, name, documents):
     pins = {title: surface.leaves(paths) for title, paths in documents.items()}
-    (RELEASE / f"{name}.json").write_text(json.dumps(pins, indent=1) + "\n")
+    (release.folder / f"{name}.json").write_text(json.dumps(pins, indent=1) + "\n")
 
 
-def store(name, table):
+def store(release, name, table):
     rows = ",\n".join(f" {json.dumps(key)}: {json.dumps(value)}" for key, value in table.items())
-    (RELEASE / f"{name}.json").write_text(f"{{\n{rows}\n}}\n")
+    (release.folder / f"{name}.json").write_text(f"{{\n{rows}\n}}\n")
 
 
 if __name__ == "__main__":
     parts = {"run": record_run, "interface": record_interface, "outputs": record_outputs}
-    for part in sys.argv[1:]:
-        with tempfile.TemporaryDirectory() as folder, Workspace(Path(folder)) as workspace:
+    chosen = {release.commit: release for release in RELEASES}[sys.argv[1]]
+    for part in sys.argv[2:]:
+        with tempfile.TemporaryDirectory() as folder, Workspace(Path(folder), chosen) as workspace:
             parts[part](workspace)

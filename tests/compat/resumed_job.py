@@ -1,4 +1,4 @@
-"""Resumes the run that the release left, and collects what the job shows while it runs."""
+"""Resumes the run that a release left, and collects what the job shows while it runs."""
 
 import json
 import time
@@ -9,23 +9,8 @@ from dataclasses import dataclass, field
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
-from .harness import JOB, TOKEN, read_lines
+from .harness import TOKEN, read_lines
 
-JSON_ROUTES = {
-    "supervisor": ["/api/status", "/api/events?after=0", "/health"],
-    "serving": ["/v1/status", "/v1/version?after=0&timeout_s=60"],
-    "rollout": ["/v1/status", "/v1/ledger/status"],
-    "inspector": ["/v1/phases", "/v1/events?last=50"],
-}
-# These would change the job or need arguments. OPTIONS shows their methods without calling them.
-OTHER_ROUTES = {
-    ("serving", "POST"): "publish generate check release shutdown profile attach detach trainers "
-    "lend return",
-    ("rollout", "POST"): "stop ledger/attach ledger/begin ledger/committed ledger/duty "
-    "ledger/duty_done ledger/live ledger/refused ledger/exit ledger/unusable",
-    ("rollout", "GET"): "ledger/next batches/1",
-    ("inspector", "GET"): "stacks",
-}
 GENERATE = {
     "request_id": "released",
     "input_ids": [3, 4],
@@ -69,7 +54,7 @@ def text_of(url, *arguments):
 def resume(workspace):
     """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept."""
     seen = Observed()
-    workspace.start(*JOB)
+    workspace.start(*workspace.release.job)
     workspace.wait_for(
         lambda: workspace.step() > 8 and workspace.metrics()[-1]["participants"] == 2
     )
@@ -83,10 +68,11 @@ def resume(workspace):
     age_session(workspace)
     seen.steps = workspace.step() + 2
     changes = ("--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 1)
-    workspace.start(*JOB, "--training.steps", seen.steps, *changes)
+    workspace.start(*workspace.release.job, "--training.steps", seen.steps, *changes)
     seen.exit_codes.append(workspace.exit_code())
-    assert (workspace.run / "eval.json").exists(), workspace.log()
-    seen.documents["eval.json"] = json.loads((workspace.run / "eval.json").read_text())
+    for name in workspace.release.json_files:
+        assert (workspace.run / name).exists(), workspace.log()
+        seen.documents[name] = json.loads((workspace.run / name).read_text())
     seen.documents["metrics.jsonl"] = workspace.metrics()[8:]
     seen.documents["finished: report --json"] = workspace.json("report", "run")
     return seen
@@ -117,15 +103,14 @@ def observe(workspace, seen):
     for command in ("status", "report"):
         seen.documents[f"{command} --json"] = workspace.json(command, "run")
     seen.page = text_of(f"{urls['supervisor']}/")
-    for role, routes in JSON_ROUTES.items():
-        seen.without_token[role] = request(urls[role] + routes[0], token=None)[0]
-        for route in routes:
-            seen.documents[f"{role} {route}"] = json.loads(text_of(urls[role] + route))
+    for role, route in map(str.split, workspace.release.json_routes):
+        seen.without_token.setdefault(role, request(urls[role] + route, token=None)[0])
+        seen.documents[f"{role} {route}"] = json.loads(text_of(urls[role] + route))
     for route, body in {"/v1/generate": GENERATE, "/v1/check": {"timeout_s": 60}}.items():
         seen.documents[f"serving {route}"] = json.loads(
             text_of(urls["serving"] + route, "POST", body)
         )
-    for (role, _), routes in OTHER_ROUTES.items():
+    for role, _, routes in workspace.release.other_routes:  # OPTIONS does not call them
         for route in routes.split():
             _, headers, _ = request(f"{urls[role]}/v1/{route}", "OPTIONS")
             seen.methods[role, route] = headers.get("Allow", "")

@@ -1,30 +1,22 @@
-"""Reads the public surface. record.py stores it for the release; the tests compare with that."""
+"""Reads the public surface. record.py stores it for a release; the tests compare with that."""
 
 import inspect
-import json
 import pkgutil
 import re
 
-from .harness import RELEASE
-
-COMMANDS = ("run", "check", "status", "stop", "report", "chaos", "doctor", "help")
-CONFIGS = sorted(file.name for file in (RELEASE / "configs").glob("*.toml"))
+import msgspec
 
 
-def pinned(name):
-    return json.loads((RELEASE / f"{name}.json").read_text())
-
-
-def flags(workspace, command):
-    """The flags of a command, and the choices that they take."""
-    usage = workspace.output(command, "--help").split("\n\n")[0]
+def flags(output, command):
+    """The flags of a command, and the choices that they take. `output` runs a command."""
+    usage = output(command, "--help").split("\n\n")[0]
     choices = [word for group in re.findall(r"{(.*?)}", usage) for word in group.split(",")]
     return sorted({*re.findall(r"--[\w-]+", usage), *choices})
 
 
-def keys(workspace, section):
+def keys(output, section):
     """Key -> [default, type], as `torchtitan help` prints them."""
-    rows = re.findall(r"^(\w+\.\w+) = (.*)  \((.*)\)$", workspace.output("help", section), re.M)
+    rows = re.findall(r"^(\w+\.\w+) = (.*)  \((.*)\)$", output("help", section), re.M)
     return {key: [default, kind] for key, default, kind in rows}
 
 
@@ -48,9 +40,17 @@ def fields(value, path=""):
 
 
 def documents(workspace):
-    """What the commands print with --json about the run folder."""
-    commands = ("status", "report", "report --ledger")
-    return {f"{words} --json": workspace.json(*words.split(), "run") for words in commands}
+    """What the commands print with --json about the killed job."""
+    return {
+        f"{words} --json": workspace.json(*words.split(), *arguments.split())
+        for words, arguments in workspace.release.json_commands.items()
+    }
+
+
+def message(name):
+    """The JSON fields of the message type `module:name`, and whether each is required."""
+    kind = msgspec.inspect.type_info(pkgutil.resolve_name(f"torchtitan_rl_ft.{name}"))
+    return {field.encode_name: field.required for field in kind.fields}
 
 
 def parameters(name):
@@ -76,7 +76,7 @@ def leaves(paths):
     return [p for p in paths if not any(q.startswith((f"{p}.", f"{p}[", f"{p}:")) for q in paths)]
 
 
-def missing_fields(name, found):
-    """By document, the fields of the pin `name` that `found` lacks or has with another type."""
-    missing = {title: set(paths) - fields(found[title]) for title, paths in pinned(name).items()}
+def missing_fields(pin, found):
+    """By document, the fields of `pin` that `found` lacks or has with another type."""
+    missing = {title: set(paths) - fields(found[title]) for title, paths in pin.items()}
     return {title: sorted(paths) for title, paths in missing.items() if paths}

@@ -1,17 +1,33 @@
-"""Commands, flags, configuration keys and exit codes of the release."""
+"""Commands, flags, configuration keys and exit codes of the releases."""
 
 import importlib.metadata
 import json
 import re
+import sys
 
 import pytest
 
+from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 from . import surface
-from .harness import RELEASE
+from .releases import FIRST, RELEASES
 
-KEYS = surface.pinned("keys")
+KEYS = [row for release in RELEASES for row in release.pinned("keys").items()]
+CONFIGS = [(release, file) for release in RELEASES for file in release.configs]
+
+
+@pytest.fixture
+def output(capsys):
+    """What a command prints, without the cost of a process."""
+
+    def run(*words):
+        with pytest.raises(SystemExit) as ended:
+            sys.exit(cli.main(words))
+        assert ended.value.code == 0
+        return capsys.readouterr().out
+
+    return run
 
 
 def test_the_command_is_installed():
@@ -19,9 +35,10 @@ def test_the_command_is_installed():
     assert callable(scripts["torchtitan"].load())
 
 
-@pytest.mark.parametrize("command", surface.COMMANDS)
-def test_flags(workspace, command):
-    assert set(surface.pinned("flags")[command]) <= set(surface.flags(workspace, command))
+@pytest.mark.parametrize("command", RELEASES[-1].commands)
+def test_flags(output, command):
+    released = {flag for r in RELEASES for flag in r.pinned("flags").get(command, [])}
+    assert released <= set(surface.flags(output, command))
 
 
 def test_exit_codes(workspace):
@@ -38,10 +55,10 @@ def alternatives(kind):
     return set(re.split(r", | or | \| ", kind.removeprefix("one of ")))
 
 
-@pytest.mark.parametrize("section", sorted({key.partition(".")[0] for key in KEYS}))
-def test_keys_keep_their_defaults_and_types(workspace, section):
-    found = surface.keys(workspace, section)
-    for key, (default, kind) in KEYS.items():
+@pytest.mark.parametrize("section", sorted({key.partition(".")[0] for key, _ in KEYS}))
+def test_keys_keep_their_defaults_and_types(output, section):
+    found = surface.keys(output, section)
+    for key, (default, kind) in KEYS:
         if key.startswith(f"{section}."):
             assert found[key][0] == default, key
             accepted = alternatives(found[key][1])
@@ -49,19 +66,24 @@ def test_keys_keep_their_defaults_and_types(workspace, section):
                 assert lost.startswith("'") and "str" in accepted, f"{key} no longer takes {lost}"
 
 
-@pytest.mark.parametrize("config", surface.CONFIGS)
-def test_released_files_resolve_as_before_and_are_still_shipped(workspace, config):
-    column = surface.CONFIGS.index(config)
-    released = {key: row[column] for key, row in surface.pinned("values").items()}
-    found = surface.values(workspace, RELEASE / "configs" / config)
+@pytest.mark.parametrize(("release", "file"), CONFIGS, ids=[f"{r}-{f.stem}" for r, f in CONFIGS])
+def test_released_files_resolve_as_before(workspace, release, file):
+    column = release.configs.index(file)
+    released = {key: row[column] for key, row in release.pinned("values").items()}
+    found = surface.values(workspace, file)
     assert {key: found.get(key) for key in released} == released
-    assert released.keys() <= surface.values(workspace, config).keys()
+
+
+@pytest.mark.parametrize("name", sorted({file.name for _, file in CONFIGS}))
+def test_released_files_are_still_shipped(workspace, name):
+    released = {key for release in RELEASES for key in release.pinned("values")}
+    assert released <= surface.values(workspace, name).keys()
 
 
 def test_spellings_on_the_command_line(workspace):
     found = surface.values(
         workspace,
-        *("--job.config_file", RELEASE / "configs/rl_ft.toml", "--dump_folder", "elsewhere"),
+        *("--job.config_file", FIRST.folder / "configs/rl_ft.toml", "--dump_folder", "elsewhere"),
         *("--training.steps=7", "--rl.groups-per-step", "8", "--debug.seed", "none"),
         *("--recovery.autoresume", "--observability.no-status-page"),
         *("--rollout.stop_token_ids", "1,2", "--rollout.engine_args", '["--enable-metrics"]'),

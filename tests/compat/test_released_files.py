@@ -1,29 +1,35 @@
-"""What the release stored still opens. Its job was killed in step 6, with step 4 saved."""
+"""What the releases stored still opens. Each one's job was killed in step 6, with step 4 saved."""
 
 import json
 
 import pytest
 
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.observability.ettr import measure
 from torchtitan_rl_ft.observability.events import read_events
+from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.rollout.dumps import load_dump
+from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
 from . import surface
-from .harness import edit_journal
+from .harness import Workspace, edit_journal
+from .releases import FIRST, RELEASES, SECOND
+
+of_the_data_job = pytest.mark.parametrize("killed", [SECOND], indirect=True, ids=str)
 
 
-@pytest.fixture
-def killed(workspace):
-    return workspace.restore()
+@pytest.fixture(params=RELEASES, ids=str)
+def killed(request, tmp_path):
+    return Workspace(tmp_path, request.param).restore()
 
 
 def test_status_and_reports_as_json(killed):
     found = surface.documents(killed)
-    assert surface.missing_fields("stored_fields", found) == {}
-    status, report, ledger = found.values()
+    assert surface.missing_fields(killed.release.pinned("stored_fields"), found) == {}
+    status, report, ledger, *_ = found.values()
     assert status["last_step"] == report["steps"] == ledger["tip"]["step"] == 5
     assert report["rewards"] == [row["reward/mean"] for row in killed.metrics()]
     assert ledger["ok"] and audit(killed.run / "journal").problems == []
@@ -66,6 +72,22 @@ def test_the_serving_session(killed):
     assert killed.json("status") == []
 
 
+@of_the_data_job
+def test_the_plugin_history_is_read_and_written_as_before(killed):
+    path = killed.run / "plugins/history.json"
+    stored = json.loads(path.read_text())
+    history = PluginHistory(path, stored["fingerprint"])
+    assert [suspect.deaths for suspect in history.suspects.values() if suspect.error] == [2]
+    history.save()
+    assert surface.fields(stored) <= surface.fields(json.loads(path.read_text()))
+
+
+def test_the_cluster_plan_is_read_and_written_as_before(tmp_path):
+    ClusterPlan.read(RunFolder(SECOND.folder)).write(RunFolder(tmp_path))
+    written = json.loads((tmp_path / "cluster.json").read_text())
+    assert SECOND.pinned("cluster").items() <= written.items()
+
+
 def test_dumps(killed):
     rollout = load_dump(killed.run / "rollouts/5.safetensors")
     trained = load_train_dump(killed.run / "trained/5.safetensors")
@@ -74,5 +96,8 @@ def test_dumps(killed):
     samples = list(rollout.samples())
     assert sum(sample.reward for sample in samples) / 16 == killed.metrics()[4]["reward/mean"]
     for sample in samples:
-        assert sample.prompt["answer"] == {"sorted": "".join(sorted(sample.prompt["text"][:2]))}
+        answer = "".join(sorted(sample.prompt["text"][-3:-1]))
+        assert sample.prompt["answer"] == (
+            {"sorted": answer} if killed.release is FIRST else answer
+        )
         assert len(sample.output_ids) == len(sample.logprobs) == len(sample.versions) > 0

@@ -1,4 +1,6 @@
-"""The run that the release left resumes with its plug-ins, routes and metrics."""
+"""The run that each release left resumes with its plug-ins, routes and metrics."""
+
+import json
 
 import pytest
 
@@ -6,24 +8,25 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 
 from . import surface
 from .harness import Workspace, read_lines
-from .resumed_job import OTHER_ROUTES, resume
+from .releases import FIRST, SECOND
+from .resumed_job import resume
 
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.fixture(scope="module")
-def workspace(tmp_path_factory):
-    with Workspace(tmp_path_factory.mktemp("released")) as workspace:
+@pytest.fixture(scope="class")
+def workspace(request, tmp_path_factory):
+    with Workspace(tmp_path_factory.mktemp("released"), request.cls.release) as workspace:
         yield workspace.restore()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="class")
 def sealed(workspace):
     """Digests of the batches that the release sealed."""
     return [dump_of(workspace, step).digest for step in range(1, 7)]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="class")
 def job(workspace, sealed):
     return resume(workspace)
 
@@ -36,53 +39,81 @@ def events(workspace, kind):
     return [e for e in read_lines(workspace.run / "events.jsonl") if e["kind"] == kind]
 
 
-def test_it_resumes_from_the_checkpoint_with_a_clean_ledger(workspace, sealed, job):
-    assert job.exit_codes == [75, 0], workspace.log()
-    assert events(workspace, "restore")[0]["step"] == 4
-    ledger = workspace.json("report", "run", "--ledger")
-    assert ledger["ok"] and ledger["problems"] == []
-    assert [commit["step"] for commit in ledger["history"]] == list(range(1, job.steps + 1))
-    assert [commit["digest"] for commit in ledger["history"][:6]] == sealed
+def samples_of(workspace, job):
+    return [s for step in range(1, job.steps + 1) for s in dump_of(workspace, step).samples()]
 
 
-def test_the_restored_model_and_optimizer_repeat_the_step_of_the_release(workspace, job, tmp_path):
-    """Step 5 is trained again. The release rolled batch 6 out with the policy that it gave."""
-    before, after = Workspace(tmp_path).restore().metrics(), workspace.metrics()
-    assert after[4]["grad_norm"] == pytest.approx(before[4]["grad_norm"], rel=1e-3)
-    assert after[5]["logprob_diff/mean"] < 1e-3
+class ResumedJob:
+    def test_it_resumes_from_the_checkpoint_with_a_clean_ledger(self, workspace, sealed, job):
+        assert job.exit_codes == [75, 0], workspace.log()
+        assert events(workspace, "restore")[0]["step"] == 4
+        ledger = workspace.json("report", "run", "--ledger")
+        assert ledger["ok"] and ledger["problems"] == []
+        assert [commit["step"] for commit in ledger["history"]] == list(range(1, job.steps + 1))
+        assert [commit["digest"] for commit in ledger["history"][:6]] == sealed
+
+    def test_the_restored_model_and_optimizer_repeat_the_step(self, workspace, job, tmp_path):
+        """Step 5 is trained again. The release rolled batch 6 out with the policy that it gave."""
+        before, after = Workspace(tmp_path, self.release).restore().metrics(), workspace.metrics()
+        assert after[4]["grad_norm"] == pytest.approx(before[4]["grad_norm"], rel=1e-3)
+        assert after[5]["logprob_diff/mean"] < 1e-3
+
+    def test_a_session_of_the_release_is_taken_over(self, workspace, job):
+        assert "reattach" in [event.get("phase") for event in events(workspace, "run")]
+
+    def test_json_fields_of_commands_routes_and_metrics(self, job):
+        assert surface.missing_fields(self.release.pinned("live_fields"), job.documents) == {}
+
+    def test_prometheus_names_types_and_labels(self, job):
+        for name, released in self.release.pinned("prometheus").items():
+            assert set(released) <= set(job.prometheus[name]), name
+
+    def test_routes(self, job):
+        assert "<html" in job.page
+        for role, method, routes in self.release.other_routes:
+            for route in routes.split():
+                assert method in job.methods[role, route], (role, route)
+        assert job.without_token == {
+            "supervisor": 200,
+            "serving": 401,
+            "rollout": 401,
+            "inspector": 401,
+        }
 
 
-def test_a_session_of_the_release_is_taken_over(workspace, job):
-    assert "reattach" in [event.get("phase") for event in events(workspace, "run")]
+class TestPluginJob(ResumedJob):
+    release = FIRST
+
+    def test_the_plugins_work(self, workspace, job):
+        samples = samples_of(workspace, job)
+        visits = {(sample.prompt["epoch"], sample.prompt["index"]) for sample in samples}
+        assert len(visits) == 4 * job.steps  # the source continued at its position
+        assert all(index % 5 for _, index in visits)
+        assert all(10 <= sample.reward <= 11 for sample in samples)
+        assert 10 <= job.documents["finished: report --json"]["eval_reward"] <= 11
+        assert (workspace.run / "reward-closed").exists()
 
 
-def test_the_plugins_work(workspace, job):
-    samples = [s for step in range(1, job.steps + 1) for s in dump_of(workspace, step).samples()]
-    visits = {(sample.prompt["epoch"], sample.prompt["index"]) for sample in samples}
-    assert len(visits) == 4 * job.steps  # the source continued at its position
-    assert all(index % 5 for _, index in visits)
-    assert all(10 <= sample.reward <= 11 for sample in samples)
-    assert 10 <= job.documents["finished: report --json"]["eval_reward"] <= 11
-    assert (workspace.run / "reward-closed").exists()
+class TestDataJob(ResumedJob):
+    release = SECOND
 
+    def test_the_data_continues_at_its_row_with_the_same_split(self, workspace, job):
+        samples = samples_of(workspace, job)
+        visits = {(s.prompt["epoch"], s.prompt["index"]): s.prompt["text"] for s in samples}
+        assert len(visits) == 4 * job.steps
+        first, *later = ({i: text for (e, i), text in visits.items() if e == n} for n in range(3))
+        assert later == [first, first]  # the release was killed in the second epoch
+        assert all(10 <= sample.reward <= 11 for sample in samples)
 
-def test_json_fields_of_commands_routes_and_metrics(job):
-    assert surface.missing_fields("live_fields", job.documents) == {}
+    def test_the_quarantine_holds(self, workspace, job):
+        assert (workspace.path / "crashes.txt").read_text() == "crash\n" * 2  # the release's
+        assert 6 not in {sample.prompt["index"] for sample in samples_of(workspace, job)}
 
-
-def test_prometheus_names_types_and_labels(job):
-    for name, released in surface.pinned("prometheus").items():
-        assert set(released) <= set(job.prometheus[name]), name
-
-
-def test_routes(job):
-    assert "<html" in job.page
-    for (role, method), routes in OTHER_ROUTES.items():
-        for route in routes.split():
-            assert method in job.methods[role, route], (role, route)
-    assert job.without_token == {
-        "supervisor": 200,
-        "serving": 401,
-        "rollout": 401,
-        "inspector": 401,
-    }
+    def test_evaluations_and_the_best_export_continue(self, workspace, job):
+        records = [json.loads(file.read_text()) for file in workspace.run.glob("eval/*.json")]
+        assert len({tuple(a["prompt"] for a in record["answers"]) for record in records}) == 1
+        rewards = {record["step"]: record["reward/mean"] for record in records}
+        assert [event["step"] for event in events(workspace, "eval")][:3] == [0, 4, 8]
+        assert workspace.metrics()[-1]["eval/reward/initial"] == rewards[0]
+        assert rewards[job.documents["export_best/export.json"]["step"]] == max(rewards.values())
+        assert job.documents["export/export.json"]["step"] == job.steps

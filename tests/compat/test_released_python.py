@@ -1,4 +1,4 @@
-"""Python names that the release documented: every call that was valid stays valid."""
+"""Python names and messages that a release documented: every call that was valid stays valid."""
 
 import json
 import subprocess
@@ -7,26 +7,35 @@ from pathlib import Path
 
 import pytest
 
-from .surface import pinned
+from .releases import RELEASES, SECOND
+from .surface import message
 
 pytestmark = pytest.mark.timeout(120)
 
-RELEASED = pinned("python")
+RELEASED = {(r.commit, name): old for r in RELEASES for name, old in r.pinned("python").items()}
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD", "VAR_POSITIONAL")
 READ_SIGNATURES = """
 import json, sys
 sys.path.append(sys.argv[1])
-from compat.surface import parameters, pinned
-print(json.dumps({name: parameters(name) for name in pinned("python")}))
+from compat.surface import parameters
+print(json.dumps({name: parameters(name) for name in sys.argv[2:]}))
 """
 
 
 def test_signatures(tmp_path):
     """In another process, because importing the trainer patches TorchTitan for the CPU."""
     command = [sys.executable, "-c", READ_SIGNATURES, Path(__file__).parents[1]]
+    command += dict.fromkeys(name for _, name in RELEASED)
     found = json.loads(subprocess.check_output(command, cwd=tmp_path).splitlines()[-1])
-    broken = {name: list(breaks(old or [], found[name] or [])) for name, old in RELEASED.items()}
+    broken = {pin: list(breaks(old or [], found[pin[1]] or [])) for pin, old in RELEASED.items()}
     assert {name: why for name, why in broken.items() if why} == {}
+
+
+def test_messages_keep_their_fields_and_require_no_new_ones():
+    for name, old in SECOND.pinned("messages").items():
+        new = message(name)
+        assert old.keys() <= new.keys(), name
+        assert [field for field, required in new.items() if required and not old.get(field)] == []
 
 
 def breaks(old, new):

@@ -1,0 +1,101 @@
+"""The pinned releases: where their pins are, the job that each one ran, and what it documented."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Release:
+    commit: str
+    folder: Path
+    job: tuple[str, ...]
+    """The command that wrote killed_run.tar.xz."""
+
+    commands: tuple[str, ...]
+    json_commands: dict[str, str]
+    """Commands with --json, and their arguments."""
+
+    json_files: tuple[str, ...]
+    """In the folder of a finished run."""
+
+    json_routes: tuple[str, ...]
+    """A role and a path to GET."""
+
+    other_routes: tuple[tuple[str, str, str], ...]
+    """Role, method and paths below /v1 that would change the job or need arguments."""
+
+    def __str__(self):
+        return self.commit
+
+    @property
+    def configs(self):
+        return sorted((self.folder / "configs").glob("*.toml"))
+
+    def pinned(self, name):
+        return json.loads((self.folder / f"{name}.json").read_text())
+
+
+RUN = (
+    *("run", "job.toml", "--job.dump_folder", "run"),
+    *("--training.steps", "100000", "--checkpoint.interval", "4"),
+    *("--rollout.engines", "1", "--rollout.session_id", "released"),
+    *("--rollout.save_debug_rollout_data", "rollouts/{rollout_id}.safetensors"),
+    *("--rollout.save_debug_train_data", "trained/{rollout_id}.safetensors"),
+    "--recovery.auto_continue_train",
+    "--recovery.exit_signal_handler",
+    "--recovery.run_workload_inspector_server",
+)
+
+FIRST = Release(
+    commit="5b6c6ea",
+    folder=Path(__file__).with_name("release"),
+    job=(
+        *RUN,
+        *("--rl.data_source", "released_plugin:Questions"),
+        *("--rl.reward", "released_plugin:Score?offset=10"),
+        *("--rl.filter", "released_plugin:every_fifth"),
+        *("--rollout.weight_transport", "disk"),
+    ),
+    commands=("run", "check", "status", "stop", "report", "chaos", "doctor", "help"),
+    json_commands={"status": "run", "report": "run", "report --ledger": "run"},
+    json_files=("eval.json",),
+    json_routes=(
+        *("supervisor /api/status", "supervisor /api/events?after=0", "supervisor /health"),
+        *("serving /v1/status", "serving /v1/version?after=0&timeout_s=60"),
+        *("rollout /v1/status", "rollout /v1/ledger/status"),
+        *("inspector /v1/phases", "inspector /v1/events?last=50"),
+    ),
+    other_routes=(
+        ("serving", "POST", "publish generate check release shutdown profile"),
+        ("serving", "POST", "attach detach trainers lend return"),
+        ("rollout", "POST", "stop ledger/attach ledger/begin ledger/committed ledger/duty"),
+        ("rollout", "POST", "ledger/duty_done ledger/live ledger/refused ledger/exit"),
+        ("rollout", "POST", "ledger/unusable"),
+        ("rollout", "GET", "ledger/next batches/1"),
+        ("inspector", "GET", "stacks"),
+    ),
+)
+
+SECOND = Release(
+    commit="1501a2d",
+    folder=Path(__file__).with_name("release_1501a2d"),
+    # The job of data_job/. Its weights stay in the workspace, so that two tests cannot meet.
+    job=(*RUN, "--rollout.weight_transport", "nixl", "--weights.memory_folder", "/WORKSPACE"),
+    commands=(*FIRST.commands, "init", "preview", "scale", "export"),
+    json_commands={**FIRST.json_commands, "preview": "job.toml --response 01"},
+    json_files=(
+        *FIRST.json_files,
+        *("eval/step-8.json", "export/export.json", "export_best/export.json"),
+    ),
+    json_routes=(*FIRST.json_routes, "supervisor /api/evaluation", "serving /v1/holders"),
+    other_routes=(
+        *FIRST.other_routes,
+        ("serving", "POST", "reserve scale"),
+        ("serving", "GET", "weights"),
+        ("rollout", "POST", "ledger/leave ledger/revoked"),
+        ("rollout", "GET", "ledger/dead"),
+    ),
+)
+
+RELEASES = (FIRST, SECOND)
