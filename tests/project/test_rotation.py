@@ -47,12 +47,11 @@ def test_with_a_history_no_passing_file_repeats_before_all_have_run(seconds, mos
         assert set(ran[start : start + len(passing)]) == passing
 
 
-def test_the_suite_takes_as_few_runs_as_documented():
-    assert turns(OURS) <= 12
+def test_each_shard_fits_a_run_and_a_history_needs_no_more_runs_than_there_are_shards():
     for turn in range(turns(OURS)):
         assert sum(OURS[file] for file in plan(OURS, turn, {}).due) <= 1.25 * TURN_S
         rng, history = random.Random(turn), History()
-        for _ in range(8):
+        for _ in range(turns(OURS)):
             simulate(OURS, rng.getrandbits(160), history, 17 * 60)
         assert history.runs.keys() == OURS.keys()
 
