@@ -304,7 +304,8 @@ async def test_all_prompts_dropped_ends_the_role(tmp_path):
         host.publish()
         with pytest.raises(RolloutStalled, match="prompt too long: 3 tokens, at most 2"):
             await asyncio.wait_for(ended, 5)
-    assert len(host.kinds("warn")) == 1
+    first, in_a_row = (e["cause"] for e in host.kinds("warn"))
+    assert "raise rollout.max_prompt_tokens" in first and "3 prompt groups in a row" in in_a_row
 
 
 async def test_filter_drops_groups(tmp_path):

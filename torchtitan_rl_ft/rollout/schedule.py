@@ -66,7 +66,7 @@ def known_policy(version: int, state: Version, history_ids: Sequence[str]) -> Po
 
 
 def version_at(policy: Policy, step: int) -> int:
-    """The version after `step` >= policy.step commits. Every commit publishes one version."""
+    """The version after `step` >= policy.step commits, if each of them is published."""
     return policy.version + step - policy.step
 
 
