@@ -13,7 +13,7 @@ import pytest
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import regroup
+from torchtitan_rl_ft.host import phase_file, regroup
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.roles import regrouping as regrouping_module
 from torchtitan_rl_ft.roles import trainer
@@ -173,7 +173,7 @@ def test_role_that_comes_up_is_found(folder):
 
 REGROUPING = """
     import os, pathlib, sys, time
-    from torchtitan_rl_ft.host import regroup
+    from torchtitan_rl_ft.host import phase_file, regroup
     from torchtitan_rl_ft.trainer.process import heartbeat
 
     run = pathlib.Path(os.environ["TORCHTITAN_RL_FT_RUN"])
@@ -232,6 +232,27 @@ def test_a_dead_rank_alone_is_started_again_and_the_others_meet_it_in_place(fold
     assert [(e["kind"], e["phase"], e["subject"]) for e in events] == [
         ("restart", "role", "trainer-1.1")
     ]
+
+
+def test_a_rank_that_dies_just_before_the_barrier_is_checked_joins_the_next_generation(
+    folder, monkeypatch
+):
+    next_env, checking = Regrouping.next_env, folder.path / "checking"
+
+    def waits(rank):
+        record = phase_file.read(phase_file.path_of(folder.phases, rank.id.pid))
+        return record is not None and record.phase == regroup.RESTARTING
+
+    def after_the_death(self, ranks, *rest):
+        checking.touch()
+        while self.generation == 0 and not (ranks[1].returncode and waits(ranks[0])):
+            time.sleep(0.01)
+        return next_env(self, ranks, *rest)
+
+    monkeypatch.setattr(Regrouping, "next_env", after_the_death)
+    script = REGROUPING.replace("os.kill(", 'wait_for((run / "checking").exists); os.kill(')
+    code, lines, _ = regroup_run(folder, max_restarts=1, script=script)
+    assert code == 0 and [generation for *_, generation, _ in lines] == ["0", "0", "1", "1"]
 
 
 def test_the_new_process_of_a_rank_waits_for_the_next_generation_as_the_others_do(folder):

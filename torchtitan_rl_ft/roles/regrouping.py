@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
@@ -101,11 +101,15 @@ class Regrouping:
             delay_s=0.0,  # no back-off, because the other ranks are waiting
         )
 
-    def next_env(self, ranks: Mapping[int, Process]) -> dict[str, str] | None:
+    def next_env(self, ranks: Mapping[int, Process], lost: Container[int]) -> dict[str, str] | None:
         """Begin the next generation if the barrier is complete, and return the environment for
-        restarted ranks. Otherwise return None. Raises OSError."""
+        restarted ranks. Otherwise return None. Only the `lost` ranks, which the caller will
+        restart, count as dead. Raises OSError."""
         now_s = time.monotonic()
-        states = {rank: self._state(child) for rank, child in ranks.items()}
+        states = {
+            rank: RankState(alive=False) if rank in lost else self._state(child)
+            for rank, child in ranks.items()
+        }
         go, to_kill = decide(states, self.generation, now_s - (self._since_s or now_s))
         for rank in to_kill - self._killed:
             self._killed.add(rank)
@@ -129,8 +133,6 @@ class Regrouping:
         }
 
     def _state(self, child: Process) -> RankState:
-        if child.returncode is not None:
-            return RankState(alive=False)
         record = phase_file.read(phase_file.path_of(self.folder.phases, child.id.pid))
         if record is None or record.start_time != child.id.start_time:
             return RankState(alive=True, phase="starting", generation=self.generation)

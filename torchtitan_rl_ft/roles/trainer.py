@@ -301,7 +301,7 @@ class RankGroup:
             if (
                 not finished
                 and self._regrouping
-                and (env := self._regrouping.next_env(self._ranks))
+                and (env := self._regrouping.next_env(self._ranks, lost))
             ):
                 for rank in sorted(lost):
                     await self._start(place, rank, env)
