@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
+import hypothesis
 import pytest
 from machine_lock import MachineLock
 from rotation import History, shards
@@ -18,6 +19,12 @@ from tiers import ALONE, EXTENDED, SLOW, is_listed, seconds_of
 ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
 NOT_FAST = {*EXTENDED, *ALONE, *SLOW}
+
+# How long an example takes depends on what runs beside it.
+hypothesis.settings.register_profile(
+    "untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("untimed")
 
 
 def shard(text: str) -> tuple[int, int]:
