@@ -57,7 +57,8 @@ def archive(workspace, copy):
     local = shutil.ignore_patterns(*scratch, "torchtitan_rl_ft-*")
     shutil.copytree(workspace.path, copy, ignore=local, dirs_exist_ok=True)
     shutil.copytree(workspace.sessions / "released", copy / "session", ignore=local)
-    code = f"{re.escape(sys.prefix)}|{re.escape(str(Path(torchtitan_rl_ft.__file__).parents[1]))}"
+    installed = sys.prefix, sys.base_prefix, str(Path(torchtitan_rl_ft.__file__).parents[1])
+    code = "|".join(map(re.escape, installed))
     for file in copy.glob("*/**/*.json*"):
         text = re.sub(r'(?<="admin_key": ")[^"]+', "removed", file.read_text())
         file.write_text(re.sub(code, "/INSTALLED", text))
