@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from benchmarks.simulator.cluster import Cluster, Workload, slowdown
-from torchtitan_rl_ft.rollout.schedule import Policy, wanted
+from torchtitan_rl_ft.rollout.schedule import wanted
 
 EPSILON = 1e-6
 """Events closer than this, in seconds or prompt groups, are simultaneous."""
@@ -115,9 +115,7 @@ class Pipeline:
         planned = int((self.produced + EPSILON) / self.work.prompts_per_step)
         planned = max(planned, self.committed)
         if self._bound[:2] != (planned, self.committed):
-            # A version per commit, the first with the initial weights.
-            policy = Policy(self.committed, self.committed)
-            more = wanted(self.rules, policy, planned)
+            more = wanted(self.rules, self.committed, planned)
             bound = float(planned * self.work.prompts_per_step + more)
             self._bound = (planned, self.committed, bound)
         return self._bound[2]
