@@ -133,7 +133,7 @@ class SGLangCommands:
     def fingerprint(self, slot: int) -> str:
         """That of the command line on this host, wherever the engine runs."""
         plan, program = slot_plan(self._rollout, slot), self._program(PROGRAMS)
-        if not self.on_cpu:  # the name in sessions of release 0.1.0, whose engines stay adoptable
+        if not self.on_cpu:  # the name in sessions of release 5b6c6ea, whose engines stay adoptable
             program = [program[0], "-m", "sglang.launch_server"]
         return fingerprint([*program, *self._arguments(plan, 0, HOST, plan.first_device)])
 

@@ -64,7 +64,7 @@ class EngineRecord:
 
     memory: Memory = Memory.HELD
     admin_key: str = field(default="", repr=False)
-    """The key of its admin routes. Empty for an engine of release 0.1.0, which needs none."""
+    """The key of its admin routes. Empty for an engine of release 5b6c6ea, which needs none."""
 
     api_key: str = field(default="", repr=False)
     """The key of its other routes. Empty for an engine on loopback, which needs none."""

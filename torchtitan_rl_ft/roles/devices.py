@@ -66,7 +66,7 @@ def require_same_gpus(session: SessionFolder) -> None:
     the session does. It may see more or fewer of them. Raises ConfigError."""
     try:
         theirs = json.loads((session.path / GPUS_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):  # release 0.1.0 did not store them
+    except (FileNotFoundError, ValueError):  # release 5b6c6ea did not store them
         return
     ours = _identities()
     if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:

@@ -1,4 +1,4 @@
-"""Keys that release 0.1.0 did not have. Its run folders and serving sessions lack them, so a
+"""Keys that release 5b6c6ea did not have. Its run folders and serving sessions lack them, so a
 stored configuration without one means the default. List every new key here."""
 
 from __future__ import annotations
