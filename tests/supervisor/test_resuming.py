@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from compat import harness
+from compat.releases import FIRST
 from safetensors.numpy import load_file, save_file
 
 from torchtitan_rl_ft.config.derived.session_identity import frozen
@@ -31,7 +32,7 @@ def run(tmp_path, monkeypatch):
 
 
 def configured(*keys):
-    return resolve(["--job.config_file", *harness.JOB[1:], *keys])
+    return resolve(["--job.config_file", *FIRST.job[1:], *keys])
 
 
 def resume(*keys):
