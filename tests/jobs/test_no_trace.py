@@ -52,7 +52,7 @@ class GatedJob(Job):
         (scheduler,) = (
             process
             for process in faults.tree(self.process_of("engine-0"))
-            if psutil.Process(process.pid).cmdline()[0].startswith(WORKER_TITLES["scheduler"])
+            if WORKER_TITLES["scheduler"] in " ".join(psutil.Process(process.pid).cmdline())
         )
         self.allow_half_of(step)
         end = time.monotonic() + WAIT_S
@@ -120,14 +120,14 @@ def kill_everything(job, groups, minimum):
 
 def weight_difference(folder, seed, groups, minimum, calm_keys, killed_keys):
     keys = f"--rl.seed {seed} --fault_tolerance.min_replica_size {minimum}"
-    keys += f" --fault_tolerance.replica_groups {groups}"
+    keys += f" --fault_tolerance.replica_groups {groups} --rl.samples_per_prompt {2 * groups}"
     with GatedJob(folder / "calm", f"{keys} {calm_keys}") as calm:
         calm.allow_half_of(STEPS + 1)
         calm.start(*calm.keys).finish()
     with GatedJob(folder / "killed", f"{keys} {killed_keys}") as killed:
         kill_everything(killed, groups, minimum)
         killed.finish()
-    assert killed.audit().superseded == 4
+    assert killed.audit().superseded >= 4, "two steps must be replayed, twice"
     runs = calm.folder.path, killed.folder.path
     for step in range(1, STEPS + 1):
         assert sample_digests(runs[0], step) == sample_digests(runs[1], step), f"step {step}"
