@@ -20,6 +20,9 @@ ATTENTION_BATCH_TOKENS = 8192
 KEY_BLOCK = 16
 """The keys of each query are padded to a multiple of this."""
 
+SHORT_PREFILL = 4
+"""Up to this many queries of a request join the decoding ones, instead of having their own call."""
+
 THIN_ROWS = 32
 LARGE_WEIGHT = 2**18
 """The most rows of an input, and least elements of a weight, for a transposed product."""
@@ -48,7 +51,7 @@ class BatchedAttention:
         requests_T = torch.repeat_interleave(new)
         positions_T = torch.arange(len(requests_T)) + (lengths - new.cumsum(0))[requests_T]
         widths_T = (positions_T // KEY_BLOCK + 1) * KEY_BLOCK
-        prefills_T = torch.where(new[requests_T] > 1, requests_T, -1)
+        prefills_T = torch.where(new[requests_T] > SHORT_PREFILL, requests_T, -1)
         alike: dict[tuple[int, int], list[int]] = defaultdict(list)
         for row, key in enumerate(zip(widths_T.tolist(), prefills_T.tolist(), strict=True)):
             alike[key].append(row)
