@@ -83,8 +83,10 @@ def soak_headline(r: Result) -> str:
     samples = (
         "no sample was" if findings == 0 else f"**{findings} audit findings** say samples were"
     )
+    late = sum(part.get("groups_too_old", 0) for part in r.data["parts"].values())
+    but = f", apart from {count(late, 'prompt group')} dropped for age" if late else ""
     return f"""under {r.value("faults that hit")} kills, freezes and network faults, {samples} lost
-        or trained twice."""
+        or trained twice{but}."""
 
 
 def soak(r: Result) -> list[str]:
