@@ -21,6 +21,13 @@ class ClusterSection:
     """Accept a Ray cluster without token authentication. Whoever reaches it can read the job's
     secret."""
 
+    autoscale: bool = False
+    """Ask Ray's autoscaler for the devices of all roles, so that it adds and replaces nodes. Ray
+    keeps one such request per cluster, so set this in one job at a time (docs/cluster.md)."""
+
+    spare_nodes: NonNegativeInt = 0
+    """The number of idle nodes to ask for as well, with autoscale."""
+
     expected_nodes: NonNegativeInt = 0
     """The number of nodes, with the head, for which a start waits even if the job fits on fewer."""
 

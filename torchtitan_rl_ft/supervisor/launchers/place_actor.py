@@ -7,27 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import shutil
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from signal import Signals
 from typing import Any
 
 from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.host.local_folder import MIRROR_ENV, private_folder
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
 from torchtitan_rl_ft.host.tasks import in_background
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers import mirror
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
-
-FOLDER_PREFIX = "rl_ft-place-"
 
 FORWARDED = (
     "TORCH",
@@ -100,7 +96,7 @@ class PlaceActor:
         self._identity, self._keep_s, self._env = setup.identity, setup.keep_s, setup.env
         self._exit = exit
         self._launcher, self._place = LocalLauncher(), LocalPlace()
-        self._live = RunFolder(_private_folder())
+        self._live = RunFolder(private_folder())
         self._leaves = {self._live.path}
         self._started: dict[str, Process] = {}
         self._processes: dict[ProcessId, Process] = {}
@@ -184,6 +180,7 @@ class PlaceActor:
         env = {"GLOO_SOCKET_IFNAME": interface}
         env |= {k: v for k, v in os.environ.items() if k not in start.unset}
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
+        env.pop(MIRROR_ENV, None)
         argv = [sys.executable if a == start.python else a for a in spec.argv[:1]]
         with spec.log.open("a") as log:
             print(f"torchtitan: running on node {self._identity.node} ({address})", file=log)
@@ -199,17 +196,3 @@ class PlaceActor:
     async def _expire(self) -> None:
         await self.close()
         self._exit()
-
-
-def _private_folder() -> Path:
-    """Create a folder that stays locked until this process exits. Ray kills an actor without
-    notice when its creator dies, so also remove the folders that nobody has locked."""
-    for stale in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*"):
-        with contextlib.suppress(OSError), (stale / "lock").open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(stale)
-    folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX))
-    fd, name = tempfile.mkstemp(dir=folder)
-    fcntl.flock(fd, fcntl.LOCK_EX)
-    os.rename(name, folder / "lock")  # only now can others see it
-    return folder

@@ -1,0 +1,43 @@
+"""Folders on this host's own disk, for files that change too often for shared storage."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import tempfile
+from collections.abc import Generator
+from pathlib import Path
+
+FOLDER_PREFIX = "rl_ft-place-"
+MIRROR_ENV = "TORCHTITAN_RL_FT_MIRROR_FOLDER"
+
+
+def private_folder() -> Path:
+    """Create a folder that stays locked until this process exits. A killed process leaves its
+    folder behind, so also remove the folders that nobody has locked."""
+    for stale in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*"):
+        with contextlib.suppress(OSError), (stale / "lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(stale)
+    folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX))
+    fd, name = tempfile.mkstemp(dir=folder)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    os.rename(name, folder / "lock")  # only now can others see it
+    return folder
+
+
+@contextlib.contextmanager
+def local_mirror() -> Generator[None]:
+    """Make `mirror_folder` a private folder, for this process and its children on this host."""
+    os.environ[MIRROR_ENV] = str(private_folder())
+    try:
+        yield
+    finally:
+        shutil.rmtree(os.environ.pop(MIRROR_ENV), ignore_errors=True)
+
+
+def mirror_folder(default: Path) -> Path:
+    """Where the head of a cluster keeps its copies of the nodes' phases and leases."""
+    return Path(os.environ.get(MIRROR_ENV) or default)
