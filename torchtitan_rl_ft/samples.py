@@ -9,10 +9,12 @@ msgspec checks types and bounds on decoding. The `__post_init__` checks also run
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
-from typing import Annotated, Any, Self
+from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import msgspec
+import numpy as np
 from msgspec import Meta, Struct
 
 from torchtitan_rl_ft.config.derived.groups import POLICY
@@ -58,18 +60,50 @@ class RequestFailed(Exception):
         self.tried = tried
 
 
-class SampleChunk(Struct, frozen=True):
+class Column(array):
+    """One int32 ("i") or float32 ("f") per token, in a tenth of the memory of a list. It equals a
+    list of the same values."""
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        return self.tolist() == other if isinstance(other, list) else super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def bounds(self, default: int = 0) -> tuple[int, int]:
+        """The smallest and the largest value."""
+        values = np.asarray(self or [default])
+        return int(values.min()), int(values.max())
+
+
+# A field of these types holds a Column, a copy of the given values. In JSON it is a list,
+# or the little-endian values in base64.
+if TYPE_CHECKING:
+    Ids = Logprobs = Versions = Any
+else:
+    Ids, Logprobs = list[int] | bytes, list[float] | bytes
+    Versions = list[Annotated[int, Meta(ge=1)]] | bytes
+
+
+def encode(message: object, *, packed: bool = False) -> bytes:
+    """JSON, with each Column as a list, or in base64 if `packed`."""
+    return msgspec.json.encode(message, enc_hook=array.tobytes if packed else array.tolist)
+
+
+class SampleChunk(Struct):
     """Replaces the tokens of a request's sample number `sample` from position `start` on."""
 
     sample: int = msgspec.field(name="index")
     start: int
-    output_ids: list[int]
-    logprobs: list[float]
-    versions: list[int]
+    output_ids: Ids
+    logprobs: Logprobs
+    versions: Ids
     finish_reason: str | None = None
 
     def __post_init__(self) -> None:
-        _check_lengths(self)
+        _make_columns(self)
 
 
 class Sample(Struct):
@@ -79,9 +113,9 @@ class Sample(Struct):
     middle of a sample. Serving fills in the fields after `finish_reason` once it is finished.
     """
 
-    output_ids: list[int] = []
-    logprobs: list[float] = []
-    versions: list[Annotated[int, Meta(ge=1)]] = []
+    output_ids: Ids = []
+    logprobs: Logprobs = []
+    versions: Versions = []
     finish_reason: str | None = None
     """Either "stop" or "length"; None while the sample is partial."""
 
@@ -93,13 +127,21 @@ class Sample(Struct):
     legs: list[LegTrace] = []
     """Empty unless the request asked for a trace."""
 
+    omitted: Count = 0
+    """The number of leading tokens that a packed response leaves out, as the caller has them."""
+
     def __post_init__(self) -> None:
-        _check_lengths(self)
+        _make_columns(self)
 
     @classmethod
     def copy_of(cls, other: Sample) -> Self:
         """A copy of the tokens and the finish reason of `other`."""
-        return cls(other.output_ids[:], other.logprobs[:], other.versions[:], other.finish_reason)
+        return cls(other.output_ids, other.logprobs, other.versions, other.finish_reason)
+
+    def share_tokens(self, other: Sample) -> None:
+        """Use the columns of `other` without copying them."""
+        self.output_ids, self.logprobs = other.output_ids, other.logprobs
+        self.versions, self.omitted = other.versions, other.omitted
 
     def chunk(self, index: int, start: int) -> SampleChunk:
         """The tokens from `start` on. `index` is the sample's position in its request."""
@@ -116,10 +158,14 @@ class Sample(Struct):
         self.finish_reason = chunk.finish_reason
         return True
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self, omit: int = 0) -> dict[str, Any]:
         """The form in a response. A sample of a frozen group has null versions, so it does not
         decode as a Sample and cannot be trained on by mistake."""
         fields = msgspec.structs.asdict(self)
+        del fields["omitted"]
+        if omit:
+            fields |= {key: fields[key][omit:] for key in ("output_ids", "logprobs", "versions")}
+            fields["omitted"] = omit
         if not self.legs:
             del fields["legs"]
         if self.max_version == FROZEN_VERSION:
@@ -163,6 +209,9 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     trace: bool | None = False
     """Fill in `Sample.legs`."""
 
+    packed: bool = False
+    """Answer with columns in base64, and do not repeat streamed tokens (`Sample.omitted`)."""
+
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:
             raise ValueError("timeout_s must be a positive number")
@@ -182,7 +231,17 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
         return msgspec.convert(self.sampling, StopRules)
 
 
-def _check_lengths(tokens: Sample | SampleChunk) -> None:
+def count_tokens(samples: Sequence[Sample] | None) -> int:
+    return sum(len(sample.output_ids) for sample in samples or ())
+
+
+def _make_columns(tokens: Sample | SampleChunk) -> None:
+    try:
+        tokens.output_ids = Column("i", tokens.output_ids)
+        tokens.logprobs = Column("f", tokens.logprobs)
+        tokens.versions = Column("i", tokens.versions)
+    except OverflowError as e:
+        raise ValueError("a sample has a token or a version that does not fit in 32 bits") from e
     ids, logprobs, versions = len(tokens.output_ids), len(tokens.logprobs), len(tokens.versions)
     if not ids == logprobs == versions:
         raise ValueError(f"a sample has {ids} tokens, {logprobs} log-probs, {versions} versions")

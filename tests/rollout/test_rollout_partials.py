@@ -18,7 +18,7 @@ from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
-from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
+from torchtitan_rl_ft.samples import Column, GenerateRequest, Sample, SampleChunk
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress, stream_limits
 
 # Serving tells ----------------------------------------------------------------------------------
@@ -52,13 +52,13 @@ def test_a_caller_has_all_but_less_than_the_interval(
         if what == "grow":
             n = min(n, message_tokens)  # as an engine that is told how often to stream
             counter += 1
-            draft.output_ids += [counter] * n
-            draft.logprobs += [-float(counter)] * n
-            draft.versions += [counter] * n
+            draft.output_ids.extend([counter] * n)
+            draft.logprobs.extend([-float(counter)] * n)
+            draft.versions.extend([counter] * n)
         elif what == "cut":
             draft.cut(min(n, len(draft.output_ids)))
         elif what == "revise" and n < len(draft.versions):
-            draft.versions[n:] = [v + 1 for v in draft.versions[n:]]
+            draft.versions[n:] = Column("i", [v + 1 for v in draft.versions[n:]])
             draft.revised.append(n)
         elif what == "finish":
             draft.finish_reason = "stop"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -56,7 +57,7 @@ class Codec:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
 
     def response_text(self, ids: Sequence[int]) -> str:
-        shown = [i for i in ids if i not in self.hidden_ids]
+        shown = list(itertools.filterfalse(self.hidden_ids.__contains__, ids))
         return self.tokenizer.decode(shown, skip_special_tokens=False)
 
     def unknown_tokens(self, text: str) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import uuid
 from collections import Counter
@@ -9,9 +10,12 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import aiohttp
+import msgspec
 
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, stream_refusal
+from torchtitan_rl_ft.host.turns import turn
+from torchtitan_rl_ft.rpc.json_body import JsonBody
 
 Take = Callable[[dict[str, Any]], None]
 """Receives the messages of a response, in order."""
@@ -24,6 +28,9 @@ NOWHERE = "2.2.2.2"
 
 PROBE_PREFIX = "probe-"
 """Starts the request id of every health probe."""
+
+READ_BYTES = 32 * 1024
+"""The most of one stream that is parsed in one iteration of the event loop."""
 
 
 class EngineUnreachable(Exception):
@@ -111,21 +118,24 @@ class EngineClient:
         """`generate` for a streaming `body`. The connection is not reused: SGLang closes it two
         seconds after an invalid request, even if another request is using it by then."""
         limit = aiohttp.ClientTimeout(total=timeout_s)
+        payload = await _payload(body)
         self._check_fence("/generate")
         try:
             async with self._http.post(
-                self.url + "/generate", json=body, headers=self.stream_headers, timeout=limit
+                self.url + "/generate", data=payload, headers=self.stream_headers, timeout=limit
             ) as response:
                 await self._check_headers(response)
                 if response.status != 200:
                     raise EngineRefused(response.status, await _message(response))
                 events = EventSplitter()
-                async for data in response.content.iter_any():
+                async for data in response.content.iter_chunked(READ_BYTES):
                     self._check_fence("/generate")
                     for event in events.feed(data):
                         if event == DONE:
                             return
                         take(self._parse_event(event))
+                    if len(data) == READ_BYTES:
+                        await asyncio.sleep(0)
         except TimeoutError:
             raise EngineTimeout(f"{self.name} /generate: not done in {timeout_s:.3g} s") from None
         except (aiohttp.ClientError, OSError) as e:
@@ -138,7 +148,7 @@ class EngineClient:
     def _parse_event(self, event: bytes) -> dict[str, Any]:
         """Raises EngineRefused if the event is an error, AnswerInvalid if it is malformed."""
         try:
-            message = json.loads(event)
+            message = msgspec.json.decode(event)
             refusal = stream_refusal(message)
         except (ValueError, TypeError, KeyError, AttributeError) as e:
             raise AnswerInvalid(f"{self.name} /generate: not understood: {event[:100]!r}") from e
@@ -287,11 +297,12 @@ class EngineClient:
         self, method: str, path: str, body: dict[str, Any] | None, timeout_s: float
     ) -> bytes:
         limit = aiohttp.ClientTimeout(total=timeout_s)
+        payload = None if body is None else await _payload(body)
         self._check_fence(path)
         headers = self._admin_headers if method == "POST" and path != "/generate" else self._headers
         try:
             async with self._http.request(
-                method, self.url + path, json=body, headers=headers, timeout=limit
+                method, self.url + path, data=payload, headers=headers, timeout=limit
             ) as r:
                 data = await r.read()
                 self._check_fence(path)
@@ -306,6 +317,12 @@ class EngineClient:
     def _check_fence(self, path: str) -> None:
         if self._fenced:
             raise EngineUnreachable(f"{self.name} {path}: this engine is retired")
+
+
+async def _payload(body: dict[str, Any]) -> JsonBody:
+    rows = body.get("input_ids", ())
+    async with turn(sum(len(row) for row in rows if not isinstance(row, int))):
+        return JsonBody(json.dumps(body, default=list).encode())
 
 
 def _bearer(key: str) -> dict[str, str]:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import math
+from array import array
 from typing import Any
+
+import numpy as np
 
 from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.samples import FROZEN_VERSION, Sample
@@ -22,6 +25,9 @@ class Draft(Sample):
     """For each rewrite of the tail, the position where it began. Callers that have received tokens
     past it need them again."""
 
+    sent: int = 0
+    """The number of tokens that some caller has."""
+
     def cut(self, length: int) -> int:
         """Truncate to `length` tokens and mark as unfinished. Returns the number removed."""
         removed = len(self.output_ids) - length
@@ -34,9 +40,9 @@ class Draft(Sample):
     def sample(self) -> Sample:
         """The finished sample."""
         assert self.finish_reason is not None
-        sample, versions = Sample.copy_of(self), self.versions or [self.max_version]
-        sample.engine, sample.legs = self.engine, self.legs
-        sample.min_version, sample.max_version = min(versions), max(versions)
+        sample = Sample(finish_reason=self.finish_reason, engine=self.engine, legs=self.legs)
+        sample.share_tokens(self)
+        sample.min_version, sample.max_version = self.versions.bounds(self.max_version)
         return sample
 
 
@@ -67,7 +73,7 @@ class Leg:
         nothing and raises AnswerInvalid."""
         try:
             return self._take(message)
-        except (KeyError, TypeError, ValueError, AttributeError, IndexError) as e:
+        except (KeyError, TypeError, ValueError, AttributeError, IndexError, OverflowError) as e:
             cause = f"answer not understood: {type(e).__name__}: {e}"
             raise AnswerInvalid(f"{self.engine}: {cause}") from e
 
@@ -85,7 +91,7 @@ class Leg:
         newest = self._version(meta.get("weight_version"))
         spans: list[dict[str, Any]] | None = meta.get("weight_versions")
         if spans is None:
-            draft.versions += [min(newest, self._newest)] * len(ids)
+            draft.versions += array("i", [min(newest, self._newest)]) * len(ids)
         else:
             self._correct(self._spanned(spans, self.tokens + len(ids)))
         draft.output_ids += ids
@@ -96,18 +102,17 @@ class Leg:
         self.ended = reason is not None
         return len(ids)
 
-    def _correct(self, versions: list[int]) -> None:
+    def _correct(self, versions: array[int]) -> None:
         """Replace the estimated versions with those in SGLang's last message."""
         draft, start = self.draft, self._start
         known = draft.versions[start:]
-        wrong = (i for i, (a, b) in enumerate(zip(known, versions, strict=False)) if a != b)
-        if (first := next(wrong, None)) is not None:
-            draft.revised.append(start + first)
+        if len(wrong := np.flatnonzero(np.not_equal(known, versions[: len(known)]))):
+            draft.revised.append(start + int(wrong[0]))
         draft.versions[start:] = versions
 
     def _new_tokens(
         self, message: dict[str, Any], *, aborted: bool
-    ) -> tuple[list[int], list[float]]:
+    ) -> tuple[array[int], array[float]]:
         """The new tokens and their log-probs. A message holds either the new tokens or all of the
         leg. After an abort in SGLang's queue, it holds all log-probs and repeats a token."""
         meta = message["meta_info"]
@@ -119,24 +124,24 @@ class Leg:
                 f"{self.engine}: tokens {held} to {total} have {len(triples)} log-probs"
             )
         triples = triples[len(triples) - new :]
-        ids = [int(t[1]) for t in triples]
-        whole = len(given) == total and given == self.draft.output_ids[self._start :] + ids
+        ids = [t[1] for t in triples]
+        whole = len(given) == total and given == [*self.draft.output_ids[self._start :], *ids]
         if not (given == ids or whole or (aborted and given[:new] == ids)):
             raise AnswerInvalid(f"{self.engine}: the log-probs do not match the output tokens")
-        logprobs = [float(t[0]) for t in triples]
-        if not all(map(math.isfinite, logprobs)):
+        logprobs = array("f", [t[0] for t in triples])
+        if not math.isfinite(sum(logprobs)):
             raise AnswerInvalid(f"{self.engine}: a log-prob is not finite")
-        return ids, logprobs
+        return array("i", ids), logprobs
 
-    def _spanned(self, spans: list[dict[str, Any]], total: int) -> list[int]:
+    def _spanned(self, spans: list[dict[str, Any]], total: int) -> array[int]:
         """Policy version of each of the leg's `total` tokens."""
-        versions: list[int] = []
+        versions = array("i")
         for span in spans:
             start, end = int(span["start"]), int(span["end"])
             if start != len(versions):
                 raise AnswerInvalid(f"{self.engine}: version spans {spans} leave a gap")
             if end > start:
-                versions += [self._version(span["version"])] * (end - start)
+                versions += array("i", [self._version(span["version"])]) * (end - start)
         if len(versions) != total:
             raise AnswerInvalid(f"{self.engine}: version spans {spans} do not cover {total} tokens")
         return versions

@@ -20,12 +20,14 @@ class EventSplitter:
         self._rest = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        seen = max(0, len(self._rest) - 1)
-        self._rest += data
-        if self._rest.find(_END, seen) < 0:
-            return
-        *whole, rest = bytes(self._rest).split(_END)
-        self._rest = bytearray(rest)
+        if self._rest:
+            seen = len(self._rest) - 1
+            self._rest += data
+            if self._rest.find(_END, seen) < 0:
+                return
+            data = bytes(self._rest)
+        *whole, rest = data.split(_END)
+        self._rest[:] = rest
         for event in whole:
             if event.startswith(_FIELD):
                 yield event[len(_FIELD) :]

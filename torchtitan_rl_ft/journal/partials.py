@@ -48,25 +48,12 @@ class Partials(Tables):
             " WHERE group_id = ? ORDER BY id",
             group_id,
         ):
-            lists = _decoded(*blobs)
-            if lists is None:
+            ids, logprobs, versions = blobs
+            if len(ids) % 4 or not len(ids) == len(logprobs) == len(versions):
                 break
-            found.append(SampleChunk(sample, start, *lists, finish_reason))
+            found.append(SampleChunk(sample, start, ids, logprobs, versions, finish_reason))
         return found
 
 
 def forget(db: sqlite3.Connection, group_id: int) -> None:
     db.execute("DELETE FROM partials WHERE group_id = ?", (group_id,))
-
-
-def _decoded(
-    output_ids: bytes, logprobs: bytes, versions: bytes
-) -> tuple[list[int], list[float], list[int]] | None:
-    """None if the lengths do not match."""
-    if len(output_ids) % 4 or not len(output_ids) == len(logprobs) == len(versions):
-        return None
-    return (
-        np.frombuffer(output_ids, _TOKENS).tolist(),
-        np.frombuffer(logprobs, _LOGPROBS).tolist(),
-        np.frombuffer(versions, _TOKENS).tolist(),
-    )

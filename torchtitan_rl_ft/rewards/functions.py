@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -59,7 +59,7 @@ class InProcessReward:
     def __init__(self, reward: Reward, timeout_s: float, start: Start = unguarded) -> None:
         """`timeout_s` limits the calls for one group together, from when they start."""
         self._reward, self._timeout_s, self._start = reward, timeout_s, start
-        self._call = native_caller(reward)
+        self._caller = native_caller(reward)
         called = reward if inspect.isroutine(reward) else reward.__call__
         self._is_async = inspect.iscoroutinefunction(called)
         self._threads, self._free_threads = DaemonThreads(), asyncio.Semaphore(THREADS)
@@ -75,6 +75,10 @@ class InProcessReward:
             failure.partial = len(errors) < len(scores)
             raise failure
         return scores
+
+    def _call(self, prompt: Prompt, response: Response) -> Any:
+        """The user's code gets a list. A response that waits holds a compact array."""
+        return self._caller(prompt, replace(response, token_ids=list(response.token_ids)))
 
     async def _on_loop(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
         async def score(response: Response) -> Score:
@@ -203,7 +207,7 @@ class WorkerReward(PluginWorkers):
         return [score for scores in await asyncio.gather(*calls) for score in scores]
 
     async def _call(self, request: dict[str, Any], responses: Sequence[Response]) -> list[Score]:
-        answer = await self.ask({**request, "responses": list(map(asdict, responses))})
+        answer = await self.ask({**request, "responses": list(map(vars, responses))})
         if "error" in answer:
             return [Score(error=answer["error"])] * len(responses)
         return [Score(**score) for score in answer["scores"]]

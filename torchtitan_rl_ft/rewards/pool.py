@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import signal
+from array import array
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -90,7 +91,7 @@ class WorkerPool:
         try:
             async with asyncio.timeout(timeout_s):
                 if question is not None:
-                    worker.stdin.write(json.dumps(question).encode() + b"\n")
+                    worker.stdin.write(json.dumps(question, default=array.tolist).encode() + b"\n")
                     await worker.stdin.drain()
                 return json.loads(await worker.stdout.readuntil())
         except (ConnectionError, asyncio.IncompleteReadError) as e:

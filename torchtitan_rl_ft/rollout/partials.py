@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.rollout.serving_client import OnChunks, ignore_chunks
-from torchtitan_rl_ft.samples import Sample, SampleChunk
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, OnChunks, ignore_chunks
+from torchtitan_rl_ft.samples import Sample, SampleChunk, count_tokens
 
 
 class PartialGroup:
@@ -22,11 +22,11 @@ class PartialGroup:
 
     @property
     def tokens(self) -> int:
-        return sum(len(sample.output_ids) for sample in self.samples)
+        return count_tokens(self.samples)
 
     @property
     def oldest_version(self) -> int | None:
-        return min((v for sample in self.samples for v in sample.versions), default=None)
+        return min((s.versions.bounds()[0] for s in self.samples if s.versions), default=None)
 
     def load(self, chunks: Sequence[SampleChunk]) -> None:
         """Apply journaled chunks. Skips those after a gap, and those of samples beyond `n`."""
@@ -45,8 +45,18 @@ class PartialGroup:
         self._on_chunks(chunks)
 
     def held(self) -> list[Sample] | None:
-        """The value of `GenerateRequest.held` for the next attempt."""
-        return [Sample.copy_of(sample) for sample in self.samples] if self.tokens else None
+        """The value of `GenerateRequest.held` for the next attempt. It is not a copy."""
+        return self.samples if self.tokens else None
+
+    def complete(self, finished: Sequence[Sample]) -> None:
+        """Put the tokens that a packed response omitted in front of its samples. Raises
+        GenerationFailed."""
+        for own, sample in zip(self.samples, finished, strict=True):
+            if sample.omitted:
+                tail = sample.output_ids, sample.logprobs, sample.versions, sample.finish_reason
+                if not own.apply(SampleChunk(0, sample.omitted, *tail)):
+                    raise GenerationFailed(f"the first {sample.omitted} tokens never arrived")
+                sample.share_tokens(own)
 
     def clear(self) -> int:
         """Discard all tokens and return their number."""

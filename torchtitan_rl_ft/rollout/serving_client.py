@@ -12,7 +12,16 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from torchtitan_rl_ft.samples import NDJSON, GenerateRequest, Sample, SampleChunk
+from torchtitan_rl_ft.host.turns import turn
+from torchtitan_rl_ft.rpc.json_body import JsonBody
+from torchtitan_rl_ft.samples import (
+    NDJSON,
+    GenerateRequest,
+    Sample,
+    SampleChunk,
+    count_tokens,
+    encode,
+)
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.messages import PublishRequest
 
@@ -120,12 +129,14 @@ class ServingClient:
         url = self._find_url()
         if url is None:
             raise ServingUnavailable("the serving role has not come up")
+        async with turn(count_tokens(getattr(body, "held", None))):
+            payload = None if body is None else JsonBody(encode(body, packed=True))
         answer: Any
         try:
             async with self._session.request(
                 "GET" if body is None else "POST",
                 url + path,
-                data=None if body is None else msgspec.json.encode(body),
+                data=payload,
                 headers=self._headers,
                 timeout=aiohttp.ClientTimeout(total=timeout_s),
             ) as response:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import json
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
@@ -11,6 +12,7 @@ import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.host import epochs
+from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.limited_runner import LimitedRunner
 
 logger = logging.getLogger(__name__)
@@ -42,12 +44,22 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
     Raises RequestError (400) that names the invalid field. A ValueError in the struct's
     `__post_init__` becomes the same error.
     """
+    data = bytearray()  # `request.read` would keep the body until the response ends
+    async for part in request.content.iter_any():
+        data += part
+        if len(data) > MAX_BODY_BYTES:
+            raise web.HTTPRequestEntityTooLarge(MAX_BODY_BYTES, len(data))
+    async with turn(len(data) // 256):  # about as much work as one token
+        require_epoch(request)  # again: the sender may have frozen between its headers and its body
+        return _decode(data or b"{}", body_type)
+
+
+def _decode(data: bytes | bytearray, body_type: type[T]) -> T:
     try:
         # Not msgspec.json.decode: it rejects the NaN and Infinity that Python clients send.
-        body = await request.json() if request.body_exists else {}
+        body = json.loads(data)
     except (ValueError, RecursionError) as e:  # RecursionError: nested too deeply
         raise RequestError(400, f"body is not JSON: {e}") from e
-    require_epoch(request)  # again: the sender may have frozen between its headers and its body
     if not isinstance(body, dict):
         raise RequestError(400, "body is not a JSON object")
     try:

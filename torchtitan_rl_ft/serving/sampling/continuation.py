@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.models.served_model import text_config
-from torchtitan_rl_ft.samples import GenerateRequest, Sample
+from torchtitan_rl_ft.samples import Column, GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.progress import stream_limits
 
 STATEFUL_PARAMETERS: Mapping[str, object] = {
@@ -84,7 +84,8 @@ def request_body(
         ids: Any = request.input_ids
         parameters: Any = {**sampling, "n": len(missing)}
     else:
-        ids = [request.input_ids + samples[i].output_ids for i in missing]
+        prompt = Column("i", request.input_ids)
+        ids = [Column("i", prompt + samples[i].output_ids) for i in missing]
         parameters = [parameters_of(i) for i in missing]
     return {
         "input_ids": ids,

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
-import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,
     NDJSON,
-    GenerateRequest,
     RequestFailed,
     RequestRejected,
     Sample,
+    count_tokens,
+    encode,
 )
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 
@@ -26,16 +26,15 @@ DISCONNECTED = 499
 class Generation:
     """The task that generates a request's samples. Callers that repeat the request share it."""
 
-    def __init__(
-        self, request: GenerateRequest, progress: Progress, task: asyncio.Task[list[Sample]]
-    ) -> None:
-        self._request, self.progress, self.task = request, progress, task
+    def __init__(self, digest: int, progress: Progress, task: asyncio.Task[list[Sample]]) -> None:
+        """`digest` identifies the content of the request."""
+        self._digest, self.progress, self.task = digest, progress, task
         self.callers = 0
         task.add_done_callback(lambda _: progress.changes.notify())
 
-    def answers(self, request: GenerateRequest, version: int) -> bool:
-        """Whether the result is, or will be, valid for `request` under the current `version`."""
-        if request != self._request or self.task.cancelling():
+    def answers(self, digest: int, version: int) -> bool:
+        """Whether the result is, or will be, valid for that request under the current `version`."""
+        if digest != self._digest or self.task.cancelling():
             return False
         if not self.task.done():
             return True
@@ -43,10 +42,10 @@ class Generation:
             return False
         return all(s.max_version in (version, FROZEN_VERSION) for s in self.task.result())
 
-    def result(self) -> dict[str, Any]:
-        """The response body of the finished task. Raises RequestError."""
+    def result(self) -> list[Sample]:
+        """The samples of the finished task. Raises RequestError."""
         try:
-            return {"samples": [sample.to_json() for sample in self.task.result()]}
+            return self.task.result()
         except RequestRejected as e:
             raise RequestError(400, str(e)) from e
         except RequestFailed as e:
@@ -61,24 +60,26 @@ class Responder:
     body or `{"error", "status"}`. A request that ends before that gets a plain response.
     """
 
-    def __init__(self, http: web.Request, generation: Generation, view: CallerView | None) -> None:
-        self._http, self._generation, self._view = http, generation, view
+    def __init__(
+        self, http: web.Request, generation: Generation, view: CallerView | None, packed: bool
+    ) -> None:
+        self._http, self._generation, self._view, self._packed = http, generation, view, packed
         self._stream: web.StreamResponse | None = None
 
     async def respond(self) -> web.StreamResponse:
         """Raises RequestError."""
         await self._wait()
         try:
-            body = self._generation.result()
+            body = await self._encode(self._generation.result())
         except RequestError as e:
             view = self._view
             if view is None or (self._stream is None and (e.status == 400 or not view.behind)):
                 raise
             # Send the remaining tokens first, so that the caller can resume from them.
-            await self._send_line({"partial": view.catch_up()})
-            body = {"error": str(e), "status": e.status}
+            await self._send_chunks(view)
+            body = encode({"error": str(e), "status": e.status})
         if self._stream is None:
-            return web.json_response(body=msgspec.json.encode(body))
+            return web.json_response(body=body)
         await self._send_line(body)
         await self._stream.write_eof()
         return self._stream
@@ -97,17 +98,27 @@ class Responder:
                 if self._http.transport is None or self._http.transport.is_closing():
                     raise RequestError(DISCONNECTED, "the caller disconnected")
                 if view is not None and view.due and not task.done():
-                    await self._send_line({"partial": view.catch_up()})
+                    await self._send_chunks(view)
         finally:
             generation.callers -= 1
             if not generation.callers:
                 task.cancel()  # no effect on a finished task
 
-    async def _send_line(self, body: dict[str, Any]) -> None:
+    async def _encode(self, samples: list[Sample]) -> bytes:
+        view = self._view if self._packed else None
+        omit = [view.valid_tokens(i) if view else 0 for i in range(len(samples))]
+        async with turn(count_tokens(samples) - sum(omit)):
+            fields = [sample.to_json(n) for sample, n in zip(samples, omit, strict=True)]
+            return encode({"samples": fields}, packed=self._packed)
+
+    async def _send_chunks(self, view: CallerView) -> None:
+        await self._send_line(encode({"partial": view.catch_up()}, packed=self._packed))
+
+    async def _send_line(self, body: bytes) -> None:
         try:
             if self._stream is None:
                 self._stream = web.StreamResponse(headers={"Content-Type": NDJSON})
                 await self._stream.prepare(self._http)
-            await self._stream.write(msgspec.json.encode(body) + b"\n")
+            await self._stream.write(body + b"\n")
         except ConnectionError as e:
             raise RequestError(DISCONNECTED, "the caller disconnected") from e

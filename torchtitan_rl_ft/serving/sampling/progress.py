@@ -13,13 +13,19 @@ class Progress:
     def __init__(self, request: GenerateRequest) -> None:
         self.drafts = [Draft.copy_of(sample) for sample in request.held or [Sample()] * request.n]
         self.changes = Changes()
-        self.sent = [len(draft.output_ids) for draft in self.drafts]
-        """Per sample, the number of tokens that some caller has."""
+        for draft in self.drafts:
+            draft.sent = len(draft.output_ids)
+        self.max_lag = 0
+        """The number of unsent tokens at which a chunk is due. 0 if no caller streams."""
+
+    def grew(self, draft: Draft) -> None:
+        """Wake the callers if a chunk may be due."""
+        if draft.revised or 0 < self.max_lag <= len(draft.output_ids) - draft.sent:
+            self.changes.notify()
 
     @property
     def unsent_tokens(self) -> int:
-        pairs = zip(self.drafts, self.sent, strict=True)
-        return sum(max(0, len(draft.output_ids) - sent) for draft, sent in pairs)
+        return sum(max(0, len(draft.output_ids) - draft.sent) for draft in self.drafts)
 
 
 class CallerView:
@@ -33,15 +39,15 @@ class CallerView:
         self._lengths = [len(sample.output_ids) for sample in held]
         self._finished = [sample.finish_reason is not None for sample in held]
         self._revisions = [0] * request.n
-        _, self._max_lag = stream_limits(request.partial_interval_tokens, stream_interval_tokens)
+        _, progress.max_lag = stream_limits(request.partial_interval_tokens, stream_interval_tokens)
 
     @property
     def due(self) -> bool:
         """Whether the caller is too far behind, or has tokens that were revised."""
         for i, draft in enumerate(self._progress.drafts):
-            if len(draft.output_ids) - self._lengths[i] >= self._max_lag:
+            if len(draft.output_ids) - self._lengths[i] >= self._progress.max_lag:
                 return True
-            if any(at < self._lengths[i] for at in draft.revised[self._revisions[i] :]):
+            if draft.revised and self.valid_tokens(i) < self._lengths[i]:
                 return True
         return False
 
@@ -51,17 +57,22 @@ class CallerView:
         drafts = enumerate(self._progress.drafts)
         return self.due or any(len(draft.output_ids) != self._lengths[i] for i, draft in drafts)
 
+    def valid_tokens(self, index: int) -> int:
+        """How many of the caller's tokens of a sample have not been revised since."""
+        revised = self._progress.drafts[index].revised[self._revisions[index] :]
+        return min([self._lengths[index], *revised])
+
     def catch_up(self) -> list[SampleChunk]:
         """The chunks that bring the caller up to date. They count as sent."""
         chunks = []
         for i, draft in enumerate(self._progress.drafts):
-            start = min([self._lengths[i], *draft.revised[self._revisions[i] :]])
+            start = self.valid_tokens(i)
             length, finished = len(draft.output_ids), draft.finish_reason is not None
             if start == self._lengths[i] == length and finished == self._finished[i]:
                 continue
             chunks.append(draft.chunk(i, start))
             self._revisions[i], self._finished[i] = len(draft.revised), finished
-            self._lengths[i] = self._progress.sent[i] = length
+            self._lengths[i] = draft.sent = length
         return chunks
 
 

@@ -6,23 +6,27 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+import xxhash
 from aiohttp import web
+from msgspec.structs import replace
 
+from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
-from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.samples import GenerateRequest, count_tokens, encode
 from torchtitan_rl_ft.serving.sampling.generation import Generation, Responder
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
 from torchtitan_rl_ft.serving.session.admission import Admission
 
-CACHED_GENERATIONS = 256
+CACHED_GENERATIONS, CACHED_TOKENS = 256, 2_000_000
 
 
 class GenerateRoute:
     def __init__(self, sampler: Sampler, admission: Admission, version: Callable[[], int]) -> None:
         self._sampler, self._admission, self._version = sampler, admission, version
         self._generations: dict[str, Generation] = {}
-        self._finished: deque[tuple[str, Generation]] = deque()
+        self._finished: deque[tuple[str, Generation, int]] = deque()
+        self._cached_tokens = 0
 
     async def handle(self, http_request: web.Request) -> web.StreamResponse:
         """Answer a `GenerateRequest` with `{"samples": [Sample, ...]}`, in the order of its seeds.
@@ -37,21 +41,34 @@ class GenerateRoute:
         admission = self._admission
         if not await admission.opened(request.timeout_s):
             raise RequestError(503, f"serving accepts no requests: {admission.closed}")
-        generation = self._generations.get(request.request_id)
-        if generation is None or not generation.answers(request, self._version()):
-            progress = Progress(request)
-            task = asyncio.create_task(self._sampler.generate(request, progress))
-            generation = self._generations[request.request_id] = Generation(request, progress, task)
-            task.add_done_callback(lambda _: self._cache(request.request_id, generation))
-        view = None
+        async with turn(count_tokens(request.held)):
+            generation, view = self._join(request), None
         if request.partial_interval_tokens:
             view = CallerView(generation.progress, request, self._sampler.stream_interval_tokens)
-        return await Responder(http_request, generation, view).respond()
+        responder = Responder(http_request, generation, view, request.packed)
+        del request  # its held samples are large, and the generation has a copy
+        return await responder.respond()
+
+    def _join(self, request: GenerateRequest) -> Generation:
+        """The generation of an equal request, or a new one."""
+        request_id = request.request_id
+        digest = xxhash.xxh3_128_intdigest(encode(request, packed=True))
+        generation = self._generations.get(request_id)
+        if generation is None or not generation.answers(digest, self._version()):
+            progress = Progress(request)
+            request = replace(request, held=request.held and progress.drafts)
+            task = asyncio.create_task(self._sampler.generate(request, progress))
+            generation = self._generations[request_id] = Generation(digest, progress, task)
+            task.add_done_callback(lambda _: self._cache(request_id, generation))
+        return generation
 
     def _cache(self, request_id: str, generation: Generation) -> None:
-        """Keep a finished generation in place of the oldest one."""
-        self._finished.append((request_id, generation))
-        if len(self._finished) > CACHED_GENERATIONS:
-            request_id, oldest = self._finished.popleft()
+        """Keep a finished generation in place of the oldest ones."""
+        tokens = count_tokens(generation.progress.drafts)
+        self._finished.append((request_id, generation, tokens))
+        self._cached_tokens += tokens
+        while len(self._finished) > CACHED_GENERATIONS or self._cached_tokens > CACHED_TOKENS:
+            request_id, oldest, tokens = self._finished.popleft()
+            self._cached_tokens -= tokens
             if self._generations.get(request_id) is oldest:
                 del self._generations[request_id]

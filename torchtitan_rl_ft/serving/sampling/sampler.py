@@ -63,7 +63,7 @@ class Sampler:
         if request.held and not all(takes_versions(g) for g in groups):
             raise RequestRejected("only groups that serve the policy can resume partial samples")
         for sample in request.held or ():
-            _check_tokens("held", sample.output_ids, vocabulary)
+            _check_tokens("held", sample.output_ids.bounds(), vocabulary)
         # Colocated engines may have freed their memory for a batch that the trainer then refused.
         self.pool.take_memory_back()
         if not self._rollout.external_urls and not all(self._launcher.seeded(g) for g in groups):

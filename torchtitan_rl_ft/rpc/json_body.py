@@ -1,0 +1,23 @@
+"""A request body for aiohttp's client that is freed once it is sent."""
+
+from __future__ import annotations
+
+from aiohttp import Payload
+from aiohttp.abc import AbstractStreamWriter
+
+
+class JsonBody(Payload):
+    """aiohttp keeps a body until the response ends, which takes minutes for long samples."""
+
+    _autoclose = True
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__(data, content_type="application/json")
+        self._size = len(data)
+
+    def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
+        return self._value.decode(encoding, errors)
+
+    async def write(self, writer: AbstractStreamWriter) -> None:
+        data, self._value, self._consumed = self._value, b"", True
+        await writer.write(data)
