@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.journal.drop_kinds import FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.plugins.guard import Quarantined
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
@@ -31,9 +33,12 @@ from torchtitan_rl_ft.rollout.serving_client import (
     sample_seed,
 )
 from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
-from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
+from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk, count_tokens
 
 GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
+
+LONG_SAMPLE_TOKENS = 4096
+"""The event loop runs after a longer sample is decoded. The tokenizer holds the GIL."""
 
 
 class GroupDropped(Exception):
@@ -104,6 +109,7 @@ class GroupRollout:
             asked_s = time.monotonic()
             try:
                 samples = await context.serving.generate(request, on_chunks)
+                partial.complete(samples)
                 context.ledger.note_progress()
                 context.starvation.available()
                 _require_version(samples, eval_version)
@@ -144,12 +150,18 @@ class GroupRollout:
             timeout_s=config.rollout.request_timeout_s,
             partial_interval_tokens=0 if greedy else config.recovery.partial_interval_tokens,
             trace=config.observability.trace_samples and not greedy,
+            packed=True,
         )
 
     async def _score(
         self, prompt: Prompt, prompt_ids: list[int], samples: list[Sample], held_out: bool
     ) -> ScoredGroup:
-        texts = [self._context.codec.response_text(sample.output_ids) for sample in samples]
+        texts = []
+        async with turn(count_tokens(samples)):
+            for sample in samples:
+                texts.append(self._context.codec.response_text(sample.output_ids))
+                if len(sample.output_ids) > LONG_SAMPLE_TOKENS:
+                    await asyncio.sleep(0)
         responses = [
             Response(text, sample.output_ids, str(sample.finish_reason))
             for text, sample in zip(texts, samples, strict=True)

@@ -286,7 +286,7 @@ class Router:
                 engine.made_progress()
             if leg.times is not None:
                 leg.times.record(self._clock(), message, leg.ended)
-            progress.changes.notify()
+            progress.grew(leg.draft)
 
         limit_s = max(0.001, min(self._engine_timeout_s, end - self._clock()))
         answer = asyncio.create_task(engine.client.generate(body, take, limit_s))
