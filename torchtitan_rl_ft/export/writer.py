@@ -12,6 +12,7 @@ from typing import Any
 
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
+from torchtitan_rl_ft.host.progress import SyncingWriter
 from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
     ModelConfigError,
@@ -111,7 +112,7 @@ def _write_weights(path: Path, weights: Weights, dtype: str) -> None:
     """Stream the file: safetensors' own writer needs all tensors in memory at once."""
     kind = DTYPES[dtype]
     image = Image({name: (kind, shape) for name, (_, shape) in weights.specs.items()})
-    with open(path, "wb") as file:
+    with open(path, "wb") as plain, SyncingWriter(plain) as file:
         file.write(image.header)
         for name, raw in zip(image.tensors, weights.data, strict=True):
             converted = cast(raw, weights.specs[name][0], kind)

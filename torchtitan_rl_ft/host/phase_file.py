@@ -252,6 +252,11 @@ def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
     return filter(None, map(read, sorted((folder / "nodes").glob("*"))))
 
 
+def anyone_saves(folder: Path) -> bool:
+    """Whether a rank is writing a checkpoint. The hang detector ends one that does not advance."""
+    return any(r.phase == "checkpoint" for r in (*records(folder), *mirrored_records(folder)))
+
+
 def mirror(folder: Path, record: PhaseRecord) -> None:
     """Store the record of a process on another node. Raises OSError."""
     path = _mirrored_path(folder, record)

@@ -31,6 +31,7 @@ class Duties:
         self, journal: Journal, members: Members, *, lease_s: float, mono_s: Callable[[], float]
     ) -> None:
         self._journal, self._members = journal, members
+        self._granted: set[tuple[str, DutyKey]] = set()  # for the latest version
         self._lease_s, self._mono_s = lease_s, mono_s
         self._opened_mono_s = mono_s()
         self._leases: dict[DutyKey, Lease] = {}
@@ -53,6 +54,9 @@ class Duties:
         known = self._journal.duty(*key)
         if known is None or known[0] != uuid:
             self._journal.grant_duty(*key, uuid)
+        if (uuid, key) not in self._granted:  # nobody waits for a duty that keeps failing
+            self._granted = {(uuid, key), *(g for g in self._granted if g[1][1] == state)}
+            self._members.set_busy(uuid, True)
         now = self._mono_s()
         self._leases = {k: v for k, v in self._leases.items() if v.until_mono_s > now}
         self._leases[key] = Lease(uuid, now + self._lease_s)

@@ -8,12 +8,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.host import epochs
+from torchtitan_rl_ft.host.awake_clock import AwakeClock
 from torchtitan_rl_ft.journal.protocol import MemberView
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.version import Version
 
 LIVE_TTL_S = 10.0
+BUSY_TTL_S = 5.0
+"""The others stop waiting for a busy member that has missed two heartbeats."""
 
 
 def process_gone(member: Member) -> bool:
@@ -31,11 +34,12 @@ class _Entry:
     seen_mono_s: float
     state: Version | None = None
     phase: str = ""
+    busy: bool = False
 
 
 class Members:
     """A member is alive if it was heard from within `ttl_s` and its process is not known to be
-    gone."""
+    gone. Time in which the ledger's own process was stalled does not count."""
 
     def __init__(
         self,
@@ -46,27 +50,46 @@ class Members:
         gone: Callable[[Member], bool] = process_gone,
     ) -> None:
         """`known` are the members from before a restart. Each gets `ttl_s` to report."""
-        self._ttl_s, self._mono_s, self._gone = ttl_s, mono_s, gone
-        self._entries = {m.uuid: _Entry(m, mono_s()) for m in known}
+        self._ttl_s, self.clock, self._gone = ttl_s, AwakeClock(mono_s), gone
+        self._entries = {m.uuid: _Entry(m, self.clock()) for m in known}
 
     def __contains__(self, uuid: str) -> bool:
         return uuid in self._entries
 
     def holds(self, member: Member, state: Version, phase: str = "") -> None:
         """Set the member's version from a request of its training loop."""
-        self._entries[member.uuid] = _Entry(member, self._mono_s(), state, phase)
+        self._entries[member.uuid] = _Entry(member, self.clock(), state, phase)
 
     def heartbeat(self, member: Member, state: Version, phase: str) -> None:
         """A heartbeat can arrive late, so it never lowers the member's step."""
         entry = self._entries.get(member.uuid)
-        if entry is None or entry.state is None or state.step > entry.state.step:
-            self.holds(member, state, phase)
+        if entry is None or entry.state is None:  # it may have taken a duty from an earlier ledger
+            busy = phase in ("publish", "checkpoint")
+            self._entries[member.uuid] = _Entry(member, self.clock(), state, phase, busy)
             return
-        entry.seen_mono_s, entry.phase = self._mono_s(), phase
+        if state.step > entry.state.step:
+            entry.state = state
+        entry.seen_mono_s, entry.phase = self.clock(), phase
+
+    def set_busy(self, uuid: str, busy: bool) -> bool:
+        """A member is busy from the start of a publish, save or restore until it asks for its next
+        batch. Returns whether that has changed."""
+        entry = self._entries.get(uuid)
+        if entry is None or entry.busy == busy:
+            return False
+        entry.busy = busy
+        return True
+
+    def any_busy(self) -> bool:
+        """Whether a quorum would now leave out a busy member. One that hangs is killed."""
+        return any(
+            entry.busy and self.clock() - entry.seen_mono_s <= BUSY_TTL_S and self.alive(uuid)
+            for uuid, entry in self._entries.items()
+        )
 
     def alive(self, uuid: str) -> bool:
         entry = self._entries.get(uuid)
-        if entry is None or self._mono_s() - entry.seen_mono_s > self._ttl_s:
+        if entry is None or self.clock() - entry.seen_mono_s > self._ttl_s:
             return False
         return not self._gone(entry.member)
 
