@@ -349,6 +349,7 @@ def test_a_fork_is_refused_and_heals(run: Run) -> None:
     assert (reply.status, reply.duties) == ("refused", ())
     assert "the ledger is at step 1" in reply.reason
     assert run.begin(B, after(theirs), theirs).decision is Decision.HEAL
+    assert run.ledger.next_now(1, "a") is not None  # back from its publish
     answer = run.ledger.next_now(1, "b", theirs.token)
     assert isinstance(answer, NextBatch) and answer.heal
     assert run.ledger.next_now(1, "a", mine.token).heal is False

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
@@ -71,8 +72,11 @@ def mark_files(path: Path, names: Iterable[str]) -> dict[str, FileMark]:
     marks = {}
     for name in names:
         with open(path / name, "rb") as f:
-            digest = hashlib.file_digest(f, "sha256").hexdigest()
-            marks[name] = FileMark(f.tell(), digest)
+            digest = hashlib.sha256()
+            while piece := f.read(1 << 20):
+                digest.update(piece)
+                progress.advance()
+            marks[name] = FileMark(f.tell(), digest.hexdigest())
     return marks
 
 

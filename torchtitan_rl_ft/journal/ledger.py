@@ -17,6 +17,7 @@ from typing import Any, Literal
 import msgspec
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
@@ -100,7 +101,7 @@ class Ledger:
         self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
-        self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=mono_s)
+        self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=self._members.clock)
         self._refusals = Refusals()
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
@@ -110,7 +111,7 @@ class Ledger:
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
         self._awaited: tuple[str, Version] | None = None
-        self._progress = 0
+        self._progress = -progress.count()  # see `next`
         self._told_progress: dict[str, int] = {}  # by uuid
         self._wakeup = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -270,6 +271,7 @@ class Ledger:
         self._members.holds(member, INITIAL, "starting")
         self._joiners = {member.uuid, *(u for u in self._joiners if u in self._members)}
         answer = protocol.decide_attach(self.view(), member.uuid)
+        self._members.set_busy(member.uuid, answer.checkpoint is not None)
         if protocol.members_ahead(self.view(), member.uuid, 0):
             return answer  # it heals from a peer
         unlisted = self._checkpoints.skipped_after(
@@ -284,6 +286,8 @@ class Ledger:
 
     def next_now(self, step: int, uuid: str, history_id: str = "") -> NextResponse | None:
         """The answer to `next`, or None if the member must keep waiting."""
+        if self._members.set_busy(uuid, False):
+            self._notify()
         self._exits.ends_step(uuid)
         self.try_exit()
         if self._outcome is not None:
@@ -293,6 +297,8 @@ class Ledger:
         view = self.view()
         batch = protocol.decide_next(view, step)
         if batch is not None:
+            if self._members.any_busy():
+                return None  # a quorum now would leave that group behind
             self._exits.begins_step(uuid)
             heal = bool(history_id) and protocol.must_heal(view, Version(step, history_id))
             return NextBatch(self._step_of(batch), batch.batch_id, batch.digest, heal)
@@ -307,8 +313,11 @@ class Ledger:
         while (answer := self.next_now(step, uuid, history_id)) is None:
             if (left := end - self._mono_s()) <= 0:
                 return Offer(())
-            if left <= timeout_s / 2 and self._progress > self._told_progress.get(uuid, 0):
-                self._told_progress[uuid] = self._progress
+            if self._members.any_busy():
+                self.note_progress()
+            made = self._progress + progress.count()  # the latter counts an export's writes
+            if left <= timeout_s / 2 and made > self._told_progress.get(uuid, 0):
+                self._told_progress[uuid] = made
                 return Offer((), progressed=True)
             await self.changed(min(left, RECHECK_S))
         goes_second = uuid not in self._joiners and any(map(self._members.alive, self._joiners))

@@ -296,7 +296,11 @@ async def _linger(ledger: Ledger, timeout_s: float) -> None:
     """Wait until all trainers have exited, because they report their last checkpoint to the
     ledger. A trainer without heartbeats counts as exited."""
     end = time.monotonic() + timeout_s
-    while time.monotonic() < end and any(m["alive"] for m in ledger.status()["members"]):
+    while phases := [m["phase"] for m in ledger.status()["members"] if m["alive"]]:
+        if "checkpoint" in phases:  # the hang detector bounds a save
+            end = time.monotonic() + timeout_s
+        if time.monotonic() >= end:
+            return
         await asyncio.sleep(_LINGER_POLL_S)
 
 

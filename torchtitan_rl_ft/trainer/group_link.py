@@ -24,7 +24,7 @@ class GroupLink:
         self.rank = 0 if self._alone else dist.get_rank()
         self.is_leader = self.rank == 0
         has_gloo = self._alone or "gloo" in dist.get_backend()
-        self._group: Any = None if has_gloo else dist.new_group(backend="gloo")
+        self.group: Any = None if has_gloo else dist.new_group(backend="gloo")
 
     def ask(self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
@@ -49,7 +49,7 @@ class GroupLink:
         if self._alone:
             return [value]
         values: list[Any] = [None] * dist.get_world_size()
-        dist.all_gather_object(values, value, group=self._group)
+        dist.all_gather_object(values, value, group=self.group)
         return values
 
     def all_agree(self, mine: bool) -> bool:
@@ -58,5 +58,5 @@ class GroupLink:
 
     def _broadcast(self, value: Any) -> Any:
         box = [value]
-        dist.broadcast_object_list(box, src=0, group=self._group)
+        dist.broadcast_object_list(box, src=0, group=self.group)
         return box[0]
