@@ -1,5 +1,6 @@
 """What SIGTERM does to a keeper: stand-in roles, real processes and signals."""
 
+import asyncio
 import signal
 import time
 
@@ -8,7 +9,7 @@ from test_job_supervisor import Job, end_all, sh
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.supervisor.exits import SAME_SIGNAL_S
+from torchtitan_rl_ft.supervisor.exits import SAME_SIGNAL_S, GracefulExit
 
 STUBBORN = sh("trap '' TERM; while :; do sleep 0.05; done")
 
@@ -60,6 +61,14 @@ def test_without_a_boundary_the_run_ends_at_the_limit_and_goes_on_from_its_check
     code, cause, _ = job.outcome()
     assert code == ExitCode.REQUEUE
     assert cause == "no step boundary within 1 s: the next start resumes from the newest checkpoint"
+
+
+async def test_the_limit_waits_for_a_save():
+    saving, gave_up = [False, True, True], asyncio.Future()
+    graceful = GracefulExit(lambda *_: None, limit_s=0.01, hurry_limit_s=0.01, saving=saving.pop)
+    graceful.on_sigterm(gave_up.set_result)
+    assert await gave_up == "no step boundary within 0.01 s" and not saving
+    await graceful.close()
 
 
 def test_a_second_sigterm_leaves_a_save_a_bounded_time(start):

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.phase_file import anyone_saves
 from torchtitan_rl_ft.journal.exits import AUTORESUME_FILE, ExitNote, ExitRules, Exits, RequestFile
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
@@ -37,11 +38,12 @@ class GracefulExit:
         *,
         limit_s: float,
         hurry_limit_s: float,
+        saving: Callable[[], bool] = lambda: False,
     ) -> None:
         """`ask(reason, timeout_s)` blocks, and raises RoleUnreachable or RoleRefused. `limit_s`
-        bounds the time to reach a step boundary and save. `hurry_limit_s` replaces it after a
-        second SIGTERM."""
-        self._ask = ask
+        bounds the time to reach a step boundary, and starts anew while a rank is `saving`.
+        `hurry_limit_s` replaces it after a second SIGTERM."""
+        self._ask, self._saving = ask, saving
         self._limit_s, self._hurry_limit_s = limit_s, hurry_limit_s
         self._asked_mono_s: float | None = None
         self._task: asyncio.Task[None] | None = None
@@ -58,9 +60,18 @@ class GracefulExit:
         if self._asked_mono_s is None:
             self._asked_mono_s = now_s
             self._task = loop.create_task(self._keep_asking())
-            self._set_timer(self._limit_s, "no step boundary within", give_up)
+            self._wait_for_boundary(give_up)
         elif now_s - self._asked_mono_s > SAME_SIGNAL_S:
             self._set_timer(self._hurry_limit_s, "SIGTERM again, and not saved within", give_up)
+
+    def _wait_for_boundary(self, give_up: Callable[[str], None]) -> None:
+        def at_limit(why: str) -> None:
+            if self._saving():
+                self._wait_for_boundary(give_up)
+            else:
+                give_up(why)
+
+        self._set_timer(self._limit_s, "no step boundary within", at_limit)
 
     def _set_timer(self, limit_s: float, why: str, give_up: Callable[[str], None]) -> None:
         if self._timer is not None:
@@ -103,6 +114,7 @@ def graceful_exit(resolved: Resolved, token: str) -> GracefulExit | None:
         ),
         limit_s=sections.recovery.batch_wait_timeout_s,
         hurry_limit_s=HURRY_SHARE * sections.rollout.cleanup_timeout,
+        saving=lambda: anyone_saves(folder.phases),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import time
 from collections.abc import Coroutine, Sequence
@@ -148,6 +149,7 @@ class JobSupervisor:
                 return not any(rank.alive() for rank in ranks) and not any(elsewhere)
 
             await self._shutdown.grace(saved, self._worker_end_timeout_s)
+            await self._shutdown.grace(lambda: not phase_file.anyone_saves(phases), math.inf)
 
     async def _let_workers_finish(self, outcome: Outcome) -> Outcome:
         """Wait for the trainers after the driver's exit. One finished group is enough, because a
