@@ -13,6 +13,7 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.host.local_folder import mirror_folder
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
 
 
@@ -27,7 +28,7 @@ class Leases:
     """The leases of one run. Methods that write raise OSError."""
 
     def __init__(self, run: RunFolder) -> None:
-        self._folder = run.live / "leases"
+        self._folder = mirror_folder(run.live) / "leases"
 
     def acquire(self, member: str) -> None:
         me = ProcessId.current()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import os
 import shutil
 import tempfile
@@ -29,15 +30,18 @@ def private_folder() -> Path:
 
 
 @contextlib.contextmanager
-def local_mirror() -> Generator[None]:
-    """Make `mirror_folder` a private folder, for this process and its children on this host."""
-    os.environ[MIRROR_ENV] = str(private_folder())
+def local_mirror(run: Path) -> Generator[None]:
+    """Make `mirror_folder(run)` a private folder, for this process and its children."""
+    folder = private_folder()
+    os.environ[MIRROR_ENV] = json.dumps({str(run): str(folder)})
     try:
         yield
     finally:
-        shutil.rmtree(os.environ.pop(MIRROR_ENV), ignore_errors=True)
+        del os.environ[MIRROR_ENV]
+        shutil.rmtree(folder, ignore_errors=True)
 
 
-def mirror_folder(default: Path) -> Path:
-    """Where the head of a cluster keeps its copies of the nodes' phases and leases."""
-    return Path(os.environ.get(MIRROR_ENV) or default)
+def mirror_folder(live: Path) -> Path:
+    """Holds the leases, and the copies of other nodes' phases. It is `RunFolder.live`, except on
+    the head of a cluster."""
+    return Path(json.loads(os.environ.get(MIRROR_ENV, "{}")).get(str(live), live))

@@ -1,7 +1,7 @@
 """Each process reports its current phase in a small file, which the hang detector reads.
 
     PHASES/<host>.<pid>     checksum, JSON, padded with blanks to RECORD_BYTES
-    PHASES/nodes/           the supervisor's copies of such files from other nodes
+    PHASES/nodes/           the supervisor's copies of such files from other nodes (see `_copies`)
 
 Two counters distinguish a hung process from a waiting one. `marks` grows when the work makes
 progress. `beats` grows whenever a heartbeat thread or the event loop runs. Neither grows in a
@@ -23,6 +23,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.host.local_folder import mirror_folder
 from torchtitan_rl_ft.run_folder import ProcessId
 
 RECORD_BYTES = 2048
@@ -249,7 +250,7 @@ def records(folder: Path) -> Iterator[PhaseRecord]:
 
 def mirrored_records(folder: Path) -> Iterator[PhaseRecord]:
     """The latest records of the living processes on other nodes."""
-    return filter(None, map(read, sorted((folder / "nodes").glob("*"))))
+    return filter(None, map(read, sorted(_copies(folder).glob("*"))))
 
 
 def anyone_saves(folder: Path) -> bool:
@@ -270,8 +271,12 @@ def remove_mirrored(folder: Path, record: PhaseRecord) -> None:
 
 
 def clear_mirrored(folder: Path) -> None:
-    shutil.rmtree(folder / "nodes", ignore_errors=True)
+    shutil.rmtree(_copies(folder), ignore_errors=True)
 
 
 def _mirrored_path(folder: Path, record: PhaseRecord) -> Path:
-    return folder / "nodes" / f"{record.host}.{record.pid}"
+    return _copies(folder) / f"{record.host}.{record.pid}"
+
+
+def _copies(folder: Path) -> Path:
+    return mirror_folder(folder.parent) / folder.name / "nodes"

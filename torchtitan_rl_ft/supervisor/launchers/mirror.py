@@ -1,4 +1,4 @@
-"""Carries the files that change during a step between the run folder and a trainer's node.
+"""Carries the files that change during a step between the head and a trainer's node.
 
 Network file systems cache directory listings and lose concurrent appends. So a trainer on another
 node keeps these files in a private folder (`RunFolder.live`), and each poll of its place exchanges
@@ -7,7 +7,8 @@ them:
     notice, to the node     addresses of the head's roles, ended leases, the job's fatal error
     report, to the head     events, phases, leases, the address of a standby
 
-Both carry the whole state, so a lost message needs no repair.
+Both carry the whole state, so a lost message needs no repair. The head keeps its copies of phases
+and leases on its own disk (host/local_folder.py).
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ HEAD_ROLES = ("lighthouse", "serving", "rollout")
 
 NOTICE_AGE_S = 0.1
 """All places get the same notice for this long, so that its cost does not grow with them."""
+
+RUN_FOLDER_AGE_S = 1.0
+"""How often the notice reads shared storage, apart from the address of a role that is down."""
 
 
 @dataclass(frozen=True)
@@ -84,22 +88,26 @@ class RunMirror:
     def __init__(self, folder: RunFolder, events: EventLog) -> None:
         self.folder, self.events, self.leases = folder, events, Leases(folder)
         self._notice, self._read_s = Notice({}, [], None), float("-inf")
+        self._folder_read_s = float("-inf")
         phase_file.clear_mirrored(folder.phases)
 
     def notice(self) -> Notice:
         if time.monotonic() - self._read_s >= NOTICE_AGE_S:
             self._read_s = time.monotonic()
-            roles = {name: self.folder.role(name) for name in HEAD_ROLES}
+            known, error = self._notice.roles, self._notice.fatal
+            if self._read_s - self._folder_read_s >= RUN_FOLDER_AGE_S:
+                known, error, self._folder_read_s = {}, fatal.declared(self.folder), self._read_s
+            roles = {name: known.get(name) or self.folder.role(name) for name in HEAD_ROLES}
             self._notice = Notice(
                 {name: role if role and role.alive() else None for name, role in roles.items()},
                 [member for member in self.leases.members() if self.leases.has_ended(member)],
-                fatal.declared(self.folder),
+                error,
             )
         return self._notice
 
 
 class PlaceMirror:
-    """Writes the reports of one place into the run folder. Methods raise OSError."""
+    """Stores the reports of one place on the head. Methods raise OSError."""
 
     def __init__(self, run: RunMirror, node: str) -> None:
         self._run, self._node = run, node

@@ -17,7 +17,7 @@ from signal import Signals
 from typing import Any
 
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.host.local_folder import MIRROR_ENV, private_folder
+from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
 from torchtitan_rl_ft.host.tasks import in_background
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
@@ -180,7 +180,6 @@ class PlaceActor:
         env = {"GLOO_SOCKET_IFNAME": interface}
         env |= {k: v for k, v in os.environ.items() if k not in start.unset}
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
-        env.pop(MIRROR_ENV, None)
         argv = [sys.executable if a == start.python else a for a in spec.argv[:1]]
         with spec.log.open("a") as log:
             print(f"torchtitan: running on node {self._identity.node} ({address})", file=log)
