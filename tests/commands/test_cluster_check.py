@@ -69,7 +69,6 @@ def test_check_refuses_a_cluster_that_will_not_do(capsys, arguments, expected):
 @pytest.mark.parametrize(
     ("argument", "expected"),
     [
-        ("--recovery.standby=from_rollout", "cannot borrow the devices of an engine on Ray"),
         ("--cluster.address=ray://head:10001", "Ray Client (ray://)"),
         ("--cluster.address=local", "HOST:PORT of a running Ray head"),
         ("--cluster.nodes_per_group=2", "must be a multiple of nodes_per_group"),

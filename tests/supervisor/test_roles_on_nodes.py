@@ -18,10 +18,12 @@ from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import epochs, phase_file
 from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.host.local_folder import local_mirror
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor import crowding
 from torchtitan_rl_ft.supervisor import process as supervised
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
-from torchtitan_rl_ft.supervisor.launchers import ray_launcher
+from torchtitan_rl_ft.supervisor.launchers import mirror, ray_launcher
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
@@ -70,35 +72,56 @@ def quick(monkeypatch, tmp_path):
     monkeypatch.setattr(ray_launcher, "NODES_INTERVAL_S", 0.02)
     monkeypatch.setattr(supervised, "ROOM_RETRY_S", 0.02)
     monkeypatch.setattr(supervised, "ROOM_GRACE_S", 0.2)
+    monkeypatch.setattr(crowding, "INTERVAL_S", 0.01)
+    with local_mirror(tmp_path):
+        yield
 
 
 @contextlib.asynccontextmanager
-async def groups(path, gpus, count, *, argv=IDLE, nodes=1, timeout_s=30.0, plan=None):
+async def groups(path, gpus, count, **options):
     """Yields the stand-in for Ray, and `count` running roles."""
+    async with PretendRay(gpus) as ray, groups_on(ray, path, count, **options) as roles:
+        yield ray, *roles
+
+
+@contextlib.asynccontextmanager
+async def groups_on(
+    ray,
+    path,
+    count,
+    *,
+    argv=IDLE,
+    nodes=1,
+    devices=1,
+    timeout_s=30.0,
+    plan=None,
+    engine_devices=None,
+):
     folder = RunFolder(path)
     events = EventLog(folder.events, run="r", role="supervisor", name="supervisor")
-    async with PretendRay(gpus) as ray:
-        launcher = ray.launcher(timeout_s=timeout_s, nodes=plan, mirror=RunMirror(folder, events))
-        job = Job(
-            folder=folder,
-            events=events,
-            launcher=LocalLauncher(),
-            cluster=Cluster(launcher, Needs(nodes=nodes, devices=1)),
-            env=dict(os.environ),
-            limits=RestartLimits(9, 60.0, backoff_s=0.0),
-            cleanup_timeout_s=5.0,
-            standbys=Standbys(folder, events),
-            devices=TrainerDevices(Sections(), ()),
-        )
-        roles = [Role(RoleSpec(f"trainer-{n}", RoleKind.WORKER, argv), job) for n in range(count)]
-        tasks = [asyncio.create_task(role.run()) for role in roles]
-        try:
-            yield ray, *roles
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            events.close()
+    launcher = ray.launcher(timeout_s=timeout_s, nodes=plan, mirror=RunMirror(folder, events))
+    job = Job(
+        folder=folder,
+        events=events,
+        launcher=LocalLauncher(),
+        cluster=Cluster(launcher, Needs(nodes=nodes, devices=devices), engine_devices),
+        env=dict(os.environ),
+        limits=RestartLimits(9, 60.0, backoff_s=0.0),
+        cleanup_timeout_s=5.0,
+        standbys=Standbys(folder, events),
+        devices=TrainerDevices(Sections(), ()),
+    )
+    roles = [Role(RoleSpec(f"trainer-{n}", RoleKind.WORKER, argv), job) for n in range(count)]
+    job.roles = {role.name: role for role in roles}
+    tasks = [asyncio.create_task(role.run()) for role in roles]
+    tasks.append(asyncio.create_task(crowding.warn_of_crowding(job, plan or {})))
+    try:
+        yield roles
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        events.close()
 
 
 async def started(role, starts=1):
@@ -124,6 +147,17 @@ async def test_groups_spread_and_a_dead_node_costs_its_own_group_only(tmp_path):
     assert (exit.phase, exit.data["nodes"]) == ("fault", ["a"])
     assert exit.cause == logged(tmp_path, Kind.RESTART)[0].cause
     assert exit.cause == "node a was lost: its actor has died"
+
+
+async def test_groups_that_come_to_share_a_node_get_one_warning(tmp_path):
+    async with groups(tmp_path, {"a": 2, "b": 2}, 2) as (ray, first, second):
+        assert [await started(first), await started(second)] == [["a"], ["b"]]
+        await ray.kill("a")
+        await until(lambda: logged(tmp_path, Kind.WARN))
+        second.process.signal(signal.SIGKILL)
+        await started(second, 2)
+    (warning,) = logged(tmp_path, Kind.WARN)
+    assert warning.cause.startswith("all 2 replica groups run on node b,")
 
 
 async def test_a_first_start_follows_the_plan_unless_that_node_is_gone(tmp_path):
@@ -213,6 +247,7 @@ async def test_a_node_and_the_run_folder_exchange_their_live_files(tmp_path):
         await until(lambda: folder.role("standby-0") and leases.read("own"))
         await until(lambda: [r.step for r in phase_file.mirrored_records(folder.phases)] == [7])
         assert not leases.has_ended("own")
+        assert not folder.phases.exists() and not (tmp_path / "leases").exists()
         leases.release("other")
         await until(lambda: role.finished_s)
         assert leases.has_ended("own") and not list(phase_file.mirrored_records(folder.phases))
@@ -222,6 +257,20 @@ async def test_a_node_and_the_run_folder_exchange_their_live_files(tmp_path):
         ("last words", "a"),
     ]
     assert spawn.wall_s < first.wall_s < exit.wall_s and exit.node is None
+
+
+def test_notices_read_the_run_folder_only_for_a_role_that_is_down(tmp_path, monkeypatch):
+    monkeypatch.setattr(mirror, "NOTICE_AGE_S", 0.0)
+    monkeypatch.setattr(mirror, "RUN_FOLDER_AGE_S", 3600.0)
+    folder = RunFolder(tmp_path)
+    run = RunMirror(folder, None)
+    serving = folder.register("serving", "http://serving")
+    assert run.notice().roles["rollout"] is None
+    rollout = folder.register("rollout", "http://rollout")
+    folder.unregister("serving")
+    assert run.notice().roles == {"lighthouse": None, "serving": serving, "rollout": rollout}
+    monkeypatch.setattr(mirror, "RUN_FOLDER_AGE_S", 0.0)
+    assert run.notice().roles["serving"] is None
 
 
 def test_the_clock_offset_comes_from_the_fastest_round_trip():

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.chaos.plan import (
 from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.placement import spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
 
@@ -140,6 +141,7 @@ def _sizes(resolved: Resolved) -> dict[str, int]:
     }
     if sections.cluster.on_ray:  # each node that needs one gets the next number
         del sizes["relay"]
+        sizes["standby"] = spare_groups(sections)
     return sizes
 
 
@@ -155,7 +157,7 @@ def _absent(kind: str, target: str, resolved: Resolved) -> str | None:
         )
     number = target.partition(".")[0].partition("-")[2]
     if kind == "standby" and not sizes[kind]:
-        return 'this job has no standby trainer (recovery.standby = "none")'
+        return f'this job has no standby trainer (recovery.standby = "{recovery.standby}")'
     if number and kind in sizes and int(number) >= sizes[kind]:
         return f"there is no {kind}-{number} in this job, which has {sizes[kind]} (from {kind}-0)"
     if kind == "lighthouse" and not resolved.sections.fault_tolerance.enable:

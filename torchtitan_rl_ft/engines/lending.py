@@ -3,20 +3,29 @@
 A slot is stored as lent before its engine is touched, and as returned before an engine starts in it
 again. So no crash can put two processes on the same devices. When the borrowing job ends, its slots
 are returned.
+
+On a cluster Ray keeps two roles off the same devices, so `vacate` stores nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
+from torchtitan_rl_ft.engines.incarnation import EVICTION_LIMIT_S
 from torchtitan_rl_ft.engines.lent_slots import LentSlot, LentSlots
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.supervisor.launchers.base import Needs
+from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S, RayLauncher
+from torchtitan_rl_ft.supervisor.process import ROOM_GRACE_S
+
+ROOM_POLL_S = 0.1
 
 
 class NotLent(Exception):
@@ -37,6 +46,8 @@ class Candidate:
     """It has an engine that is up."""
 
     in_flight: int = 0
+    devices: Mapping[str, int] = field(default_factory=dict)
+    """What its engine holds on each node of a cluster."""
 
 
 def choose(candidates: Sequence[Candidate], floor: int) -> int:
@@ -56,11 +67,83 @@ def choose(candidates: Sequence[Candidate], floor: int) -> int:
     return chosen.index
 
 
+def choose_room(
+    candidates: Sequence[Candidate], floor: int, free: Mapping[str, int], needs: Needs
+) -> tuple[list[str], set[int]]:
+    """Pick the nodes for `needs`, and the slots that must leave them.
+
+    Prefers the nodes with the most `free` devices, and then the earlier ones. Raises NotLent.
+    """
+
+    def leavers(node: str, gone: set[int]) -> set[int]:
+        freed = sum(c.devices.get(node, 0) for c in candidates if c.index in gone)
+        if free[node] + freed >= needs.devices:
+            return gone
+        left = [c for c in candidates if c.index not in gone]
+        here = [replace(c, lendable=c.lendable and node in c.devices) for c in left]
+        return leavers(node, gone | {choose(here, floor)})
+
+    nodes: list[str] = []
+    slots: set[int] = set()
+    for node in sorted(free, key=lambda name: -free[name]):
+        try:
+            slots = leavers(node, slots)
+        except NotLent:
+            continue
+        nodes.append(node)
+        if len(nodes) == needs.nodes:
+            return nodes, slots
+    where = "one node" if needs.nodes == 1 else f"each of {needs.nodes} nodes"
+    raise NotLent(
+        f"it needs {needs.devices} on {where}, which the engines above rollout.min_engines = "
+        f"{floor} cannot free"
+    )
+
+
 class Lending:
     """Lends and returns the slots of one pool. Use it from the pool's event loop."""
 
     def __init__(self, slots: Sequence[Slot], shared: Shared, lent_slots: LentSlots) -> None:
         self._slots, self._shared, self._lent_slots = slots, shared, lent_slots
+        self._vacating = asyncio.Lock()
+
+    async def vacate(self, job_id: str, needs: Needs, among: Sequence[str]) -> list[int]:
+        """Stop engines until `needs` fits on some of the nodes `among`, and keep all engines off
+        that room while the borrower reserves it. Returns the slots of the stopped engines, which
+        now wait for a node. Raises NotLent."""
+        launcher = self._shared.process_launcher
+        if not isinstance(launcher, RayLauncher):
+            raise NotLent("the engines do not run on a cluster")
+        async with self._vacating:
+            free = launcher.free_devices()
+            nodes, chosen = choose_room(
+                [self._candidate(s, 0) for s in self._slots if not s.leaving],
+                self._shared.rollout.min_engines,
+                {node: free[node] for node in among if node in free},
+                needs,
+            )
+            slots = [s for s in self._slots if s.index in chosen]
+            launcher.cede(nodes, math.inf)
+            try:
+                await self._release(slots, job_id, needs.role)
+            finally:
+                launcher.cede(nodes, ACTOR_START_S)
+                for slot in slots:
+                    slot.take_back()
+            # The next request must see this room, or it would stop further engines.
+            end_s = time.monotonic() + ROOM_GRACE_S
+            while time.monotonic() < end_s and any(
+                launcher.free_devices().get(node, 0) < needs.devices for node in nodes
+            ):
+                await asyncio.sleep(ROOM_POLL_S)
+        return sorted(chosen)
+
+    async def _release(self, slots: Sequence[Slot], job_id: str, borrower: str) -> None:
+        for slot in slots:
+            slot.lent = LentSlot(slot.index, job_id, borrower)
+            self._stop_engine(slot, slot.lent, EVICTION_LIMIT_S)
+        await self._shared.changes.wait_until(lambda: not any(s.engine for s in slots), math.inf)
+        await asyncio.gather(*(slot.release_places() for slot in slots))
 
     async def lend(self, job_id: str, borrower: str, timeout_s: float, devices: int = 0) -> int:
         """Lend a slot with at least `devices` devices (any slot on a CPU), and return its index
@@ -85,6 +168,9 @@ class Lending:
         except OSError:
             slot.take_back()
             raise
+        self._stop_engine(slot, lent, timeout_s)
+
+    def _stop_engine(self, slot: Slot, lent: LentSlot, timeout_s: float) -> None:
         cause = f"the slot is lent to {lent}"
         self._shared.events.emit(Kind.LEND, phase="lend", cause=cause, subject=slot.name)
         slot.preempt(cause, timeout_s)
@@ -113,6 +199,7 @@ class Lending:
             usable and alone and slot.lent is None and self._has(slot, devices),
             plan.takes_versions and engine is not None and engine.live,
             engine.in_flight if engine is not None else 0,
+            {p.node: slot.needs.devices for p in slot.places if engine and not p.lost},
         )
 
     def _has(self, slot: Slot, devices: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import sys
 from typing import TYPE_CHECKING
@@ -12,7 +13,8 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.roles import plan
+from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.roles import autoscaling, plan
 from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.roles.start_warnings import StartWarnings
@@ -21,11 +23,19 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.roles.preflight.survey import Survey
 
 
+def request_scope(resolved: Resolved) -> contextlib.AbstractContextManager[None]:
+    """Enter it before `prepare`, and leave it when the job has ended. Raises ConfigError."""
+    settings = resolved.sections.cluster
+    if not settings.autoscale:
+        return contextlib.nullcontext()
+    return autoscaling.withdrawing(connect(settings.address))
+
+
 def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Resolved:
     """Check the cluster, and write the plan into the run folder. Returns the job with
     `job.use_gpus` decided. Raises ConfigError, and has then changed nothing in the folder."""
     session.meet_cluster(connect(resolved.sections.cluster.address))
-    found = survey(resolved, session, resolved.sections.cluster.join_timeout_s)
+    found = survey(resolved, session, starting=True)
     layout = found.require()
     if problems := checks.check_trainer_host(layout.resolved):
         raise ConfigError(problems)
@@ -45,16 +55,20 @@ def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Re
     return layout.resolved
 
 
-def survey(resolved: Resolved, session: Session, wait_s: float = 0.0) -> Survey:
-    """Raises ConfigError if the cluster cannot be joined."""
+def survey(resolved: Resolved, session: Session, *, starting: bool = False) -> Survey:
+    """Only a job that is `starting` asks for nodes, and waits for them. Raises ConfigError if the
+    cluster cannot be joined."""
     from torchtitan_rl_ft.roles.preflight.survey import Surveyor  # a local job does not need it
 
     cluster = connect(resolved.sections.cluster.address)
     require_extra("scipy")
     # The run has no log yet, so Python would print Ray's tracebacks beside the one error.
     logging.getLogger(cluster.__name__).addHandler(logging.NullHandler())
-    kept = session.kept_places(cluster)
-    return asyncio.run(Surveyor(resolved, cluster, kept).run(wait_s, _say))
+    settings, kept = resolved.sections.cluster, session.kept_places(cluster)
+    work = Surveyor(resolved, cluster, kept).run(settings.join_timeout_s if starting else 0.0, _say)
+    if starting and settings.autoscale:
+        work = race(work, autoscaling.keep_requested(cluster, resolved.sections))
+    return asyncio.run(work)
 
 
 def _say(line: str) -> None:

@@ -6,6 +6,8 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
+from torchtitan_rl_ft.rpc.client import RoleClient
+from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessLauncher
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
@@ -23,15 +25,18 @@ def head_env(resolved: Resolved) -> dict[str, str]:
     return {ADDRESS_ENV: ClusterPlan.read(resolved.run_folder).head_address}
 
 
-def trainer_cluster(resolved: Resolved, job_id: str, events: EventLog) -> Cluster | None:
-    """None if the trainers run on this host."""
+def trainer_cluster(
+    resolved: Resolved, job_id: str, events: EventLog, lender: RoleClient | None
+) -> Cluster | None:
+    """None if the trainers run on this host. `lender` is serving, if it gives up devices."""
     sections, folder = resolved.sections, resolved.run_folder
     if not sections.cluster.on_ray:
         return None
     nodes = ClusterPlan.read(folder).nodes_per_group
     ranks = sections.fault_tolerance.ranks_per_group
     launcher = _ray_launcher(resolved, job_id, mirror=RunMirror(folder, events))
-    return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes))
+    engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
+    return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes), engines)
 
 
 def serving_launcher(resolved: Resolved, session_id: str) -> ProcessLauncher:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from torchtitan_rl_ft.config.derived.cluster_needs import shape_of
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
@@ -18,19 +17,10 @@ def without_room(job: Resolved, nodes: Iterable[Node], added: Mapping[str, int])
     waiting: dict[str, int] = {}
     for what, count in added.items():
         for _ in range(count):
-            span, ranks = _shape(job, plan, what)
+            span, needed = shape_of(job.sections, plan.nodes_per_group, what)
             free.sort(reverse=True)
-            if len(free) >= span and free[span - 1] >= ranks // span:
-                free[:span] = [devices - ranks // span for devices in free[:span]]
+            if len(free) >= span and free[span - 1] >= needed:
+                free[:span] = [devices - needed for devices in free[:span]]
             else:
                 waiting[what] = waiting.get(what, 0) + 1
     return waiting
-
-
-def _shape(job: Resolved, plan: ClusterPlan, what: str) -> tuple[int, int]:
-    """The nodes and the ranks of one replica group or engine."""
-    if what == "replica_groups":
-        return plan.nodes_per_group, job.sections.fault_tolerance.ranks_per_group
-    rollout = job.sections.rollout
-    group = next(filter(takes_versions, engine_groups(rollout)))
-    return group.nodes_per_engine, engine_ranks(engine_arguments(rollout, group))

@@ -1,5 +1,5 @@
 """The supervisor's side of `torchtitan scale`: adds and removes replica groups and engines. It
-also moves groups off nodes that are being drained."""
+also moves groups off nodes that are being drained, and tells Ray's autoscaler the job's size."""
 
 from __future__ import annotations
 
@@ -14,17 +14,20 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.roles.autoscaling import keep_requested
 from torchtitan_rl_ft.roles.job import trainer_spec
 from torchtitan_rl_ft.roles.room import without_room
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.supervisor.crowding import warn_of_crowding
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
@@ -65,6 +68,7 @@ class Scaler:
         self._job, self._supervisor, self._token = job, supervisor, token
         self._devices = supervisor.job.devices
         self._one_at_a_time = asyncio.Lock()  # two requests must not take the same GPUs
+        self._scaled: dict[str, int] = {}
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
@@ -72,13 +76,26 @@ class Scaler:
         app = server.make_app(self._token, [web.post("/v1/scale", self._scale)])
         url, runner = await server.start(app, grace_s=0.5)
         if self._supervisor.job.cluster is not None:
-            self._supervisor.start_task(self._leave_draining_nodes())
+            self._watch_cluster()
         try:
             write_atomic(self._job.run_folder.control, url.encode())
             yield
         finally:
             self._job.run_folder.control.unlink(missing_ok=True)
             await runner.cleanup()
+
+    def _watch_cluster(self) -> None:
+        from torchtitan_rl_ft.supervisor.launchers import ray_cluster
+
+        sections, plan = self._job.sections, ClusterPlan.read(self._job.run_folder)
+        start = self._supervisor.start_task
+        start(self._leave_draining_nodes())
+        start(warn_of_crowding(self._supervisor.job, plan.nodes))
+        if sections.cluster.autoscale:
+            start(keep_requested(ray_cluster, sections, plan, self._scaled.copy, self._group_waits))
+
+    def _group_waits(self) -> bool:
+        return any(group.waits_for_node for group in self._groups())
 
     async def _scale(self, request: web.Request) -> web.Response:
         """A refused request changes nothing."""
@@ -100,6 +117,7 @@ class Scaler:
         if groups is not None:
             changes["replica_groups"] = [len(self._groups()), groups]
             self._scale_groups(groups)
+        self._scaled |= {what: new for what, (old, new) in changes.items() if new != old}
         retried = self._supervisor.retry_parked()
         if engines is None:
             self._supervisor.start_task(self._try("serving", "/v1/scale", {"engines": None}))

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.local_folder import local_mirror
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.otel import export_events
@@ -62,13 +63,15 @@ def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
     """
     folder, warnings = resolved.run_folder, warnings or StartWarnings()
     try:
-        with job.exclusive(folder):
+        with job.exclusive(folder), contextlib.ExitStack() as stack:
             resolved = ray_job.settle(resolved)
             session = Session(resolved)
             if start_state.holds_run(resolved):
                 job.decide_start(resolved)  # a refusal must precede any change to that run
             job.admit(resolved)
             if resolved.sections.cluster.on_ray:
+                stack.enter_context(local_mirror(folder.path))
+                stack.enter_context(cluster.request_scope(resolved))
                 resolved = cluster.prepare(resolved, session, warnings)
             else:
                 roles = plan.plan(resolved, visible_gpus(), plan.size_of(model_folder(resolved)))
@@ -141,7 +144,9 @@ async def _supervise(
     sections, folder = resolved.sections, resolved.run_folder
     recovery, ft = sections.recovery, sections.fault_tolerance
     env = job.role_env(folder, {**os.environ, **launchers.head_env(resolved)}, session)
-    nodes = launchers.trainer_cluster(resolved, session.owner.attempt, events)
+    job_id, lender = session.owner.attempt, _lender(resolved)
+    nodes = launchers.trainer_cluster(resolved, job_id, events, lender)
+    slots = BorrowedSlots(lender, job_id, ft.ranks_per_group, events) if lender else None
     state = Job(
         folder=folder,
         events=events,
@@ -153,7 +158,7 @@ async def _supervise(
             parked_retry_s=recovery.parked_retry_s,
         ),
         cleanup_timeout_s=sections.rollout.cleanup_timeout,
-        standbys=Standbys(folder, events, _borrowed_slots(resolved, session, events)),
+        standbys=Standbys(folder, events, slots),
         devices=TrainerDevices(sections, () if nodes else visible_gpus()),
         cluster=nodes,
         forks=None if nodes else _fork_server(resolved, specs, env, events),
@@ -196,14 +201,12 @@ def _fork_server(
     )
 
 
-def _borrowed_slots(resolved: Resolved, session: Session, events: EventLog) -> BorrowedSlots | None:
-    """Returns None if standbys have their own devices."""
+def _lender(resolved: Resolved) -> RoleClient | None:
+    """The serving role, if engines give their devices to lost replica groups."""
     if resolved.sections.recovery.standby != "from_rollout":
         return None
     folder = resolved.run_folder
-    serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
-    ranks = resolved.sections.fault_tolerance.ranks_per_group
-    return BorrowedSlots(serving, session.owner.attempt, ranks, events)
+    return RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
 
 
 def _report(resolved: Resolved, outcome: Outcome) -> None:

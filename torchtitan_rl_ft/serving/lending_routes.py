@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Annotated
 
 import msgspec
@@ -11,6 +12,7 @@ from torchtitan_rl_ft.engines.lending import NotLent
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
+from torchtitan_rl_ft.supervisor.launchers.base import Needs
 
 
 class Lend(msgspec.Struct):
@@ -28,12 +30,26 @@ class Return(msgspec.Struct):
     attempt: str | None = None
 
 
+class Vacate(msgspec.Struct):
+    borrower: str
+    nodes: Annotated[int, msgspec.Meta(gt=0)]
+    devices: Annotated[int, msgspec.Meta(gt=0)]
+    """On each node."""
+    among: list[str]
+    """The names of the nodes that will do, best first."""
+    attempt: str | None = None
+
+
 class LendingRoutes:
     def __init__(self, service: ServingService, ownership: Ownership) -> None:
         self._service, self._ownership = service, ownership
 
     def table(self) -> list[web.RouteDef]:
-        return [web.post("/v1/lend", self.lend), web.post("/v1/return", self.give_back)]
+        return [
+            web.post("/v1/lend", self.lend),
+            web.post("/v1/return", self.give_back),
+            web.post("/v1/vacate", self.vacate),
+        ]
 
     async def lend(self, request: web.Request) -> web.Response:
         """Drain an engine for up to `timeout_s`, stop it, and answer with its `slot` and `devices`.
@@ -49,6 +65,21 @@ class LendingRoutes:
         except (NotOwner, NotLent) as e:
             raise RequestError(409, str(e)) from e
         return web.json_response({"slot": slot, "devices": self._service.devices(slot)})
+
+    async def vacate(self, request: web.Request) -> web.Response:
+        """On a cluster: stop engines until a replica group has room, and answer with their `slots`.
+        Idempotent while that room is free.
+
+        Answers 409, and stops none, if too few can be spared.
+        """
+        asked = await read_body(request, Vacate)
+        needs = Needs(asked.borrower, asked.nodes, asked.devices)
+        try:
+            job_id = self._ownership.borrower(asked.attempt)
+            slots = await asyncio.shield(self._service.lending.vacate(job_id, needs, asked.among))
+        except (NotOwner, NotLent) as e:
+            raise RequestError(409, str(e)) from e
+        return web.json_response({"slots": slots})
 
     async def give_back(self, request: web.Request) -> web.Response:
         """Start an engine in the lent `slot` again. Idempotent."""

@@ -4,14 +4,20 @@ Serving decides which slot it can spare."""
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.supervisor.launchers.base import Needs
+
+logger = logging.getLogger(__name__)
 
 LEND_TIMEOUT_S = 30.0
 RETURN_TIMEOUT_S = 60.0
+VACATE_TIMEOUT_S = 15.0
 _ANSWER_S = 5.0
 
 
@@ -23,6 +29,44 @@ class NoSlot(Exception):
 class Borrowed:
     slot: int
     devices: tuple[int, ...]  # none on a CPU
+
+
+class EngineDevices:
+    """On a cluster, serving stops engines and the group reserves their devices like any others.
+    Nothing is returned: those engines wait for room in the group's stead."""
+
+    def __init__(
+        self,
+        serving: RoleClient,
+        job_id: str,
+        nodes_for: Callable[[str], Iterable[str]],
+        events: EventSink,
+    ) -> None:
+        """`nodes_for` names the nodes on which a role may start, best first."""
+        self._serving, self._job_id, self._nodes_for = serving, job_id, nodes_for
+        self._events = events
+        self._warned: dict[str, int] = {}
+
+    async def ask_for(self, needs: Needs, attempt: int) -> None:
+        """Call it repeatedly while the group has no room. Warns of a refusal once per `attempt`."""
+        body = {
+            "attempt": self._job_id,
+            "borrower": needs.role,
+            "nodes": needs.nodes,
+            "devices": needs.devices,
+            "among": list(self._nodes_for(needs.role)),
+        }
+        try:
+            await asyncio.to_thread(
+                self._serving.post, "/v1/vacate", body, deadline_s=VACATE_TIMEOUT_S
+            )
+        except RoleUnreachable as e:
+            logger.warning("cannot ask for the devices of engines: %s", e)
+        except RoleRefused as e:
+            if self._warned.get(needs.role) != attempt:
+                self._warned[needs.role] = attempt
+                cause = f"no engine gives its devices to {needs.role}: {e}"
+                self._events.emit(Kind.WARN, cause=cause, subject=needs.role)
 
 
 class BorrowedSlots:

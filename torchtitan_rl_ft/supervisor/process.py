@@ -105,8 +105,13 @@ class SupervisedProcess(ABC):
                     self.last_failure = await self.watch(process)
                     self.process = None
         finally:
-            places, self.places, self.process = self.places, [], None
-            await self.launcher.release(places)
+            self.process = None
+            await self.release_places()
+
+    async def release_places(self) -> None:
+        """The next start reserves new ones."""
+        places, self.places = self.places, []
+        await self.launcher.release(places)
 
     # Incarnations -----------------------------------------------------------------------
 
@@ -130,8 +135,7 @@ class SupervisedProcess(ABC):
         a node that joins is used at once. Returns False if the process is no longer wanted."""
         pinned = self.needs.on is not None  # there is no other node to go to
         if any(place.lost if pinned else not place.usable for place in self.places):
-            places, self.places = self.places, []
-            await self.launcher.release(places)
+            await self.release_places()
         began_s, was_parked = time.monotonic(), self.policy.parked
         while not self.places:
             try:
@@ -140,13 +144,17 @@ class SupervisedProcess(ABC):
                 if not self.waits_for_node and time.monotonic() - began_s >= ROOM_GRACE_S:
                     self.waits_for_node = True
                     self.no_room(f"waits for a node: {e}")
-                await self.policy.pause(Retry(ROOM_RETRY_S))
+                await self.wait_for_room()
                 if not self.wanted:
                     return False
         self.waits_for_node = False
         if self.policy.parked and not was_parked:
             self.unpark()
         return True
+
+    async def wait_for_room(self) -> None:
+        """Wait until the next reservation is due."""
+        await self.policy.pause(Retry(ROOM_RETRY_S))
 
     def no_room(self, cause: str) -> None:
         self.park(cause, ROOM_RETRY_S)

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.escalation import Rung
 from torchtitan_rl_ft.supervisor.exits import GracefulExit
@@ -52,6 +53,8 @@ class Cluster:
 
     launcher: ProcessLauncher
     needs: Needs
+    engine_devices: EngineDevices | None = None
+    """Set if a replica group without room takes the devices of engines."""
 
 
 @dataclass(kw_only=True)
@@ -192,6 +195,12 @@ class Role(SupervisedProcess):
         env[ATTEMPT_ENV] = str(self.attempt)
         spec = ProcessSpec(self.spec.argv, env, log, self.spec.outlives_parent)
         return await SpanningProcess.start(self.launcher, self.places, spec, COMPLETE)
+
+    async def wait_for_room(self) -> None:
+        cluster = self._job.cluster
+        if self.waits_for_node and self.wanted and cluster and cluster.engine_devices:
+            await cluster.engine_devices.ask_for(self.needs, self.attempt)
+        await super().wait_for_room()
 
     def no_room(self, cause: str) -> None:
         self.failure = time.monotonic(), Outcome(ExitCode.FAILED, f"{self.name} {cause}")

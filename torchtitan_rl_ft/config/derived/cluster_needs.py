@@ -41,16 +41,26 @@ def group_spans(sections: Sections) -> list[int]:
 
 
 def pools(sections: Sections, nodes_per_group: int) -> list[Pool]:
-    rollout, ft = sections.rollout, sections.fault_tolerance
-    names, shape = trainer_names(sections), (nodes_per_group, ft.ranks_per_group // nodes_per_group)
+    names, shape = trainer_names(sections), shape_of(sections, nodes_per_group, "replica_groups")
     groups = _replica_groups(sections)
     found = [Pool(groups, *shape), Pool(tuple(names[len(groups) :]), *shape, replaces=groups)]
-    for group in engine_groups(rollout):
-        nodes, engines = group.nodes_per_engine, _engines(sections, group)
-        shape = nodes, engine_ranks(engine_arguments(rollout, group)) // nodes
+    for group in engine_groups(sections.rollout):
+        shape, engines = _engine_shape(sections, group), _engines(sections, group)
         active, standbys = engines[: group.engines], engines[group.engines :]
         found += [Pool(active, *shape), Pool(standbys, *shape, replaces=active)]
     return [pool for pool in found if pool.roles]
+
+
+def shape_of(sections: Sections, nodes_per_group: int, what: str) -> tuple[int, int]:
+    """The nodes of one of the "replica_groups" or policy "engines", and its devices on each."""
+    if what == "replica_groups":
+        return nodes_per_group, sections.fault_tolerance.ranks_per_group // nodes_per_group
+    return _engine_shape(sections, next(filter(takes_versions, engine_groups(sections.rollout))))
+
+
+def _engine_shape(sections: Sections, group: EngineGroup) -> tuple[int, int]:
+    nodes = group.nodes_per_engine
+    return nodes, engine_ranks(engine_arguments(sections.rollout, group)) // nodes
 
 
 def minimums(sections: Sections) -> list[Minimum]:

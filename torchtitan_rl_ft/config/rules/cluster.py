@@ -54,9 +54,6 @@ def on_ray(job: Job) -> Iterator[str]:
     if rollout.placement == "colocated":
         rule = 'colocation is not supported on Ray; use "separate"'
         yield job.broken(rule, "rollout.placement", LAUNCHER)
-    if sections.recovery.standby == "from_rollout":
-        rule = 'a standby cannot borrow the devices of an engine on Ray; use "spare"'
-        yield job.broken(rule, "recovery.standby", LAUNCHER)
     if rollout.router == "smg" and rollout.external_urls and slot_groups(rollout):
         rule = "on Ray the gateway would send the key of the job's engines to the external ones"
         yield job.broken(f'{rule}; use "own"', "rollout.router", "rollout.external_urls")
@@ -93,6 +90,12 @@ def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
 
 
 def warnings(job: Job) -> Iterator[str]:
-    if not job.resolved.sections.cluster.on_ray and job.resolved.given("cluster.address"):
-        rule = 'the job runs on this host alone; set cluster.launcher to "ray" to use the cluster'
-        yield job.broken(rule, "cluster.address", LAUNCHER)
+    cluster = job.resolved.sections.cluster
+    alone = 'the job runs on this host alone; set cluster.launcher to "ray" to use the cluster'
+    if not cluster.on_ray and job.resolved.given("cluster.address"):
+        yield job.broken(alone, "cluster.address", LAUNCHER)
+    if not cluster.on_ray and cluster.autoscale:
+        yield job.broken(alone, "cluster.autoscale", LAUNCHER)
+    if cluster.spare_nodes and not cluster.autoscale:
+        rule = "only a job with autoscale asks for spare nodes"
+        yield job.broken(rule, "cluster.spare_nodes", "cluster.autoscale")

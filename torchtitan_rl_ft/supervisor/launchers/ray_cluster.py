@@ -8,7 +8,7 @@ import ctypes
 import logging
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 # Ray's own handler would print a crash report for SIGTERM. It reads this when it is imported.
@@ -66,6 +66,16 @@ def nodes() -> list[Node]:
     ]
 
 
+def request_resources(bundles: Sequence[Mapping[str, int]]) -> None:
+    """Replace the cluster's one request to its autoscaler. Blocks. Raises ConnectionError."""
+    from ray.autoscaler import sdk
+
+    try:
+        sdk.request_resources(bundles=[dict(bundle) for bundle in bundles])
+    except RayError as e:
+        raise ConnectionError(first_line(e)) from e
+
+
 def address() -> str:
     """HOST:PORT of the cluster that this process has joined."""
     return ray.get_runtime_context().gcs_address
@@ -92,6 +102,9 @@ class _PlaceActor(PlaceActor):
         # Ray's subreaper mode ignores SIGCHLD, which turns every exit code into 0. This may not be
         # the main thread, so Python's signal module cannot undo that.
         ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_DFL))
+        # Ray leaves this to us on a node with RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES.
+        if gpus := ray.get_gpu_ids():
+            os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, gpus))
         super().__init__(setup, lambda: os._exit(0))
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import time
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
@@ -68,6 +69,7 @@ class RayLauncher:
         self._places: dict[str, RemotePlace] = {}
         self._met: set[str] = set()  # also the actors that were released or lost
         self._holding: dict[str, str] = {}  # the node id of each actor that holds devices
+        self._ceded_until_s: dict[str, float] = {}
         self._nodes = ray.nodes()
         in_background(self._watch_nodes())
 
@@ -76,6 +78,8 @@ class RayLauncher:
         nodes = [n for n in self._nodes if needs.on in (None, n.name)]
         nodes = [n for n in nodes if self._plan.allows(needs.role, n.id)]
         nodes = [n for n in nodes if n.free.get(resource, 0) >= needs.devices]
+        if needs.devices:
+            nodes = [n for n in nodes if self._ceded_until_s.get(n.name, 0) <= time.monotonic()]
         planned = self._planned.get(needs.role, [])
         try:
             while len(places) < needs.nodes:
@@ -90,6 +94,16 @@ class RayLauncher:
             raise
         self._planned.pop(needs.role, None)
         return places
+
+    def free_devices(self, role: str = "") -> dict[str, int]:
+        """By name, for each node on which `role` may start, best first. Lags by about a second."""
+        nodes = [n for n in self._nodes if self._plan.allows(role, n.id)]
+        ranked = self._health.ranked(nodes, (), Counter(self._holding.values()))
+        return {n.name: int(n.free.get(self._plan.resource, 0)) for n in ranked}
+
+    def cede(self, nodes: Iterable[str], duration_s: float) -> None:
+        """Leave the free devices of the named nodes to other launchers for a while."""
+        self._ceded_until_s |= dict.fromkeys(nodes, time.monotonic() + duration_s)
 
     async def kept(self) -> list[Place]:
         actors = await asyncio.to_thread(self._ray.actors, self._prefix)
