@@ -254,9 +254,10 @@ def trainer_spec(sections: Sections, folder: RunFolder, replica_id: int) -> Role
 def _standby_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     """Trainer processes that wait to replace a lost group."""
     recovery = sections.recovery
-    if recovery.standby == "none":
-        return []
     spare = recovery.standby == "spare"
+    # On Ray a process cannot change its devices, so the group itself starts on an engine's.
+    if recovery.standby == "none" or (sections.cluster.on_ray and not spare):
+        return []
     form, count = ("built", recovery.standby_groups) if spare else ("imported", 1)
     return [
         replace(

@@ -81,4 +81,6 @@ def _needs_gpus(resolved: Resolved) -> bool:
     except (OSError, msgspec.DecodeError):
         had_gpus = False
     nccl = resolved.given(key) and resolved.get(key) == "nccl"
-    return resolved.sections.job.use_gpus and (nccl or had_gpus)
+    return resolved.sections.job.use_gpus and (
+        nccl or had_gpus or resolved.sections.cluster.autoscale
+    )
