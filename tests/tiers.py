@@ -169,6 +169,7 @@ SLOW = {
     "test_console_and_summary.py",
     "test_data_hub.py",
     "test_disaggregated_installs.py",
+    "test_engine_devices.py",
     "test_engine_kernels.py",
     "test_engine_lifecycle.py",
     "test_ettr_properties.py",
