@@ -25,6 +25,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         hub = self.server
         hub.requests.append(self.path)
+        if hub.failures:
+            return self.answer(hub.failures.pop(), b"", {})
         path = self.path.partition("?")[0].removeprefix("/api/models")
         if not path.startswith("/acme/tiny/"):
             code = "GatedRepo" if "gated" in path else "RepoNotFound"
@@ -61,6 +63,7 @@ def hub(tmp_path, monkeypatch):
             c: tiny_model_files(i, TinySpec()) | UNNEEDED for i, c in enumerate([OLD, NEW])
         }
         hub.refs, hub.requests, hub.downloads = {"main": OLD, "v2": NEW}, [], set()
+        hub.failures = []
         url = f"http://127.0.0.1:{hub.server_port}"
         for name, value in {
             "ENDPOINT": url,
@@ -93,6 +96,14 @@ def test_only_the_needed_files_are_downloaded(hub, tmp_path, capsys):
     assert hub.downloads == hub.commits[OLD].keys() - UNNEEDED.keys()
     output = capsys.readouterr()
     assert output.out == "" and OLD in output.err
+
+
+def test_an_overloaded_hub_is_asked_again_a_few_times(hub, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.models.hub.RETRY_WAITS_S", (0, 0))
+    hub.failures = [503, 429, 429, 429, 429]
+    with pytest.raises(ConfigError, match="429"):
+        provide_model(job())
+    assert provided_weights(job()) == hub.commits[OLD][WEIGHTS] and not hub.failures
 
 
 def test_shards_come_from_the_index(hub):

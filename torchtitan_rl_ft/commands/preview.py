@@ -113,7 +113,8 @@ def _opened(resolved: Resolved, warn: Warn, *, may_be_missing: bool = False) -> 
             folder = make_tiny_model(Path(scratch) / "stand-in", 0)
         codec = load_codec(resolved, folder)
         context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, folder)
-        source = plugins.open_source(resolved.sections, context)
+        continues = resolved.sections.recovery.auto_continue_train
+        source = plugins.open_source(resolved.sections, context, continues=continues)
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
         inputs = Inputs(resolved, context, codec, source, drawn)
         for warning in inputs.warnings():

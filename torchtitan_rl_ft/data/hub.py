@@ -1,7 +1,8 @@
 """Data sets on the Hugging Face Hub, fetched and cached by `datasets`.
 
 `load_dataset` takes seconds even when everything is cached, and retries for long when the hub is
-down. So its result is remembered, and a restart only asks the hub for the current commit.
+down. So its result is remembered, and a new run only asks the hub for the current commit. A run
+that has begun keeps its commit, and asks nothing.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ import msgspec
 from torchtitan_rl_ft.data.records import DataError, DataFile
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.store import cache_path
+from torchtitan_rl_ft.models.hub import hub_status, retrying
 from torchtitan_rl_ft.run_folder import write_atomic
 
 logger = logging.getLogger(__name__)
@@ -31,26 +34,48 @@ class _Download:
     splits: dict[str, list[str]]
 
 
-def hub_files(spec: str, split: SplitChoice, subset: str) -> tuple[list[DataFile], str]:
-    """(Arrow files of one split, commit) of `owner/name[@revision]`. Raises DataError."""
+def hub_files(
+    spec: str, split: SplitChoice, subset: str, pinned: str = ""
+) -> tuple[list[DataFile], str]:
+    """(Arrow files of one split, commit) of `owner/name[@revision]`. The commit is `pinned`, if the
+    cache or the hub still has that. Raises DataError."""
     repo, _, revision = spec.removeprefix(HUB_PREFIX).partition("@")
-    note = cache_path((repo, revision, subset), ".json")
-    download = _remembered(note)
-    commit = _current_commit(repo, revision, download)
-    if download is None or download.commit != commit:
-        download = _Download(commit, _load(repo, commit, subset))
-        with contextlib.suppress(OSError):  # only makes the next start slower
-            write_atomic(note, msgspec.json.encode(download))
+    download = _remembered(repo, revision, subset)
+    if not pinned:
+        download = _fetch(repo, revision, subset)
+    elif download is None or download.commit != pinned:
+        try:
+            download = _remembered(repo, pinned, subset) or _fetch(repo, pinned, subset)
+        except DataError as e:
+            if hub_status(e) != 404:
+                raise
+            download = _fetch(repo, revision, subset)  # the resume compares the content
     chosen = split.choose(spec, list(download.splits))
     paths = download.splits[chosen]
     files = [
         DataFile(Path(path), f"{repo}[{chosen}]" + f" shard {i}" * (len(paths) > 1))
         for i, path in enumerate(paths, 1)
     ]
-    return files, commit
+    return files, download.commit
 
 
-def _remembered(note: Path) -> _Download | None:
+def _fetch(repo: str, revision: str, subset: str) -> _Download:
+    download = _remembered(repo, revision, subset)
+    commit = _current_commit(repo, revision, download)
+    if download is None or download.commit != commit:
+        download = _Download(commit, _load(repo, commit, subset))
+        with contextlib.suppress(OSError):  # only makes the next start slower
+            for name in (revision, commit):
+                write_atomic(_note(repo, name, subset), msgspec.json.encode(download))
+    return download
+
+
+def _note(repo: str, revision: str, subset: str) -> Path:
+    return cache_path((repo, revision, subset), ".json")
+
+
+def _remembered(repo: str, revision: str, subset: str) -> _Download | None:
+    note = _note(repo, revision, subset)
     with contextlib.suppress(OSError, ValueError):
         download = msgspec.json.decode(note.read_bytes(), type=_Download)
         if all(Path(p).is_file() for paths in download.splits.values() for p in paths):
@@ -64,8 +89,9 @@ def _current_commit(repo: str, revision: str, known: _Download | None) -> str:
 
     if constants.HF_HUB_OFFLINE:
         return known.commit if known else revision
+    ask = partial(HfApi().dataset_info, repo, revision=revision or None, timeout=TIMEOUT_S)
     try:
-        return HfApi().dataset_info(repo, revision=revision or None, timeout=TIMEOUT_S).sha or ""
+        return (ask() if known else retrying(repo, ask)).sha or ""
     except (httpx.HTTPError, OSError, ValueError) as e:
         reason = str(e).strip().partition("\n")[0] or type(e).__name__
         if known:
@@ -80,8 +106,9 @@ def _current_commit(repo: str, revision: str, known: _Download | None) -> str:
 def _load(repo: str, commit: str, subset: str) -> dict[str, list[str]]:
     import datasets
 
+    load = partial(datasets.load_dataset, repo, subset or None, revision=commit or None)
     try:
-        splits: Any = datasets.load_dataset(repo, subset or None, revision=commit or None)
+        splits: Any = retrying(repo, load)
     except Exception as e:  # the library raises many unrelated types
         reason = " ".join(str(e).partition("Example of usage")[0].split())
         advice = "; set data.subset to one of the configs" * ("Config" in reason)

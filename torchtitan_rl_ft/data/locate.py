@@ -30,8 +30,8 @@ class Located(NamedTuple):
     """Of a hub data set."""
 
 
-def locate(spec: str, split: SplitChoice, subset: str = "") -> Located:
-    """Raises DataError."""
+def locate(spec: str, split: SplitChoice, subset: str = "", pinned: str = "") -> Located:
+    """`pinned` is the commit of a hub data set that a run has begun with. Raises DataError."""
     path = Path(os.path.expanduser(spec))
     try:
         if path.is_dir():
@@ -39,7 +39,7 @@ def locate(spec: str, split: SplitChoice, subset: str = "") -> Located:
         if path.exists():
             paths = [path]
         elif is_hub_name(spec):
-            files, commit = hub_files(spec, split, subset)
+            files, commit = hub_files(spec, split, subset, pinned)
             return Located(spec, files, commit=commit)
         else:
             paths = _matches(path)

@@ -37,15 +37,19 @@ class DatasetSource:
         description: Which columns are the prompt and the answer, in one line.
     """
 
-    def __init__(self, data: DataSection, context: PluginContext, eval_prompts: int) -> None:
-        """Raises ConfigError."""
+    def __init__(
+        self, data: DataSection, context: PluginContext, eval_prompts: int, state: Any = None
+    ) -> None:
+        """Hub data sets are opened at the commits in `state`, a `state_dict` that the caller will
+        load. Raises ConfigError."""
+        commits = _commits(data, state)
         self._config = data
         self.resume_warnings: list[str] = []
         try:
-            self._data = self._eval = _open(data, data.path, SplitChoice(data.split))
+            self._data = self._eval = _open(data, data.path, SplitChoice(data.split), commits)
             if eval_prompts > 0 and (data.eval_path or data.eval_split):
                 split = SplitChoice(data.eval_split, evaluation=True)
-                self._eval = _open(data, data.eval_path or data.path, split)
+                self._eval = _open(data, data.eval_path or data.path, split, commits)
             self._renderer = Renderer(data, context)
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
@@ -79,7 +83,9 @@ class DatasetSource:
         return [p for i in self._eval_rows[:n] if (p := self._try_prompt(self._eval, int(i), 0))]
 
     def state_dict(self) -> dict[str, Any]:
-        return self._visits.state_dict() | self._identity | {"commit": self._data.commit}
+        state = self._visits.state_dict() | self._identity | {"commit": self._data.commit}
+        commits = {data.name: data.commit for data in (self._eval, self._data) if data.commit}
+        return state | ({"commits": commits} if commits else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Raises ValueError if the data, the choice of columns or the hold-out has changed."""
@@ -216,7 +222,15 @@ def _digest(rows: np.ndarray) -> str:
     return xxhash.xxh3_64_hexdigest(rows.astype("<i8").tobytes())
 
 
-def _open(data: DataSection, path: str, split: SplitChoice) -> Dataset:
+def _commits(data: DataSection, state: Any) -> dict[str, str]:
+    """By path, so that a changed name or revision applies. Release 0.1.0 stored only the commit of
+    data.path."""
+    if not isinstance(state, dict):
+        return {}
+    return state.get("commits", {} if "@" in data.path else {data.path: state.get("commit", "")})
+
+
+def _open(data: DataSection, path: str, split: SplitChoice, commits: dict[str, str]) -> Dataset:
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
         prompt_key=data.prompt_key,
@@ -229,4 +243,4 @@ def _open(data: DataSection, path: str, split: SplitChoice) -> Dataset:
     subset = data.subset if path == data.path else ""
     if split.evaluation:
         subset = data.eval_subset or subset
-    return Dataset(locate(path, split, subset), options)
+    return Dataset(locate(path, split, subset, commits.get(path, "")), options)

@@ -3,17 +3,47 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import TypeVar
 
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder, link_or_copy
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
 
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
 RECORD_FILE = "hub.json"
+RETRY_WAITS_S = (1.0, 4.0, 15.0, 40.0, 60.0)
+
+
+def hub_status(error: BaseException | None) -> int:
+    """The HTTP status behind an error of the hub's libraries, or 0."""
+    while error is not None:
+        if (response := getattr(error, "response", None)) is not None:
+            return response.status_code
+        error = error.__cause__
+    return 0
+
+
+def retrying(name: str, request: Callable[[], T]) -> T:
+    """Repeat `request` while the hub is overloaded or limits the rate."""
+    for wait_s in RETRY_WAITS_S:
+        try:
+            return request()
+        except OSError as e:
+            if (status := hub_status(e)) != 429 and status < 500:
+                raise
+            logger.warning("%s: the hub answered %d; trying again in %g s", name, status, wait_s)
+        time.sleep(wait_s)
+    return request()
 
 
 def is_hub_name(path: str) -> bool:
@@ -74,11 +104,14 @@ class HubModel:
 
         revision = self.commit or self.revision
         try:
-            snapshot = snapshot_download(
+            snapshot = retrying(
                 self.name,
-                revision=revision,
-                allow_patterns=list(patterns),
-                tqdm_class=None if progress else Silent,
+                lambda: snapshot_download(
+                    self.name,
+                    revision=revision,
+                    allow_patterns=list(patterns),
+                    tqdm_class=None if progress else Silent,
+                ),
             )
         except errors.GatedRepoError:
             problem = "the model is gated: accept its terms on the hub, then run `hf auth login`"

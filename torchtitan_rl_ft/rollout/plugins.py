@@ -2,23 +2,43 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.config.derived import debug_mode
+import json
+import sqlite3
+from typing import Any
+
+from torchtitan_rl_ft.config.derived import debug_mode, start_state
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
+from torchtitan_rl_ft.run_folder import RunFolder
 
 _STATE_METHODS = ("state_dict", "load_state_dict")
 
 
-def open_source(sections: Sections, context: PluginContext) -> DataSource:
-    """The rows of `data.path`, or else the plug-in `rl.data_source`. Raises ConfigError."""
-    if not sections.data.path:
-        journaling = debug_mode.journaling(sections.rollout)
+def open_source(
+    sections: Sections, context: PluginContext, *, continues: bool = True
+) -> DataSource:
+    """The rows of `data.path`, or else the plug-in `rl.data_source`. If the job `continues` a
+    journal, which must not be open, hub data sets keep their commits. Raises ConfigError."""
+    data, journaling = sections.data, debug_mode.journaling(sections.rollout)
+    if not data.path:
         return load_data_source(sections.rl.data_source, context, journaling=journaling)
+    from torchtitan_rl_ft.data.locate import is_hub_name
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
-    return DatasetSource(sections.data, context, sections.rl.eval_prompts)
+    pinned = continues and journaling and (is_hub_name(data.path) or is_hub_name(data.eval_path))
+    return DatasetSource(
+        data, context, sections.rl.eval_prompts, _cursor(sections) if pinned else None
+    )
+
+
+def _cursor(sections: Sections) -> Any:
+    path = RunFolder(sections.job.dump_folder).journal / start_state.JOURNAL_FILE
+    try:
+        return json.loads(start_state.journal_value(path, "SELECT cursor FROM source") or "null")
+    except sqlite3.Error:  # there is none yet; damage is reported when the journal is opened
+        return None
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:
