@@ -27,8 +27,9 @@ from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
-from torchtitan_rl_ft.roles.devices import hide_unused_gpus, require_gpus
+from torchtitan_rl_ft.roles.devices import hide_unused_gpus, require_gpus, settle_device
 from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -62,6 +63,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
+    open_files.raise_limit()
     if args.keep_serving:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
     resolved = _resolve(args.file, args.run_folder, overrides, command="run")
@@ -81,6 +83,10 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         require_gpus(resolved.sections, args.role)
     if args.role in (None, "trainer") and (problems := checks.check_trainer_host(resolved)):
         raise ConfigError(problems)
+    if args.role is None and not on_ray:
+        from torchtitan_rl_ft.roles import host_check
+
+        host_check.require(host_check.gpu_report(resolved.sections.rollout), warnings)
     if args.role is None and resolved.sections.data.path and _generates(resolved):
         from torchtitan_rl_ft.commands.preview import check_data
 
@@ -94,6 +100,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
             from torchtitan_rl_ft.roles import job
 
             resolved = job.join(resolved)
+            settle_device(resolved)
         if args.role is None and resolved.sections.chaos.enable:
             from torchtitan_rl_ft.chaos import role as chaos
 
@@ -144,6 +151,8 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
             from torchtitan_rl_ft.commands import cluster_check
 
             cluster_check.show_plan(survey, size, _say)
+        if this_host and size is not None:
+            check.try_host(resolved, size, _say)
     if not args.quick and _generates(resolved):
         check.try_data(resolved, _say, this_host=this_host)
     _say("the configuration is valid")

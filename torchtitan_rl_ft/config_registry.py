@@ -130,6 +130,7 @@ def from_run() -> RLFaultTolerantTrainer.Config:
     if not folder:
         raise RunNotUp(f"{RUN_ENV} is not set: name the folder of the run to join")
     job = Resolved.read(folder)
+    _require_device(job)
     return finished(_base_of(job), job, random_init=False)  # it will load or heal its weights
 
 
@@ -150,4 +151,11 @@ def _shipped(name: str) -> RLFaultTolerantTrainer.Config:
     job = resolve(overrides)
     # Report a missing run first, because the model that `finished` needs may be in its folder.
     find_run(str(job.run_folder.path), job.sections.rollout)
+    _require_device(job)
     return finished(base(), job)
+
+
+def _require_device(job: Resolved) -> None:
+    """For ranks that torchrun starts."""
+    if job.sections.job.use_gpus:
+        torchtitan_cpu.refuse_fallback()

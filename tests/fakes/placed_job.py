@@ -12,7 +12,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.engines.launch import SGLangCommands
-from torchtitan_rl_ft.roles import job, trainer
+from torchtitan_rl_ft.roles import host_check, job, trainer
 
 WAIT = ("-c", "import time; time.sleep(600)  # waits")
 FAKE_ENGINE = str(Path(__file__).with_name("fake_sglang.py"))
@@ -26,7 +26,8 @@ def spec(folder, name, role, *rest):
 
 if __name__ == "__main__":
     real_spec, job._spec = job._spec, spec
+    host_check._probe = lambda python, colocated: (None, None)  # torch would find no GPU
     trainer.RANK_COMMAND = WAIT
     trainer.roles_of_trainers = lambda rollout: ()
-    SGLangCommands._program = lambda self: [sys.executable, FAKE_ENGINE]
+    SGLangCommands._program = lambda self, programs: [sys.executable, FAKE_ENGINE]
     sys.exit(cli.main(sys.argv[1:]))

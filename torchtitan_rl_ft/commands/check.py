@@ -1,23 +1,29 @@
-"""`torchtitan check`: validates a job, and plans its GPUs and memory."""
+"""`torchtitan check`: validates a job, and plans its GPUs, memory and disk."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from torchtitan_rl_ft.config.checks import check_trainer_host
+from torchtitan_rl_ft.config.derived.disk import disk_uses
 from torchtitan_rl_ft.config.derived.memory import GIB
 from torchtitan_rl_ft.config.derived.placement import devices_needed
+from torchtitan_rl_ft.config.derived.step_time import FILL, step_time
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.roles import plan
+from torchtitan_rl_ft.roles import host_check, plan
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 MAX_GPUS = 4096
+IMBALANCE = 3
+SHORT_STEP_S = 30.0
+"""In shorter steps, the costs that the estimate leaves out decide who waits."""
 
 
 def machine(count: int | None, memory_gb: float | None) -> contextlib.AbstractContextManager[None]:
@@ -56,6 +62,44 @@ def show_plan(
         warnings.append(plan.UNKNOWN_MEMORY)
     for warning in warnings:
         say(f"warning: {warning}")
+    for line in costs(job, model, gpus) if model else ():
+        say(line)
+
+
+def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu]) -> Iterator[str]:
+    """Lines about the job's disk space, and about the time of a step on such `gpus`."""
+    if sizes := {use.name: use.most for use in disk_uses(job, model) if use.most}:
+        yield f"disk: up to {plan.itemized(sizes)}"
+    gpu_bytes = min((gpu.memory_bytes or 0 for gpu in gpus), default=0)
+    if not (job.sections.job.use_gpus and gpu_bytes and (time := step_time(job, model, gpu_bytes))):
+        return
+    yield (
+        f"on H100s, with samples of {FILL:.0%} of their limit, a batch takes roughly "
+        f"{time.generation_s:.0f} s to generate and {time.training_s:.0f} s to train on"
+    )
+    shared = job.sections.rollout.placement == "colocated"
+    if not shared and max(time) > max(IMBALANCE * min(time), SHORT_STEP_S):
+        idle, key = "trainers", "rollout.engines"
+        if time.training_s > time.generation_s:
+            idle, key = "engines", "fault_tolerance.ranks_per_group or replica_groups"
+        yield f"warning: the {idle}' GPUs would be idle most of the time: raise {key}"
+
+
+def try_host(job: Resolved, model: ModelSize, say: Callable[[str], None]) -> None:
+    """Check this host as `run` does. Raises ConfigError only if the job is set up here."""
+    reports = [host_check.capacity_report(job, model)]
+    if not job.sections.cluster.on_ray:
+        reports.append(host_check.gpu_report(job.sections.rollout))
+    problems = [problem for report in reports for problem in report.problems]
+    if problems and _is_set_up(job) and not check_trainer_host(job):
+        raise ConfigError(problems)
+    for warning in [*problems, *(warning for report in reports for warning in report.warnings)]:
+        say(f"warning: {warning}")
+
+
+def _is_set_up(job: Resolved) -> bool:
+    model = job.sections.model.hf_assets_path
+    return not model or is_hub_name(model) or os.path.exists(model)
 
 
 def try_data(job: Resolved, say: Callable[[str], None], *, this_host: bool) -> None:
@@ -64,8 +108,7 @@ def try_data(job: Resolved, say: Callable[[str], None], *, this_host: bool) -> N
     from torchtitan_rl_ft.commands.preview import check_inputs  # slow to import
     from torchtitan_rl_ft.data.records import DataNotFound
 
-    model = job.sections.model.hf_assets_path
-    ready = this_host and (not model or is_hub_name(model) or os.path.exists(model))
+    ready = this_host and _is_set_up(job)
     try:
         say(check_inputs(job, lambda warning: say(f"warning: {warning}")))
     except ConfigError as e:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from torchtitan_rl_ft.commands.check import costs
 from torchtitan_rl_ft.commands.findings import Finding
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.placement import devices_needed
@@ -83,14 +84,16 @@ def show_plan(found: Survey, model: ModelSize | None, say: Callable[[str], None]
     title = f"the job uses {used} of {total} {layout.resource}s on {_nodes(layout)}"
     if not job.sections.job.use_gpus:
         title += ", and runs on the CPU"
+    gpus = [gpu for member in layout.members for gpu in member.gpus]
     if model is not None:
         title += "; estimated peak memory:"
-        gpus = [gpu for member in layout.members for gpu in member.gpus]
         if job.sections.job.use_gpus and not all(gpu.memory_bytes for gpu in gpus):
             warnings.append(plan.UNKNOWN_MEMORY)
     say("\n    ".join([title, *plan.table(rows if model else [row[:3] for row in rows])]))
     for warning in dict.fromkeys([*found.warnings, *warnings, *checks.check_trainer_host(job)]):
         say(f"warning: {warning}")
+    for line in costs(job, model, gpus) if model else ():
+        say(line)
 
 
 def findings(job: Resolved) -> Iterator[Finding]:

@@ -21,8 +21,10 @@ from torchtitan_rl_ft.commands.findings import Finding
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
+from torchtitan_rl_ft.roles import host_check
 from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
 from torchtitan_rl_ft.weights.server.memory import free_bytes
 from torchtitan_rl_ft.weights.transports.choice import (
@@ -63,11 +65,13 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     yield system()
     yield from libraries()
     yield devices()
+    yield files(resolved)
     if resolved.sections.cluster.on_ray:  # weights travel between the nodes, not on this host
         from torchtitan_rl_ft.commands import cluster_check
 
         yield from cluster_check.findings(resolved)
         return
+    yield from cuda(resolved)
     tried = probe(weights)
     yield from transports(resolved, tried)
     yield address(weights)
@@ -103,6 +107,20 @@ def devices() -> Finding:
     with contextlib.suppress(OSError):
         parts.append(f"driver {NVIDIA_DRIVER.read_text().strip()}")
     return Finding("devices", None, ", ".join(parts))
+
+
+def cuda(resolved: Resolved) -> Iterator[Finding]:
+    if resolved.sections.job.use_gpus and visible_gpus():
+        report = host_check.gpu_report(resolved.sections.rollout)
+        text = "; ".join(report.problems) or "torch can use the GPUs"
+        yield Finding("CUDA", not report.problems, text)
+        yield from (Finding("toolkit", None, warning) for warning in report.warnings)
+
+
+def files(resolved: Resolved) -> Finding:
+    if warning := host_check.open_files_warning(resolved.sections):
+        return Finding("open files", None, warning)
+    return Finding("open files", True, f"up to {open_files.raise_limit():,} for each process")
 
 
 def libraries() -> Iterator[Finding]:

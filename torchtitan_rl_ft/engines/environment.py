@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -22,6 +24,14 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place
 
 PROGRAMS = Path(platform.__file__).parent
+
+QUERY_TIMEOUT_S = 60.0
+_FIND_RUNTIME = """
+import pathlib, sys
+for folder in sys.path:
+    for library in pathlib.Path(folder).glob("nvidia/*/lib/libcudart.so.*"):
+        print(library.parent.absolute())
+"""
 
 _LONGEST_SCRATCH = 80
 """SGLang puts sockets into its TMPDIR; a socket's path has at most 107 characters."""
@@ -43,23 +53,26 @@ class EngineHost:
 
 
 async def hosts_of(
-    places: Sequence[Place], folder: RunFolder, slot: int, python: str
+    places: Sequence[Place], folder: RunFolder, slot: int, python: str, colocated: bool = False
 ) -> dict[str, EngineHost]:
     """Prepare the host of each place, and return them by node. Raises OSError."""
     hosts = {}
     for node, place in {place.node: place for place in places}.items():
         # The run folder of a cluster is shared storage, which is no place for sockets.
         scratch = None if node else folder.path / "serving" / f"engine-{slot}"
-        hosts[node] = await place.call(prepare_host, place.address, scratch, python)
+        hosts[node] = await place.call(prepare_host, place.address, scratch, python, colocated)
     return hosts
 
 
-def prepare_host(address: str, scratch: Path | None, python: str) -> EngineHost:
+def prepare_host(address: str, scratch: Path | None, python: str, colocated: bool) -> EngineHost:
     """`python` is `rollout.engine_python`. Raises OSError."""
     if problem := host_problem(python):
         raise OSError(f"on {socket.gethostname()}, {problem}")
+    variables = _variables(address, python)
+    if colocated:
+        variables |= cuda_runtime(python or sys.executable)
     scratch = make_scratch(scratch)
-    variables = _variables(address, python) | {"TMPDIR": str(scratch)}
+    variables["TMPDIR"] = str(scratch)
     interface = os.environ.get("GLOO_SOCKET_IFNAME") or interface_of(address) or "lo"
     return EngineHost(variables, scratch, interface, PROGRAMS)
 
@@ -80,6 +93,22 @@ def _variables(address: str, python: str) -> dict[str, str]:
     }
 
 
+def cuda_runtime(python: str) -> dict[str, str]:
+    """The variables with which the loader finds the libcudart that pip has installed for `python`.
+    Colocated engines preload torch_memory_saver, which needs it before torch has loaded it."""
+    folders = [os.environ.get("LD_LIBRARY_PATH"), *_output(python, "-c", _FIND_RUNTIME).split("\n")]
+    return {"LD_LIBRARY_PATH": os.pathsep.join(dict.fromkeys(filter(None, folders)))}
+
+
+def _output(*command: str) -> str:
+    """Empty for a broken program, whose real use reports the error."""
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=QUERY_TIMEOUT_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return os.fsdecode(done.stdout)
+
+
 def host_problem(python: str, environ: Mapping[str, str] = os.environ) -> str | None:
     """Why SGLang cannot run on this host, or None. Another interpreter than this one may bring its
     own compilers."""
@@ -90,12 +119,29 @@ def host_problem(python: str, environ: Mapping[str, str] = os.environ) -> str | 
     return None
 
 
+def _nvcc(environ: Mapping[str, str]) -> str:
+    """Looks where SGLang does."""
+    if home := environ.get("CUDA_HOME") or environ.get("CUDA_PATH"):
+        return f"{home}/bin/nvcc"
+    return shutil.which("nvcc", path=environ.get("PATH", os.defpath)) or "/usr/local/cuda/bin/nvcc"
+
+
+def toolkit_warning(cuda: str) -> str | None:
+    """`cuda` is the version that torch was built for."""
+    nvcc, major = _nvcc(os.environ), cuda.partition(".")[0]
+    found = re.search(r"release (\d+)\.", _output(nvcc, "--version"))
+    if found is None or found[1] == major:
+        return None
+    return (
+        f"{nvcc} belongs to CUDA {found[1]} and torch to CUDA {major}, so the kernels that SGLang "
+        f"compiles may not work: set CUDA_HOME to a toolkit of CUDA {major}"
+    )
+
+
 def compiler_problem(environ: Mapping[str, str]) -> str | None:
-    """Why SGLang cannot compile its CUDA kernels, or None. Looks where SGLang does."""
+    """Why SGLang cannot compile its CUDA kernels, or None."""
     path = environ.get("PATH", os.defpath)
-    home = environ.get("CUDA_HOME") or environ.get("CUDA_PATH")
-    nvcc = f"{home or '/usr/local/cuda'}/bin/nvcc"
-    if not shutil.which(nvcc) and (home or not shutil.which("nvcc", path=path)):
+    if not shutil.which(nvcc := _nvcc(environ)):
         return (
             f"SGLang compiles GPU kernels when it starts, but {nvcc} does not exist: install the "
             "CUDA toolkit (in a container, use a `devel` image) and set CUDA_HOME to its folder"

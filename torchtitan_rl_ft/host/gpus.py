@@ -11,6 +11,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+ON_GPUS_ENV = "TORCHTITAN_RL_FT_ON_GPUS"
+"""Set for all processes of a job that has started on GPUs."""
+
 QUERY_TIMEOUT_S = 30.0
 _QUERY = ("nvidia-smi", "--query-gpu=uuid,memory.total,name", "--format=csv,noheader,nounits")
 
@@ -35,6 +38,11 @@ def visible_gpus() -> tuple[Gpu, ...]:
     if (assumed := _assumed.get()) is not None:
         return assumed
     return select(_installed(), os.environ)
+
+
+def expects_gpus() -> bool:
+    """Stays true for a role that restarts after its GPUs have vanished."""
+    return ON_GPUS_ENV in os.environ or bool(visible_gpus())
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
-from torchtitan_rl_ft.host import held_start, parent_bound
+from torchtitan_rl_ft.host import held_start, open_files, parent_bound
 from torchtitan_rl_ft.run_folder import ProcessId
 
 _PR_SET_CHILD_SUBREAPER = 36
@@ -114,6 +114,7 @@ def spawn(
     caller must be the main thread (see parent_bound.py). With `held`, the program runs only after
     `Child.resume` (see held_start.py). The child inherits the descriptors `fds`. Raises OSError.
     """
+    open_files.raise_limit()  # on a Ray node, nothing else has
     command = list(argv)
     if held:
         command = [sys.executable, "-I", "-S", held_start.__file__, *command]

@@ -8,7 +8,9 @@ took a copy.
 
 from __future__ import annotations
 
+import os
 import resource
+import socket
 import sys
 import types
 from collections import namedtuple
@@ -18,13 +20,30 @@ import psutil
 import torch
 import torch._utils
 
-from torchtitan_rl_ft.platform import gloo
+from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, expects_gpus, mask_variable
+from torchtitan_rl_ft.platform import cuda_probe, gloo
 
 DeviceProperties = namedtuple("DeviceProperties", ["name", "total_memory"])
 
 
+class GpuUnusable(RuntimeError):
+    """A restart may help, for example after the GPU has been reset."""
+
+
+def refuse_fallback() -> None:
+    """Raises GpuUnusable if this rank should train on a GPU, and cannot."""
+    index, mask = int(os.environ.get("LOCAL_RANK", "0")), mask_variable(os.environ)
+    if expects_gpus() and (problem := cuda_probe.gpu_problem(index + 1)):
+        among = f" of {mask}={os.environ[mask]}" if mask in os.environ else ""
+        raise GpuUnusable(
+            f"torch cannot use GPU {index}{among} on {socket.gethostname()}: {problem}"
+        )
+
+
 def needed() -> bool:
-    return not torch.accelerator.is_available()
+    """Never in a job on GPUs, or a fork server that starts while they are down would pass the CPU
+    on to all later ranks."""
+    return ON_GPUS_ENV not in os.environ and not torch.accelerator.is_available()
 
 
 def _memory_stats(device: object = None) -> dict[str, int]:

@@ -8,8 +8,10 @@ import os
 from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.placement import devices_needed, engine_positions, place
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.host.gpus import only, visible_gpus
+from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, only, visible_gpus
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.session_folder import SessionFolder
 
@@ -22,6 +24,12 @@ def hide_unused_gpus(sections: Sections) -> str | None:
         return None
     os.environ.update(only([]))
     return "job.use_gpus is false, so the job runs on the CPU"
+
+
+def settle_device(job: Resolved) -> None:
+    """Keep this process and its children from falling back to the CPU, if the job has GPUs."""
+    if on_gpus(job.values):
+        os.environ[ON_GPUS_ENV] = "1"
 
 
 def require_gpus(sections: Sections, role: str | None) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -203,6 +203,15 @@ def _host(roles: Sequence[RolePlan]) -> int:
 
 def _shared(roles: Sequence[RolePlan]) -> int:
     return sum(role.shared_bytes for role in roles)
+
+
+def amount(size: int) -> str:
+    return _gib(size) if size >= GIB else f"{size / 2**20:.1f} MiB"
+
+
+def itemized(parts: Mapping[str, int]) -> str:
+    listed = ", ".join(f"{name} {amount(size)}" for name, size in parts.items() if size)
+    return f"{amount(sum(parts.values()))} ({listed})"
 
 
 def _gib(size: int) -> str:

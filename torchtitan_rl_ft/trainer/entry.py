@@ -45,7 +45,7 @@ def main() -> int:
     import_libraries()
     import torchtitan.train
 
-    from torchtitan_rl_ft.platform import loopback
+    from torchtitan_rl_ft.platform import loopback, torchtitan_cpu
     from torchtitan_rl_ft.trainer import errors
     from torchtitan_rl_ft.trainer.process import standby
 
@@ -56,6 +56,7 @@ def main() -> int:
     sys.argv = [sys.argv[0], "--module", "torchtitan_rl_ft", "--config", "from_run", *sys.argv[1:]]
     try:
         standby.wait_for_promotion(standby.IMPORTED)
+        torchtitan_cpu.refuse_fallback()  # an in-process restart would not bring CUDA back
         _train(loopback.process_groups()(torchtitan.train.main))
     except (errors.RunNotUp, ModelConfigError, FileNotFoundError) as e:
         print(f"torchtitan: trainer cannot start: {e}", file=sys.stderr)
@@ -63,12 +64,12 @@ def main() -> int:
     except errors.CONFIG_ERRORS as e:
         print(f"torchtitan: error: {e}", file=sys.stderr)
         return ExitCode.CONFIG
-    except errors.NoQuorum as e:
-        print(f"torchtitan: error: {e}", file=sys.stderr)
-        return ExitCode.FAILED
+    except (errors.NoQuorum, torchtitan_cpu.GpuUnusable) as e:
+        print(f"torchtitan: error: {e}", file=sys.stderr, flush=True)
+        os._exit(ExitCode.FAILED)  # a normal exit would join the thread that waits for a quorum
     except errors.JobFailed as e:
         print(f"torchtitan: the job has failed: {e}", file=sys.stderr, flush=True)
-        os._exit(ExitCode.FAILED)  # a normal exit would join the thread that waits for a quorum
+        os._exit(ExitCode.FAILED)
     except errors.HealFailed:
         traceback.print_exc()
         os._exit(ExitCode.FAILED)  # the same thread may be waiting for a lost donor

@@ -1,0 +1,229 @@
+"""What `run`, `check` and `doctor` find out about a host's GPUs, disk and limits."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+from fake_gpus import with_gpus
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.commands import check, doctor
+from torchtitan_rl_ft.config.derived.disk import disk_uses
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.engines.environment import prepare_host
+from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.roles import host_check
+from torchtitan_rl_ft.weights.transports.probe import Probe
+
+MIB = 1 << 20
+MODEL = ModelSize(
+    parameters=MIB, layers=1, vocab_size=1, dim=1, hidden_dim=1, q_dim=1, kv_dim=1,
+    tied_embeddings=False,
+)  # fmt: skip
+CHECKPOINT = 12 * MIB
+TORCH = """
+import os, types
+__version__, version = "2", types.SimpleNamespace(cuda="13.0", hip=None)
+Tensor = object
+def fail(): raise RuntimeError("CUDA unknown error")
+cuda = types.SimpleNamespace(
+    init=lambda: None, device_count=lambda: 4, get_device_capability=lambda i: (9, 0),
+    get_arch_list=lambda: ["sm_100", "sm_75", "compute_120"], DeferredCudaCallError=KeyError,
+)
+"""
+
+
+def job(*keys):
+    return resolve(["--job.config_file=rl_ft_debug.toml", "--job.dump_folder=run", *keys])
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def gpu_host(tmp_path, monkeypatch):
+    """Makes a host with four GPUs. Child processes get stand-ins for torch, the driver and nvcc."""
+
+    def make(torch="", driver=13, toolkit=13):
+        (tmp_path / "torch.py").write_text(TORCH + torch)
+        source = f"int cuDriverGetVersion(int *v) {{ *v = {driver}000; return 0; }}"
+        build = ["cc", "-shared", "-fPIC", "-o", "libcuda.so.1", "-xc", "-"]
+        subprocess.run(build, input=source.encode(), check=True)
+        (nvcc := tmp_path / "bin" / "nvcc").parent.mkdir()
+        nvcc.write_text(f"#!/bin/sh\necho Cuda compilation tools, release {toolkit}.4")
+        nvcc.chmod(0o755)
+        for name in ("PYTHONPATH", "LD_LIBRARY_PATH", "CUDA_HOME"):
+            monkeypatch.setenv(name, str(tmp_path))
+
+    if not shutil.which("c++"):
+        pytest.skip("no compiler")
+    with assume_gpus([Gpu(str(i)) for i in range(4)]):
+        yield make
+
+
+@pytest.mark.parametrize(
+    ("torch", "driver", "message"),
+    [
+        ("cuda.init = fail", 12, "supports CUDA 12; install NVIDIA's driver 580 or newer"),
+        ("cuda.init = fail", 13, "reset the GPU (CUDA unknown error)"),
+        ("cuda.init = fail; version.cuda = None", 13, "install a build of torch for GPUs"),
+        ("cuda.device_count = lambda: 3", 13, "it finds 3 of 4"),
+        ("cuda.get_device_capability = lambda i: (7, 0)", 13, "7.5 or more, not 7.0"),
+        ("os.kill(os.getpid(), 9)", 13, "failed (killed by SIGKILL)"),
+    ],
+)
+def test_unusable_gpus_stop_every_command(gpu_host, capsys, monkeypatch, torch, driver, message):
+    gpu_host(torch, driver)
+    assert cli.main(["run", "rl_ft_debug.toml", "--job.dump_folder=run"]) == 2
+    (error,) = re.findall("error: .*", capsys.readouterr().err)
+    assert message in error and not Path("run").exists()
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        check.try_host(job(), MODEL, print)
+    monkeypatch.setattr(doctor, "probe", lambda weights: Probe(None, 0.7, "1.23.0"))
+    assert cli.main(["doctor"]) == 1 and message in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("toolkit", [12, 13])
+def test_only_another_toolkit_gets_a_warning(gpu_host, toolkit):
+    gpu_host("print('a banner')", toolkit=toolkit)
+    report = host_check.gpu_report(job().sections.rollout)
+    assert report.problems == []
+    assert ["to CUDA 12 and torch to CUDA 13" in w for w in report.warnings] == [True] * (
+        toolkit < 13
+    )
+
+
+def test_the_engines_own_interpreter_is_tried_too(gpu_host):
+    gpu_host()
+    (problem,) = host_check.gpu_report(
+        job("--rollout.engine_python=false").sections.rollout
+    ).problems
+    assert problem.startswith("with rollout.engine_python = 'false', the trial")
+
+
+def test_colocated_engines_need_no_cuda_runtime_of_the_system(gpu_host, tmp_path):
+    gpu_host()
+    (library,) = Path(sysconfig.get_path("platlib")).glob("torch_memory_saver*preload_cu13*.so")
+    loader = re.search(r"/\S*/ld-linux\S*", Path("/proc/self/maps").read_text())[0]
+
+    def preloaded(colocated):
+        host = prepare_host("127.0.0.1", None, "", colocated)
+        host.scratch.rmdir()
+        command = [loader, "--inhibit-cache", "--preload", library, shutil.which("true")]
+        return subprocess.run(command, env=os.environ | host.variables, capture_output=True)
+
+    assert b"libcudart.so.13" in preloaded(False).stderr
+    assert preloaded(True).returncode == 0
+
+
+def test_a_memory_saver_that_does_not_load_is_refused(gpu_host):
+    gpu_host()
+    rollout = job("--rollout.placement=colocated").sections.rollout
+    assert host_check.gpu_report(rollout).problems == []
+    Path("libcudart.so.13").touch()
+    (problem,) = host_check.gpu_report(rollout).problems
+    assert "cannot load torch_memory_saver" in problem and "libcudart.so.13" in problem
+
+
+@pytest.mark.timeout(120)
+def test_the_real_torch_notices_gpus_that_are_only_listed(tmp_path):
+    env = os.environ | with_gpus(tmp_path, 4)
+    env["CUDA_VISIBLE_DEVICES"] = ",".join(f"GPU-{i}abc" for i in range(4))
+    command = [sys.executable, "-m", "torchtitan_rl_ft", "run", "rl_ft_debug.toml"]
+    done = subprocess.run(command, env=env, capture_output=True, text=True)
+    assert done.returncode == 2 and re.search(r"torch 2\S+ cannot use the GPUs", done.stderr)
+
+
+def test_a_job_on_gpus_never_gets_the_cpu_patches(monkeypatch):
+    torchtitan_cpu.refuse_fallback()
+    monkeypatch.setenv(ON_GPUS_ENV, "1")
+    assert not torchtitan_cpu.needed()
+    with pytest.raises(torchtitan_cpu.GpuUnusable, match="cannot use GPU 0"):
+        torchtitan_cpu.refuse_fallback()
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    """The report on a job of 100 steps that keeps two checkpoints, with so many bytes free."""
+
+    def report(free, *keys, total=1 << 40):
+        monkeypatch.setattr(shutil, "disk_usage", lambda folder: (total, total - free, free))
+        return host_check.capacity_report(job("--training.steps=100", *keys), MODEL)
+
+    return report
+
+
+def test_only_checkpoints_that_cannot_fit_are_refused(disk):
+    (problem,) = disk(3 * CHECKPOINT - 1).problems
+    assert "at least 36.0 MiB" in problem and "checkpoint.keep_latest_k" in problem
+    tight = disk(3 * CHECKPOINT)
+    assert not tight.problems and "36.0 MiB, export 4.0 MiB, batches" in tight.warnings[0]
+    for report in (disk(41 * MIB), disk(0, total=0)):
+        assert not report.problems and not report.warnings
+
+
+@pytest.mark.parametrize(
+    ("keys", "least"),
+    [
+        ("--checkpoint.interval=100", CHECKPOINT),
+        ("--checkpoint.interval=60", 2 * CHECKPOINT),
+        ("--checkpoint.interval=60 --recovery.disable_last_saving", CHECKPOINT),
+        ("--checkpoint.keep_latest_k=0", 2 * CHECKPOINT),
+        ("--optimizer.name=SGD", 3 * 4 * MIB),
+        ("--training.dtype=bfloat16", 3 * 6 * MIB),
+    ],
+)
+def test_the_least_room_follows_the_job(disk, keys, least):
+    assert disk(least - 1, *keys.split()).problems and not disk(least, *keys.split()).problems
+
+
+def test_a_resume_counts_the_checkpoints_that_it_has(disk):
+    for step in (2, 4):
+        (folder := Path(f"run/checkpoint/step-{step}-abc")).mkdir(parents=True)
+        (folder / "commit.json").touch()
+        with open(folder / "__0_0.distcp", "wb") as shard:
+            shard.truncate(CHECKPOINT)
+    assert not disk(CHECKPOINT).problems
+    assert "besides the 24.0 MiB" in disk(CHECKPOINT - 1).problems[0]
+    assert not disk(0, "--training.steps=4").problems  # nothing is left to save
+
+
+def test_rare_checkpoints_keep_many_batches():
+    keys = """--training.steps=9999 --checkpoint.interval=500 --checkpoint.keep_latest_k=3
+        --rl.groups_per_step=128 --rollout.max_response_tokens=8176"""
+    sizes = {use.name: use.most for use in disk_uses(job(*keys.split()), MODEL)}
+    assert round(sizes["batches"] / 1e9) == 107
+
+
+def limited(soft, hard, code):
+    limit = f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({soft}, {hard}))\n"
+    return subprocess.check_output([sys.executable, "-c", limit + code], text=True)
+
+
+def test_every_launched_process_gets_the_hard_limit_of_open_files():
+    code = """import asyncio, pathlib
+from torchtitan_rl_ft.host import process
+child = process.spawn(["/bin/sh", "-c", "ulimit -n"], log=pathlib.Path("log"), env={})
+asyncio.run(child.wait())"""
+    limited(256, 2048, code)
+    assert Path("log").read_text() == "2048\n"
+
+
+def test_a_hard_limit_that_is_too_low_for_the_job_gets_a_warning():
+    code = """from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.roles.host_check import open_files_warning
+for groups in (64, 512):
+    keys = [f"--rl.groups_per_step={groups}", "--rollout.max_concurrent_groups=4096"]
+    print(open_files_warning(resolve(keys).sections))"""
+    few, many = limited(256, 1024, code).splitlines()
+    assert few == "None" and many.startswith("512 concurrent") and "allows 1,024" in many

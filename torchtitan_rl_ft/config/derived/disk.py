@@ -1,0 +1,95 @@
+"""Estimates what a job keeps on disk at its peak."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.published import (
+    ITEM_BYTES,
+    VERSIONS_HELD,
+    Precision,
+    published_dtype,
+)
+from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
+from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.models.size import ModelSize
+
+BATCH_BYTES_PER_TOKEN = 17
+
+
+@dataclass(frozen=True)
+class DiskUse:
+    """Sizes are in bytes, and include what `folder` holds already."""
+
+    name: str
+    folder: Path
+    most: int
+    least: int = 0
+    """With less room, a save is certain to fail."""
+
+
+def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
+    run, rollout, export = job.run_folder, job.sections.rollout, job.sections.export
+    mode, precision = debug_mode(rollout), Precision.of(job)
+    saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
+    if saves and mode is not DebugMode.ROLLOUT_ONLY:
+        yield _checkpoints(job, model)
+    if mode is not DebugMode.NONE:
+        return
+    exported = model.parameters * ITEM_BYTES[precision.exported]
+    if export.final:
+        yield DiskUse("export", run.export, exported)
+    if export.best:  # the next is written before the last is removed
+        yield DiskUse("best export", run.export_best, 2 * exported)
+    published = published_dtype(job, on_cpu=not on_gpus(job.values))
+    on_disk = rollout.weight_transport == "disk" or rollout.external_urls
+    dtypes = [published] * VERSIONS_HELD if on_disk else []
+    exact = precision.last_step is not None and precision.loses(published)
+    if exact and (on_disk or not job.sections.cluster.on_ray):
+        dtypes.append(precision.trained)
+    yield DiskUse("versions", run.weights, model.parameters * sum(ITEM_BYTES[d] for d in dtypes))
+    yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
+
+
+def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
+    """The oldest is removed only after the newest is complete."""
+    folder, ft = job.run_folder.path / job.get("checkpoint.folder"), job.sections.fault_tolerance
+    steps, interval = job.get("training.steps"), job.get("checkpoint.interval")
+    keep, recovery = job.get("checkpoint.keep_latest_k"), job.sections.recovery
+    names = (path.parent.name.split("-")[1] for path in folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
+    saved = {int(name) for name in names if name.isdecimal()}
+    if (start := max(saved, default=0)) >= steps:
+        return DiskUse("checkpoints", folder, 0)
+    before_last = len(saved) + (steps - 1) // interval - start // interval
+    whole_last = not (recovery.disable_last_saving or job.get("checkpoint.last_save_model_only"))
+    # A job that keeps all its checkpoints may be stopped, or pruned by hand.
+    fewest = min(before_last + whole_last, (keep or 1) + 1)
+    count = min(before_last, keep or before_last) + 1
+
+    weight = ITEM_BYTES[job.get("training.dtype")]
+    moment = 2 if job.get("optimizer.implementation") == "fused_opt_states_bf16" else weight
+    moments = 2 * moment * recovery.save_optimizer
+    all_adam = job.get("optimizer.name") in ("Adam", "AdamW") and not job.get(
+        "optimizer.param_groups"
+    )
+    most = count * (weight + moments + weight * (ft.semi_sync_method == "diloco"))
+    if job.get("checkpoint.last_save_in_hf"):
+        most += ITEM_BYTES[job.get("checkpoint.export_dtype")]
+    least = fewest * (weight + moments * all_adam)
+    return DiskUse("checkpoints", folder, model.parameters * most, model.parameters * least)
+
+
+def _batch_bytes(job: Resolved, saves: bool) -> int:
+    """The journal keeps the batches since the oldest checkpoint. Here every sample is of the
+    greatest length."""
+    rl, rollout, steps = job.sections.rl, job.sections.rollout, job.get("training.steps")
+    kept = saves * job.get("checkpoint.keep_latest_k") * job.get("checkpoint.interval")
+    batches = min(steps, (kept or steps) + 2 + rl.max_policy_age)
+    groups = groups_per_batch(rl, job.sections.fault_tolerance)
+    tokens = rollout.max_prompt_tokens + rollout.max_response_tokens
+    return batches * groups * rl.samples_per_prompt * tokens * BATCH_BYTES_PER_TOKEN

@@ -1,0 +1,146 @@
+"""Checks a host's GPUs, disk and limits before anything trains, for `check`, `doctor` and `run`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+from torchtitan_rl_ft.config.checks import Report
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.disk import DiskUse, disk_uses
+from torchtitan_rl_ft.config.derived.groups import slot_groups
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections import RolloutSection, Sections
+from torchtitan_rl_ft.engines import environment
+from torchtitan_rl_ft.host import open_files, process
+from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.roles import plan
+from torchtitan_rl_ft.roles.devices import settle_device
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+
+PROBE_TIMEOUT_S = 300.0
+"""Importing torch from shared storage can take minutes."""
+
+GPU_CHECK_S = 3 * PROBE_TIMEOUT_S
+"""`gpu_report` returns within this time."""
+
+OTHER_FILES = 256
+"""An allowance for a role's logs, pipes and control connections."""
+
+
+def require(report: Report, warnings: StartWarnings) -> None:
+    """Raises ConfigError."""
+    warnings.add(*report.warnings)
+    if report.problems:
+        raise ConfigError(report.problems)
+
+
+def admit(job: Resolved, warnings: StartWarnings) -> None:
+    """For a job that has its model and, on Ray, its nodes. Raises ConfigError."""
+    settle_device(job)
+    require(capacity_report(job, plan.size_of(model_folder(job))), warnings)
+
+
+def gpu_report(rollout: RolloutSection) -> Report:
+    """Whether trainers and engines can use this host's visible GPUs, if there are any."""
+    if not visible_gpus():
+        return Report([], [])
+    mode, python = debug_mode(rollout), rollout.engine_python
+    has_engines = bool(slot_groups(rollout)) and mode is not DebugMode.TRAIN_ONLY
+    problem = warning = None
+    if mode is not DebugMode.ROLLOUT_ONLY and (python or not has_engines):
+        problem, _ = _probe(sys.executable, colocated=False)
+    if has_engines and not problem:
+        problem, cuda = _probe(python or sys.executable, colocated=rollout.placement == "colocated")
+        if python:
+            problem = problem and f"with rollout.engine_python = {python!r}, {problem}"
+        elif not (problem := problem or environment.host_problem(python)) and cuda:
+            warning = environment.toolkit_warning(cuda)
+    return Report([problem] if problem else [], [warning] if warning else [])
+
+
+def _probe(python: str, *, colocated: bool) -> tuple[str | None, str | None]:
+    """(the problem, torch's version of CUDA). A broken driver may hang or crash the child."""
+    command = [python, str(environment.PROGRAMS / "cuda_probe.py"), str(len(visible_gpus()))]
+    try:
+        done = subprocess.run(
+            command + ["--memory-saver"] * colocated,
+            env=os.environ | (environment.cuda_runtime(python) if colocated else {}),
+            capture_output=True,
+            errors="replace",
+            timeout=PROBE_TIMEOUT_S,
+        )
+    except (OSError, subprocess.TimeoutExpired) as e:
+        failure = str(e)
+    else:
+        answers = [line for line in done.stdout.splitlines() if line.startswith(('["', "[null"))]
+        if answers:  # libraries print too
+            problem, cuda = json.loads(answers[-1])
+            return problem, cuda
+        failure = ": ".join([process.describe(done.returncode), *done.stderr.splitlines()[-1:]])
+    return f"the trial of the GPUs failed ({failure}): check the installation and the driver", None
+
+
+def capacity_report(job: Resolved, model: ModelSize | None) -> Report:
+    """Whether the job has enough disk space and open files."""
+    report = Report([], [warning] if (warning := open_files_warning(job.sections)) else [])
+    volumes: dict[int, list[DiskUse]] = defaultdict(list)
+    for use in disk_uses(job, model) if model else ():
+        volumes[_existing(use.folder).stat().st_dev].append(use)
+    for uses in volumes.values():
+        folder = _existing(uses[0].folder)
+        total, _, free = shutil.disk_usage(folder)
+        if not total:  # some network file systems report no size
+            continue
+        held = sum(map(_stored_bytes, {use.folder for use in uses}))
+        room = f"{folder} has {plan.amount(free)} free"
+        room += f", besides the {plan.amount(held)} that these already take" * bool(held)
+        remedy = "free some space, move job.dump_folder, or lower checkpoint.keep_latest_k"
+        if sum(use.least for use in uses) > free + held:
+            needs = plan.itemized({use.name: use.least for use in uses})
+            report.problems.append(f"the disk must hold at least {needs}, but {room}: {remedy}")
+        elif sum(use.most for use in uses) > free + held:
+            needs = plan.itemized({use.name: use.most for use in uses})
+            report.warnings.append(
+                f"the disk may have to hold {needs}, but {room}: {remedy}; a shorter "
+                "checkpoint.interval keeps fewer batches"
+            )
+    return report
+
+
+def _existing(path: Path) -> Path:
+    return next(folder for folder in (path, *path.parents) if os.path.exists(folder))
+
+
+def _stored_bytes(folder: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(OSError):  # a running job has removed it
+                total += Path(parent, name).lstat().st_size
+    return total
+
+
+def open_files_warning(sections: Sections) -> str | None:
+    """Serving holds two connections for each prompt group: from rollout, and to an engine."""
+    rl, ft = sections.rl, sections.fault_tolerance
+    ahead = groups_per_batch(rl, ft) * (1 if rl.mode == "sync" else 1 + rl.max_policy_age)
+    groups = min(sections.rollout.max_concurrent_groups, max(ahead, rl.eval_prompts))
+    needed = 2 * (groups + ft.replica_groups * ft.ranks_per_group) + OTHER_FILES
+    if (limit := open_files.raise_limit()) >= needed:
+        return None
+    return (
+        f"{groups:,} concurrent prompt groups need about {needed:,} open files, but this host "
+        f"allows {limit:,}: raise the hard limit (`ulimit -Hn`), or lower "
+        "rollout.max_concurrent_groups"
+    )
