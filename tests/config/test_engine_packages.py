@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.rules.job import Machine
 
 NIXL = "--disaggregation-transfer-backend=nixl"
+NEITHER = ("mooncake", "nixl", "nixl_cu13")
 COLOCATED = ("--rollout.placement", "colocated")
 
 
@@ -31,9 +32,10 @@ def problems(tmp_path: Path, text: str, *argv: str, missing: tuple[str, ...] = (
 @pytest.mark.parametrize(
     ("arguments", "missing", "remedy"),
     [
-        ((), ("mooncake", "nixl"), "pip install mooncake-transfer-engine-cuda13: "),
+        ((), NEITHER, "pip install mooncake-transfer-engine-cuda13: "),
         ((), ("mooncake",), f"or use the installed nixl with {NIXL}"),
-        ((NIXL,), ("mooncake", "nixl"), "with nixl, which is not installed: pip install nixl=="),
+        ((NIXL,), NEITHER, "with nixl, which is not installed: pip install nixl=="),
+        (("--disaggregation-transfer-backend=fake",), (), "transfers no KV cache"),
     ],
 )
 def test_a_missing_transfer_backend_is_named(tmp_path, arguments, missing, remedy) -> None:
@@ -42,8 +44,8 @@ def test_a_missing_transfer_backend_is_named(tmp_path, arguments, missing, remed
 
 
 def test_only_the_chosen_backend_is_needed_and_both_halves_use_it(tmp_path: Path) -> None:
-    assert problems(tmp_path, halves((NIXL,), (NIXL,)), missing=("mooncake",)) == []
-    assert problems(tmp_path, GOOD, missing=("mooncake", "nixl", "torch_memory_saver")) == []
+    assert problems(tmp_path, halves((NIXL,), (NIXL,)), missing=("mooncake", "nixl")) == []
+    assert problems(tmp_path, GOOD, missing=(*NEITHER, "torch_memory_saver")) == []
     [problem] = problems(tmp_path, halves(prefill=(NIXL,)))
     assert "not mooncake and nixl" in problem
 

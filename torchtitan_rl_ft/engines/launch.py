@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from torchtitan_rl_ft.config.derived.groups import takes_versions
+from torchtitan_rl_ft.config.derived.groups import takes_versions, transfer_backend_of
 from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
@@ -19,7 +19,7 @@ from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_prob
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import HOST
-from torchtitan_rl_ft.platform import sglang_cpu, sglang_server, sglang_stages
+from torchtitan_rl_ft.platform import sglang_cpu, sglang_nixl, sglang_server, sglang_stages
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
@@ -125,7 +125,8 @@ class SGLangCommands:
             device = 0 if place.node else plan.first_device + n * (plan.ranks // len(places))
             arguments = self._arguments(plan, n, address, device)
             nodes.append([*self._program(host.programs), *arguments, *shared, f"--port={port}"])
-            envs.append(self._env(host, spans_hosts=len(hosts) > 1) | variables)
+            env = self._transfer_env(plan.group, host) | self._env(host, spans_hosts=len(hosts) > 1)
+            envs.append(env | variables)
         url = f"http://{first.address}:{ports[0]}"
         scratch = {node: host.scratch for node, host in hosts.items()}
         return EngineCommand(tuple(nodes), tuple(envs), url, scratch, bootstrap_port)
@@ -161,6 +162,8 @@ class SGLangCommands:
         rollout = self._rollout
         fixed = ["--log-level-http=warning"]
         fixed += sglang_cpu.ARGUMENTS if self.on_cpu else ["--dtype=bfloat16"]
+        if self.on_cpu and group.role == "decode":
+            fixed += sglang_cpu.DECODE_ARGUMENTS
         fixed += stream_arguments(rollout)
         if rollout.pause_mode == "in_place" and takes_versions(group):
             # Running requests keep their cache, so an update cannot flush it, and new requests
@@ -176,6 +179,19 @@ class SGLangCommands:
                 # A frozen group never gets weights again, so SGLang must keep a copy.
                 fixed.append("--enable-weights-cpu-backup")
         return [*fixed, *rollout.engine_args, *group.engine_args]
+
+    def _transfer_env(self, group: EngineGroup, host: EngineHost) -> dict[str, str]:
+        """Defaults for a prefill or decode engine."""
+        if (backend := transfer_backend_of(self._rollout, group)) is None:
+            return {}
+        # SGLang fails a request that has waited 300 s for the other engine, even if that is only
+        # busy. Health checks and the request's own timeout end the wait instead.
+        env = {f"SGLANG_DISAGGREGATION_{w}_TIMEOUT": "86400" for w in ("BOOTSTRAP", "WAITING")}
+        if backend == "nixl":
+            env[sglang_nixl.ENABLED_ENV] = "1"
+        if self.on_cpu:  # UCX listens on every device by default. GPUs need the fastest ones.
+            env["UCX_NET_DEVICES"] = host.interface
+        return env
 
     def _env(self, host: EngineHost, *, spans_hosts: bool) -> dict[str, str]:
         env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}

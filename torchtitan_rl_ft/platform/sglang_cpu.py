@@ -15,6 +15,7 @@
 * Requests that arrive together each prefill their common prompt. Here the first one does, and the
   others find it in the prefix cache one pass later.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
+* Prefill and decode engines transfer only GPU memory. sglang_nixl.py adapts them.
 
 Importing this module changes nothing and needs no torch; `main` does the work.
 """
@@ -33,8 +34,10 @@ from pathlib import Path
 from typing import Any
 
 if __package__:
+    from torchtitan_rl_ft.platform import sglang_nixl
     from torchtitan_rl_ft.platform.sglang_server import serve
 else:  # run by path, by an interpreter that may lack this package
+    import sglang_nixl  # type: ignore[import-not-found]
     from sglang_server import serve  # type: ignore[import-not-found]
 
 ENVIRONMENT = {
@@ -61,6 +64,9 @@ ARGUMENTS = (
     "--sleep-on-idle",
 )
 
+DECODE_ARGUMENTS = ("--disaggregation-decode-retraction-backup=cpu_tensor",)
+"""By default, a decode engine keeps retracted requests in pinned memory, which needs CUDA."""
+
 MODEL_MODULES = "sglang/srt/models"
 
 SHARED_PREFIX_TOKENS = 8
@@ -81,6 +87,7 @@ def main(argv: Sequence[str]) -> None:
     _install_kernels()
     _prefill_shared_prefixes_once()
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
+    sglang_nixl.adapt_to_cpu()
     # Everything that the children need, before they are forked.
     import sglang.srt.entrypoints.http_server
     import sglang.srt.managers.detokenizer_manager

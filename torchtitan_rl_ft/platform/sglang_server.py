@@ -17,9 +17,10 @@ from collections.abc import Sequence
 from typing import Any
 
 if __package__:
-    from torchtitan_rl_ft.platform import sglang_keys, sglang_stages
+    from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_stages
 else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
+    import sglang_nixl  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
@@ -80,4 +81,5 @@ if __name__ == "__main__":
 elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     importlib.import_module("sglang.launch_server")  # what it would import first without this file
     bind_stores_to_loopback()
+    sglang_nixl.provide_package()
     sglang_stages.report_from_stages()

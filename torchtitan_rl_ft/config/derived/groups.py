@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+
+BACKEND_OPTION = "--disaggregation-transfer-backend"
 
 POLICY = "policy"
 """Stands for all groups that serve the policy. A request that names no group goes there."""
@@ -31,3 +34,10 @@ def takes_versions(group: EngineGroup) -> bool:
 def policy_engines(groups: Sequence[EngineGroup]) -> int:
     """The number of engines that serve the policy."""
     return sum(g.engines for g in groups if takes_versions(g))
+
+
+def transfer_backend_of(rollout: RolloutSection, group: EngineGroup) -> str | None:
+    """What a prefill or decode group transfers its KV cache with. None for other groups."""
+    if group.role not in ("prefill", "decode"):
+        return None
+    return option([*rollout.engine_args, *group.engine_args], (BACKEND_OPTION,)) or "mooncake"

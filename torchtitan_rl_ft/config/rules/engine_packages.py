@@ -7,21 +7,20 @@ import subprocess
 from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.derived.groups import (
+    BACKEND_OPTION,
+    engine_groups,
+    transfer_backend_of,
+)
 from torchtitan_rl_ft.config.rules.job import Job
 
-BACKEND_OPTION = "--disaggregation-transfer-backend"
-DEFAULT_BACKEND = "mooncake"
-
-_MOONCAKE = ("mooncake", "mooncake-transfer-engine-cuda13")
+_MOONCAKE = (("mooncake",), "mooncake-transfer-engine-cuda13")
 BACKENDS = {
     "mooncake": _MOONCAKE,
     "mooncake_tcp": _MOONCAKE,
-    # The ucx extra installs only nixl_cu13. SGLang imports it through this wrapper package.
-    "nixl": ("nixl", "nixl==1.5.1"),
+    "nixl": (("nixl", "nixl_cu13"), "nixl==1.5.1"),
 }
-"""The module that SGLang imports for each backend, and the requirement that provides it."""
+"""For each backend, the modules of which engines need one, and a requirement that provides it."""
 
 PROBE_TIMEOUT_S = 30.0
 _PROBE = "import importlib.util as u, sys; print(u.find_spec(sys.argv[1]) is not None)"
@@ -39,11 +38,7 @@ def memory_saver(job: Job) -> Iterator[str]:
 
 def transfer_backend(job: Job) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
-    backends = {
-        option([*rollout.engine_args, *group.engine_args], (BACKEND_OPTION,)) or DEFAULT_BACKEND
-        for group in engine_groups(rollout)
-        if group.role in ("prefill", "decode")
-    }
+    backends = {b for group in engine_groups(rollout) if (b := transfer_backend_of(rollout, group))}
     if len(backends) > 1:
         yield job.broken(
             f"prefill and decode groups need the same {BACKEND_OPTION}, not "
@@ -51,19 +46,25 @@ def transfer_backend(job: Job) -> Iterator[str]:
             "rollout.groups",
         )
         return
+    if "fake" in backends:
+        rule = f"{BACKEND_OPTION}=fake transfers no KV cache; use nixl or mooncake"
+        yield job.broken(rule, "rollout.groups")
     for backend in backends & BACKENDS.keys():
-        module, requirement = BACKENDS[backend]
-        if not _is_missing(job, module):
+        if _has_backend(job, backend):
             continue
-        other = "mooncake" if module == "nixl" else "nixl"
-        remedy = _install(job, requirement)
-        if not _is_missing(job, other):
+        other = "mooncake" if backend == "nixl" else "nixl"
+        remedy = _install(job, BACKENDS[backend][1])
+        if _has_backend(job, other):
             remedy += f", or use the installed {other} with {BACKEND_OPTION}={other}"
         yield job.broken(
             f"prefill and decode engines transfer their KV cache with {backend}, which is not "
             f"installed: {remedy}",
             "rollout.groups",
         )
+
+
+def _has_backend(job: Job, backend: str) -> bool:
+    return not all(_is_missing(job, module) for module in BACKENDS[backend][0])
 
 
 def _is_missing(job: Job, module: str) -> bool:
