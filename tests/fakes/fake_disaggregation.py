@@ -18,6 +18,12 @@ from aiohttp import web
 HEALTH_HOST = "2.2.2.2"
 """SGLang's FAKE_BOOTSTRAP_HOST: a probe of one half transfers nothing."""
 
+TRANSFER_ABORTED = {
+    "type": "abort",
+    "message": "Decode transfer failed with exception KVTransferError: Aborted by AbortReq.",
+    "status_code": 500,
+}
+
 
 class RoomMissing(ValueError):
     """SGLang refuses a request without a room."""
@@ -68,10 +74,12 @@ class Half:
             self._rooms.pop(room, None)
             self._taken.pop(room, None)
 
-    async def fetch(self, host: str, port: int, room: int) -> dict[str, Any]:
-        """Decode. Raises TransferFailed."""
+    async def fetch(self, host: str, port: int, room: int, faults: dict) -> dict[str, Any]:
+        """Decode. Waits while the fault `hold_transfers` is set. Raises TransferFailed."""
         self.in_transfer += 1
         try:
+            while faults.get("hold_transfers"):
+                await asyncio.sleep(0.01)
             async with (
                 aiohttp.ClientSession() as http,
                 http.get(f"http://{host}:{port}/kv/{room}") as response,

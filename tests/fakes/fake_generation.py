@@ -12,7 +12,7 @@ from typing import Any
 
 from aiohttp import web
 from fake_answers import EventStream, Output
-from fake_disaggregation import RoomMissing, TransferFailed
+from fake_disaggregation import TRANSFER_ABORTED, RoomMissing, TransferFailed
 from fake_state import EngineState
 
 CONTEXT_TOKENS = 512
@@ -151,19 +151,26 @@ class Generation(EngineState):
             return await self._sample(prompt, parameters, output, tell)
         host, port, number = room
         if self.half.mode == "decode":
-            cache = await self.half.fetch(host, port, number)
+            transfer = asyncio.create_task(self.half.fetch(host, port, number, self.faults))
+        else:
+            await self._prefill(prompt)
+            cache = {"prompt": prompt, "weights": self.cached}
+            transfer = asyncio.create_task(self.half.hand_over(number, cache))
+        ended = asyncio.create_task(self.samples[output.rid].wait())
+        try:
+            done, _ = await asyncio.wait({transfer, ended}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            transfer.cancel()
+            ended.cancel()
+        if transfer not in done:
+            if tell is None:
+                raise TransferFailed(TRANSFER_ABORTED["message"])
+            await tell(message := output.message(self.version, TRANSFER_ABORTED))
+            return message
+        if cache := transfer.result():
             if cache["prompt"] != prompt:
                 raise TransferFailed(f"room {number} is another request's")
             return await self._sample(prompt, parameters, output, tell, cache["weights"])
-        await self._prefill(prompt)
-        cache = {"prompt": prompt, "weights": self.cached}
-        handed = asyncio.create_task(self.half.hand_over(number, cache))
-        ended = asyncio.create_task(self.samples[output.rid].wait())
-        try:
-            await asyncio.wait({handed, ended}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            handed.cancel()
-            ended.cancel()
         one = {**parameters, "max_new_tokens": 1}
         return await self._sample(prompt, one, output, tell)
 

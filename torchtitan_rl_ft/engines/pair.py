@@ -16,7 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.engines.client import EngineClient, Take
+from torchtitan_rl_ft.engines.client import Take
 from torchtitan_rl_ft.engines.engine import Engine
 
 LAST_ROOM = 2**63 - 1
@@ -27,6 +27,7 @@ class Pair:
 
     def __init__(self, prefill: Engine, decode: Engine) -> None:
         self._prefill, self._decode = prefill, decode
+        self.engines = (prefill, decode)
         self.slot, self.name = decode.slot, f"{prefill.name}+{decode.name}"
         self.group: EngineGroup = decode.group
         self.version = decode.version
@@ -42,16 +43,15 @@ class Pair:
         return self._prefill.reason if self._prefill.gone.is_set() else self._decode.reason
 
     def begin(self, samples: int) -> None:
-        for engine in (self._prefill, self._decode):
+        for engine in self.engines:
             engine.begin(samples)
 
     def end(self, samples: int) -> None:
-        for engine in (self._prefill, self._decode):
+        for engine in self.engines:
             engine.end(samples)
 
     def made_progress(self) -> None:
-        """A decoded token shows that the prefill engine works too."""
-        self._prefill.made_progress()
+        """A decoded token says nothing about the prefill engine, which may have hung since."""
         self._decode.made_progress()
 
     def suspect(self, reason: str) -> None:
@@ -99,16 +99,25 @@ class PairedClient:
     """Sends each request to both engines."""
 
     def __init__(self, prefill: Engine, decode: Engine) -> None:
-        self._halves: tuple[EngineClient, EngineClient] = (prefill.client, decode.client)
+        self._prefill, self._decode = prefill, decode
+        self._version = str(prefill.version)
         self._host = urlsplit(prefill.client.url).hostname
         self._port = prefill.process.bootstrap_port
 
     async def generate(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
         """Like EngineClient.generate. If one engine fails, the other's request is cancelled."""
-        body = with_rooms(body, str(self._host), self._port)
-        reads, writes = self._halves
-        prefill = asyncio.create_task(reads.generate(body, _drop, timeout_s))
-        decode = asyncio.create_task(writes.generate(body, take, timeout_s))
+        # Without a stream, SGLang fails the whole batch when one of its transfers is aborted.
+        body = with_rooms(body, str(self._host), self._port) | {"stream": True}
+
+        def prefilled(message: dict[str, Any]) -> None:  # the decode engine repeats its token
+            self._prefill.made_progress()
+
+        def decoded(message: dict[str, Any]) -> None:
+            _set_first_version(message["meta_info"], self._version)
+            take(message)
+
+        prefill = asyncio.create_task(self._prefill.client.generate(body, prefilled, timeout_s))
+        decode = asyncio.create_task(self._decode.client.generate(body, decoded, timeout_s))
         try:
             await asyncio.wait({prefill, decode}, return_when=asyncio.FIRST_COMPLETED)
             if not decode.done():
@@ -139,5 +148,10 @@ def with_rooms(body: dict[str, Any], host: str, port: int | None) -> dict[str, A
     }
 
 
-def _drop(message: dict[str, Any]) -> None:
-    """Ignore a message of the prefill engine; the decode engine repeats it."""
+def _set_first_version(meta: dict[str, Any], version: str) -> None:
+    """The prefill engine samples the first token, but the decode engine labels it with its own
+    version, which is too new after an install in place. `version` is the oldest possible one."""
+    match meta.get("weight_versions"):
+        case [{"start": 0, "end": end} as span, *rest] if end:
+            first = {"version": version, "start": 0, "end": 1}
+            meta["weight_versions"] = [first, {**span, "start": 1}, *rest]
