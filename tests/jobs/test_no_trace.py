@@ -1,84 +1,19 @@
 """Pairs of sync jobs with one seed. One is left alone, and the other loses every role and then the
 whole job. They must train on the same tokens and end with the same weights."""
 
-import time
-
-import psutil
 import pytest
-from job_run import FAKES, SUPERVISOR, WAIT_S, Job
-from lost_groups import lost_groups
-from sample_digests import DUMPS, sample_digests
+from gated_job import STEPS, GatedJob
+from job_run import SUPERVISOR
+from sample_digests import sample_digests
 from weight_distance import load_weights, share_of_update
 
 from torchtitan_rl_ft.chaos import faults
-from torchtitan_rl_ft.chaos.targets import WORKER_TITLES
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.journal.snapshot import snapshot
 from torchtitan_rl_ft.run_folder import ProcessId
 
 pytestmark = pytest.mark.timeout(480)
 
-STEPS, GROUPS = 10, 4
-KEYS = f"""
-    --training.steps {STEPS} --rl.groups_per_step {GROUPS} --checkpoint.interval 3
-    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward --optimizer.lr 1e-3
-    --rollout.engines 1 --rollout.max_response_tokens 64 --training.seq_len 128
-    --recovery.partial_interval_tokens 4 --recovery.role_max_restarts 10
-    --recovery.auto_continue_train --rl.reward_timeout_s {WAIT_S}
-"""
 EVALUATES, NO_EVALUATION = "--rl.eval_interval 2", "--rl.eval_prompts 0"
-
-
-class GatedJob(Job):
-    def __init__(self, folder, keys):
-        folder.mkdir()
-        super().__init__(folder / "run")
-        self.keys, self.gate = [*KEYS.split(), *DUMPS, *keys.split()], folder / "gate"
-        self.env["GATE"] = str(self.gate)
-        self.import_from(FAKES)
-
-    def allow_half_of(self, step):
-        with open(self.gate, "ab") as gate:
-            gate.truncate(step * GROUPS - GROUPS // 2)
-
-    def run_to_half_of(self, step):
-        """Until half of the step's batch is accepted. The job waits there."""
-        self.allow_half_of(step)
-        self.wait_event(Kind.ACCEPT, step * GROUPS - GROUPS // 2)
-
-    def run_into_answers_of(self, step):
-        """Run the engine in short bursts, and leave it frozen in the middle of an answer."""
-        self.run_to_half_of(step - 1)
-        (scheduler,) = (
-            process
-            for process in faults.tree(self.process_of("engine-0"))
-            if WORKER_TITLES["scheduler"] in " ".join(psutil.Process(process.pid).cmdline())
-        )
-        self.allow_half_of(step)
-        end = time.monotonic() + WAIT_S
-        while True:
-            frozen = faults.stop(scheduler, whole_tree=False)
-            time.sleep(0.04)
-            with snapshot(self.folder.journal) as rows:
-                if rows(
-                    f"SELECT 1 FROM partials WHERE group_id > {(step - 1) * GROUPS}"
-                    " GROUP BY group_id, sample HAVING count(finish_reason) = 0"
-                ):
-                    return frozen
-            assert time.monotonic() < end, self.story()
-            faults.resume(frozen)
-            time.sleep(0.01)
-
-    def strike(self, *names):
-        for victim in [self.process_of(name) for name in names]:
-            assert faults.kill(victim, whole_tree="serving" not in names)  # engines outlive it
-
-    def finish(self):
-        self.allow_half_of(STEPS + 1)
-        assert self.end() == 0, self.story()
-        assert self.audit().problems == [] and self.audit().dropped == {}
-        assert lost_groups(self.folder) == {}
-        assert {row["policy_age/max"] for row in self.metrics()} == {0}
 
 
 def kill_everything(job, groups, minimum):
@@ -119,7 +54,7 @@ def kill_everything(job, groups, minimum):
 
 
 def weight_difference(folder, seed, groups, minimum, calm_keys, killed_keys):
-    keys = f"--rl.seed {seed} --fault_tolerance.min_replica_size {minimum}"
+    keys = f"--rollout.engines 1 --rl.seed {seed} --fault_tolerance.min_replica_size {minimum}"
     keys += f" --fault_tolerance.replica_groups {groups} --rl.samples_per_prompt {2 * groups}"
     with GatedJob(folder / "calm", f"{keys} {calm_keys}") as calm:
         calm.allow_half_of(STEPS + 1)

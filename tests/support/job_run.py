@@ -48,6 +48,7 @@ class Job:
     """
 
     watch_interval_s = 0.5
+    config = CONFIG
 
     def __init__(self, path: Path) -> None:
         self.folder = RunFolder(path)
@@ -88,7 +89,7 @@ class Job:
     def start(self, *overrides: str) -> Job:
         """`torchtitan run` of the debug job."""
         keys = ["--job.dump_folder", str(self.folder.path), *overrides]
-        self.spawn(SUPERVISOR, *COMMAND, "run", "--job.config_file", CONFIG, *keys)
+        self.spawn(SUPERVISOR, *COMMAND, "run", "--job.config_file", self.config, *keys)
         return self
 
     def start_with_both_engines(self, *overrides: str) -> Job:
@@ -115,7 +116,7 @@ class Job:
     def start_role(self, role: str, *overrides: str, name: str | None = None) -> None:
         """`torchtitan run --role`, as a scheduler would start it."""
         keys = ["--job.dump_folder", str(self.folder.path), *overrides]
-        command = [*COMMAND, "run", "--role", role, "--job.config_file", CONFIG, *keys]
+        command = [*COMMAND, "run", "--role", role, "--job.config_file", self.config, *keys]
         self.spawn(name or role, *command)
 
     def spawn(self, name: str, *command: str, **env: str) -> subprocess.Popen[bytes]:

@@ -1,0 +1,74 @@
+"""A sync job that a test advances step by step, and can stop in the middle of an answer."""
+
+import time
+
+import psutil
+from job_run import FAKES, WAIT_S, Job
+from lost_groups import lost_groups
+from sample_digests import DUMPS
+
+from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.chaos.targets import WORKER_TITLES
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.journal.snapshot import snapshot
+
+STEPS, GROUPS = 10, 4
+KEYS = f"""
+    --training.steps {STEPS} --rl.groups_per_step {GROUPS} --checkpoint.interval 3
+    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward --optimizer.lr 1e-3
+    --rollout.max_response_tokens 64 --training.seq_len 128
+    --recovery.partial_interval_tokens 4 --recovery.role_max_restarts 10
+    --recovery.auto_continue_train --rl.reward_timeout_s {WAIT_S}
+"""
+
+
+class GatedJob(Job):
+    def __init__(self, folder, keys):
+        folder.mkdir()
+        super().__init__(folder / "run")
+        self.keys, self.gate = [*KEYS.split(), *DUMPS, *keys.split()], folder / "gate"
+        self.env["GATE"] = str(self.gate)
+        self.import_from(FAKES)
+
+    def allow_half_of(self, step):
+        with open(self.gate, "ab") as gate:
+            gate.truncate(step * GROUPS - GROUPS // 2)
+
+    def run_to_half_of(self, step):
+        """Until half of the step's batch is accepted. The job waits there."""
+        self.allow_half_of(step)
+        self.wait_event(Kind.ACCEPT, step * GROUPS - GROUPS // 2)
+
+    def run_into_answers_of(self, step, engine="engine-0"):
+        """Run the engine in short bursts, and leave it frozen in the middle of an answer."""
+        self.run_to_half_of(step - 1)
+        (scheduler,) = (
+            process
+            for process in faults.tree(self.process_of(engine))
+            if WORKER_TITLES["scheduler"] in " ".join(psutil.Process(process.pid).cmdline())
+        )
+        self.allow_half_of(step)
+        end = time.monotonic() + WAIT_S
+        while True:
+            frozen = faults.stop(scheduler, whole_tree=False)
+            time.sleep(0.04)
+            with snapshot(self.folder.journal) as rows:
+                if rows(
+                    f"SELECT 1 FROM partials WHERE group_id > {(step - 1) * GROUPS}"
+                    " GROUP BY group_id, sample HAVING count(finish_reason) = 0"
+                ):
+                    return frozen
+            assert time.monotonic() < end, self.story()
+            faults.resume(frozen)
+            time.sleep(0.01)
+
+    def strike(self, *names):
+        for victim in [self.process_of(name) for name in names]:
+            assert faults.kill(victim, whole_tree="serving" not in names)  # engines outlive it
+
+    def finish(self):
+        self.allow_half_of(STEPS + 1)
+        assert self.end() == 0, self.story()
+        assert self.audit().problems == [] and self.audit().dropped == {}
+        assert lost_groups(self.folder) == {}
+        assert {row["policy_age/max"] for row in self.metrics()} == {0}
