@@ -31,6 +31,7 @@ EXTENDED = {
     "test_semi_sync_job.py": 70,
     "test_preempted_job.py": 130,
     "test_one_engine_job.py": 120,
+    "test_long_job.py": 50,
     "test_observed_job.py": 60,
     "test_main_job_roles.py": 90,
     "test_chaos_job.py": 70,
@@ -155,6 +156,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_upkeep.py",
     "test_batch_wait.py",
     "test_benchmark_soak.py",
     "test_bounded_memory.py",

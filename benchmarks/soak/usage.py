@@ -10,6 +10,8 @@ from pathlib import Path
 
 import psutil
 
+from benchmarks.live.driver import SUPERVISOR
+from torchtitan_rl_ft.reports import upkeep
 from torchtitan_rl_ft.run_folder import ProcessId
 
 MB = 1e6
@@ -25,6 +27,10 @@ def by_role(
             process = psutil.Process(member.pid)
             line = (process, *process.parents())
             role = next((roles[p.pid] for p in line if p.pid in roles), "other")
+            if role == SUPERVISOR and process.pid not in roles:
+                if upkeep.__name__ in process.cmdline():  # it lives for seconds
+                    continue
+                role = "fork-server"  # its size would hide the supervisor's growth
             memory, cpu = process.memory_info(), process.cpu_times()
             # Without mapped files, whose resident size depends on the page cache.
             found["memory_mb"][role] += (memory.rss - memory.shared) / MB

@@ -27,7 +27,9 @@ def summary(events, rows=(), *, total_steps=0, outcome="", transport=""):
     model = RunModel(Job(total_steps), detail_s=math.inf)
     for event in in_order(decode_all(events)):
         model.add(event)
-    return summarise(model, rows, outcome=outcome, transport=transport)
+    for row in rows:
+        model.add_metrics(row)
+    return summarise(model, outcome=outcome, transport=transport)
 
 
 def followed(folder, *job, **more):

@@ -97,7 +97,7 @@ def main_record(path: str, file: str) -> int:
     if not events.is_file():
         raise ConfigError(f"{path} is neither a run folder nor an events.jsonl file")
     try:
-        found = trace.record(JsonlTail(events, parse=read_event).read())
+        found = trace.record(JsonlTail(events, parse=read_event))
     except (FaultInvalid, KeyError) as e:
         raise ConfigError(f"{events} has a fault that this version does not know: {e}") from e
     if not found:

@@ -68,7 +68,7 @@ class Injector:
 
     def catch_up(self) -> None:
         """Read the existing events to learn about processes, without making any fault due."""
-        for line in self._tail.read():
+        for line in self._tail:
             self._schedule.passed(line)
             self._targets.see(line)
 
@@ -79,14 +79,15 @@ class Injector:
 
     def tick(self) -> None:
         """Read new events and inject what is due."""
-        lines = self._tail.read()
-        starts = [x for x in lines if x.get("kind") == Kind.RUN and x.get("phase") == "start"]
-        if starts:
-            with self._writing:
-                self._log.run_started(starts[-1]["wall_s"])
-        for line in lines:
+        started_s = None
+        for line in self._tail:
+            if line.get("kind") == Kind.RUN and line.get("phase") == "start":
+                started_s = line["wall_s"]
             self._schedule.see(line)
             self._targets.see(line)
+        if started_s is not None:
+            with self._writing:
+                self._log.run_started(started_s)
         for due in self._schedule.due(self._clock()):
             if not self._holds.writable.is_set():
                 return  # a fault must be logged before it is injected

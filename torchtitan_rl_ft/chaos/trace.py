@@ -90,7 +90,7 @@ def load(path: Path) -> list[Recorded]:
     try:
         if isinstance(document, dict) and "faults" in document:
             return _read(document)
-        found = record(JsonlTail(path, parse=read_event).read())
+        found = record(JsonlTail(path, parse=read_event))
     except (msgspec.ValidationError, KeyError, TypeError, ValueError) as e:
         raise TraceInvalid(f"{path}: {type(e).__name__}: {e}") from None
     if not found:

@@ -83,6 +83,13 @@ class Accounts:
         self._steps, self._pauses = Durations(), Durations()  # of undisturbed steps
         self._undisturbed_slot_s = [0.0, 0.0, 0.0]
 
+    def restarted(self, at_s: float) -> Accounts:
+        """Empty accounts of the same slots, which begin in the middle of training."""
+        new = Accounts(at_s, self._outages)
+        new.slots, new.standby_ranks = self.slots.restarted(at_s), self.standby_ranks
+        new._startup_end_s = at_s
+        return new
+
     def add(self, event: ev.TypedEvent) -> None:
         self.slots.add(event)
         self.delay.add(event)

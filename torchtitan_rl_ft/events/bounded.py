@@ -12,7 +12,7 @@ V = TypeVar("V")
 
 MAX_POINTS = 256
 MAX_DURATIONS = 2048
-MAX_RECENT = 16384
+MAX_RECENT = 2048
 
 
 class Curve:
@@ -49,7 +49,7 @@ class Durations:
     def __init__(self, counts: Counter[float] | None = None, total_s: float = 0.0) -> None:
         counts = counts or Counter()
         if len(counts) > MAX_DURATIONS:
-            exact, counts = counts, Counter[float]()
+            exact, counts = counts, Counter()
             for seconds, count in exact.items():
                 counts[round_up(seconds)] += count
         self._counts, self.total_s, self.count = counts, total_s, counts.total()
@@ -57,6 +57,9 @@ class Durations:
     def plus(self, durations_s: Iterable[float]) -> Durations:
         more = list(durations_s)
         return Durations(self._counts + Counter(more), self.total_s + math.fsum(more))
+
+    def __add__(self, other: Durations) -> Durations:
+        return Durations(self._counts + other._counts, self.total_s + other.total_s)
 
     def median(self) -> float:
         return (self._ranked((self.count + 1) // 2) + self._ranked(self.count // 2 + 1)) / 2

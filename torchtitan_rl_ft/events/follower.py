@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import chain
 
+from torchtitan_rl_ft.events import snapshot
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.metric_rows import Row, read_row
 from torchtitan_rl_ft.events.model import RunModel
@@ -36,13 +37,27 @@ class RunFollower:
         """Call back for each later line, after the model has applied it."""
         self._listeners.append((on_event, on_row))
 
+    def restore(self) -> None:
+        """Replace `model` by the run's snapshot, if that has read further."""
+        if (found := snapshot.load(self.folder, self.model, self._events.offset)) is not None:
+            model, (self._events.offset, self._metrics.offset, self._events.unreadable) = found
+            model.job, model.measures_ettr = self.model.job, self.model.measures_ettr
+            self.model = model
+
+    def save(self) -> int:
+        """Write the snapshot, and return its offset in the event log."""
+        position = snapshot.Position(self._events.offset, self._metrics.offset, self.unreadable)
+        snapshot.save(self.folder, self.model, position)
+        return position.events
+
     def poll(self) -> None:
         for _ in self.read():
             pass
 
     def read(self) -> Iterator[None]:
         """Apply what the files hold now. Yields after each line, so that a caller can give up."""
-        events_size, metrics_size = self._events.size(), self._metrics.size()
+        # In this order, so that no row is read before its commit.
+        metrics_size, events_size = self._metrics.size(), self._events.size()
         if self._events.offset == 0:  # ETTR is the expensive part, and only the last one is shown
             measures_ettr, self.model.measures_ettr = self.model.measures_ettr, False
             try:

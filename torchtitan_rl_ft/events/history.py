@@ -1,18 +1,28 @@
-"""The part of the run model that grows with the run. Only the final report keeps it."""
+"""The part of the run model that only a report keeps."""
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import math
+from array import array
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.bounded import Durations, StepSet
 from torchtitan_rl_ft.events.log import first_line
+from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
 from torchtitan_rl_ft.events.processes import role_of
 
 WALL_JUMP_S = 1.0
 """If the wall clock and the monotonic clock drift apart by more, the wall clock was set."""
+
+MAX_STEPS = 1200
+"""A report keeps the details of at most this many steps. A rewind changes no older sums."""
 
 SIGNAL_S = 5.0
 """A scheduler may signal every process this long before the job reports that it stops."""
@@ -33,17 +43,39 @@ class Recovery:
     total_s: float
 
 
+class Rewards:
+    """The mean reward of each step that no rewind has undone, in 12 bytes."""
+
+    def __init__(self) -> None:
+        self.steps, self.values = array("I"), array("d")
+
+    def add(self, row: Row) -> None:
+        kept = bisect.bisect_left(self.steps, row["step"])
+        del self.steps[kept:], self.values[kept:]
+        if (reward := row.get("reward/mean")) is not None and 0 <= row["step"] < 2**32:
+            self.steps.append(row["step"])
+            self.values.append(reward)
+
+
 class Segment:
     """What happened between one start of the supervisor and the next."""
 
     def __init__(self, start_s: float = 0.0, start_wall_s: float = 0.0) -> None:
         self.start_s = self.end_s = start_s
         self.run: ev.Run | None = None  # the supervisor's start, or its end
-        self.commit_s: list[tuple[int, float]] = []  # step and time
+        self.commit_s: list[tuple[int, float]] = []  # step and time, of the last commits
+        self.first_commit: ev.Commit | None = None  # of the lowest step
+        self.first_row: Row = {}  # of that step
+        self._steps = StepSet()
+        self._times: list[tuple[int, dict[str, float]]] = []  # step and phases, of the last rows
+        # What has been summed up:
+        self._phase_s: Counter[str] = Counter()
+        self._step_times, self._save_costs = Durations(), Durations()
         self.dumps: dict[int, ev.Dump] = {}
         self.evaluations: list[ev.Eval] = []
         self.transport: str | None = None
-        self.drops = 0
+        self.drops: Counter[str] = Counter()  # by kind
+        self.overload_refusals = self.heals_without_restart = 0
         self.recoveries: list[Recovery] = []
         self.wall_jumps_s: list[float] = []
         self._incidents: Counter[str] = Counter()
@@ -58,7 +90,7 @@ class Segment:
         self._fault_s: dict[str, float] = {}  # by process name, since its last phase
         self._exit_s: dict[str, tuple[float, float]] = {}  # by process name: fault and exit
         self._quorum_s: dict[ev.ProcessKey, float] = {}
-        self._healing = defaultdict[ev.ProcessKey, list[tuple[ev.Heal, float, float, float]]](list)
+        self._healing: dict[ev.ProcessKey, list[tuple[ev.Heal, float, float, float]]] = {}
 
     @property
     def incidents(self) -> Counter[str]:
@@ -74,9 +106,55 @@ class Segment:
         return found + [max(names, key=lambda n: role_of(n) == "trainer") for names in lost]
 
     @property
-    def save_costs_s(self) -> list[float]:
+    def save_costs(self) -> Durations:
         """How long each checkpoint blocked the group that saved it."""
-        return [seconds for step, seconds in self._save_s.items() if step in self._saved_steps]
+        return self._save_costs.plus(s for n, s in self._save_s.items() if n in self._saved_steps)
+
+    @property
+    def step_times(self) -> Durations:
+        """The times between commits."""
+        return self._step_times.plus(b[1] - a[1] for a, b in itertools.pairwise(self.commit_s))
+
+    @property
+    def phase_s(self) -> dict[str, float]:
+        """The sums of the time/* metrics of this segment's steps."""
+        sums = self._phase_s.copy()
+        for _, phase_s in self._times:
+            sums.update(phase_s)
+        return dict(sums)
+
+    def add_row(self, row: Row) -> None:
+        """Call it after the row's commit. Rows of earlier segments may come first."""
+        step, times = row["step"], self._times
+        while times and times[-1][0] >= step:
+            times.pop()
+        if self.first_commit is None or step not in self._steps:
+            return
+        if step == self.first_commit.step:
+            self.first_row, self._phase_s = row, Counter()
+        keys = (k for k in row if k.startswith("time/") and k.endswith("_s") and row[k] is not None)
+        times.append((step, {k.removeprefix("time/").removesuffix("_s"): row[k] for k in keys}))
+        if len(times) > MAX_STEPS:
+            self._phase_s.update(times.pop(0)[1])
+
+    def close(self) -> None:
+        """The next segment begins. Only the last one's phases are shown."""
+        self._times.clear()
+        self._sum_up(math.inf)
+
+    def _commit(self, event: ev.Commit) -> None:
+        self._steps.add(event.step)
+        if self.first_commit is None or event.step <= self.first_commit.step:
+            self.first_commit = event
+        self.commit_s.append((event.step, event.mono_s))
+        if len(self.commit_s) >= MAX_STEPS:
+            self._sum_up(event.step - MAX_STEPS // 2)
+
+    def _sum_up(self, before_step: float) -> None:
+        self._step_times, self.commit_s = self.step_times, self.commit_s[-1:]
+        old = {n: self._save_s.pop(n) for n in list(self._save_s) if n < before_step}
+        self._save_costs = self._save_costs.plus(old[n] for n in old if n in self._saved_steps)
+        self._saved_steps = {n for n in self._saved_steps if (n or 0) >= before_step}
 
     def add(self, event: ev.TypedEvent, new_fault: bool) -> None:
         at_s = event.mono_s
@@ -91,17 +169,17 @@ class Segment:
             case ev.Run():
                 self.run = event
             case ev.Commit():
-                self.commit_s.append((event.step, at_s))
+                self._commit(event)
             case ev.Checkpoint():
                 self._saved_steps.add(event.step)
             case ev.Dump():
-                self.dumps[event.step] = event
+                self.dumps[event.step] = replace(event, raw=None)
             case ev.Eval():
-                self.evaluations.append(event)
+                self.evaluations.append(replace(event, raw=None))
             case ev.Publish() if event.step:  # the initial weights always come from a folder
                 self.transport = event.transport or self.transport
             case ev.Drop():
-                self.drops += 1
+                self.drops[event.drop_kind] += 1
             case ev.Refuse():
                 self._incidents["refused commits"] += 1
             case ev.Stop(replica_id=None):
@@ -118,7 +196,9 @@ class Segment:
             case ev.Heal():
                 quorum_s = self._quorum_s.get(event.writer, at_s)
                 fault_s, exit_s = self._exit_s.pop(event.name, (quorum_s, quorum_s))
-                self._healing[event.writer].append((event, fault_s, exit_s, quorum_s))
+                self._healing.setdefault(event.writer, []).append(
+                    (event, fault_s, exit_s, quorum_s)
+                )
 
     def _count_fault(self, event: ev.TypedEvent, new_fault: bool) -> None:
         self._nodes.add(event)

@@ -2,16 +2,17 @@
 
 Any process on the supervisor's host may append. A line is a single `write` to an O_APPEND
 descriptor, so lines of different processes never interleave. The supervisor appends the events of
-other nodes, on its own clocks.
+other nodes, on its own clocks. A long log continues in parts (parts.py).
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
+import io
 import json
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
@@ -21,6 +22,8 @@ from typing import Any, Protocol
 import msgspec
 
 from torchtitan_rl_ft.events import json_text
+from torchtitan_rl_ft.events.jsonl import log_blocks
+from torchtitan_rl_ft.events.parts import Appender
 
 _LINE_START = b'{"wall_s":'
 
@@ -67,6 +70,24 @@ class Kind(StrEnum):
     STOP = "stop"
     WARN = "warn"
     CHAOS = "chaos"
+
+
+GROUP_DETAILS = frozenset({Kind.ISSUE, Kind.PARTIAL, Kind.MOVE, Kind.ACCEPT, Kind.SEAL})
+DETAILS = frozenset(
+    {Kind.PHASE, Kind.QUORUM, Kind.BEGIN, Kind.CONFIRM, Kind.MEMORY, Kind.FETCH, Kind.INSTALL}
+)
+"""Their volume grows with the size of a job, so a long log keeps them only for recent steps."""
+
+DETAIL_DROPS = ("filtered", "too_long", "too_old")
+
+UPDATING = frozenset({"serving", "stale", "installing", "paused"})
+"""The states that a healthy engine passes through for each new version."""
+
+RECOVERY = frozenset(
+    {Kind.SPAWN, Kind.RESTART, Kind.PROMOTE, Kind.FAULT, Kind.REFUSE, Kind.HEAL, Kind.TRANSITION}
+)
+RECOVERY_DETAILS = 32
+"""So many details of a process last after its start or an event of RECOVERY. They end outages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,8 +144,8 @@ class EventLog:
     """Appends the events of one process to `events.jsonl`."""
 
     def __init__(self, path: Path, *, run: str, role: str, name: str, attempt: int = 1) -> None:
-        self._path = path
-        self._fd = _open(path)
+        self._file = Appender(path)
+        self._details: Counter[str] = Counter()  # by process, since its last event of RECOVERY
         self._run, self._role, self._name, self._attempt = run, role, name, attempt
         self._listeners: list[Listener] = []
 
@@ -134,9 +155,9 @@ class EventLog:
 
     def move(self, path: Path, run: str) -> None:
         """Switch to the log of another run."""
-        fd = _open(path)
-        os.close(self._fd)
-        self._path, self._fd, self._run = path, fd, run
+        old, self._file, self._run = self._file, Appender(path), run
+        self._details.clear()
+        old.close()
 
     def emit(
         self,
@@ -169,22 +190,28 @@ class EventLog:
 
     def append(self, event: Event) -> None:
         """Write an event without telling the listeners. Raises an OSError that names the file."""
-        line = event.to_line()
-        try:
-            written = os.write(self._fd, line)
-        except OSError as e:
-            raise OSError(e.errno, e.strerror, str(self._path)) from None
-        if written != len(line):  # the disk has just become full
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
+        self._file.append(event.to_line(), self._lasts(event))
+
+    def _lasts(self, event: Event) -> bool:
+        kind, data = event.kind, event.data
+        if kind in GROUP_DETAILS or data.get("drop_kind") in DETAIL_DROPS:
+            return False
+        subject = str(data.get("subject", event.name))
+        if kind in DETAILS or (kind == Kind.TRANSITION and data.get("new") in UPDATING):
+            self._details[subject] += 1
+            return self._details[subject] <= RECOVERY_DETAILS
+        if kind in RECOVERY:
+            del self._details[subject]
+        return True
 
     def close(self) -> None:
         for listener in self._listeners:
             listener.close()
-        os.close(self._fd)
+        self._file.close()
 
     @property
     def path(self) -> Path:
-        return self._path
+        return self._file.log
 
     @property
     def about(self) -> dict[str, Any]:
@@ -195,11 +222,6 @@ class EventLog:
             "name": self._name,
             "attempt": self._attempt,
         }
-
-
-def _open(path: Path) -> int:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
 
 class EventList:
@@ -229,14 +251,13 @@ def first_line(cause: object) -> str:
 def read_events(
     path: Path, on_unread: Callable[[bytes], None] = lambda line: None
 ) -> Iterator[Event]:
-    """Yield the events of a file in file order, up to its last complete line.
+    """Yield the events of a log in file order, up to its last complete line.
 
     Lines that a full disk truncated, or that this version cannot read, go to `on_unread`.
     """
-    with open(path, "rb") as f:
-        for line in f:
-            if not line.endswith(b"\n"):
-                return
+    os.stat(path)  # a missing file is an error
+    for block, _ in log_blocks(Path(path)):
+        for line in io.BytesIO(block):
             if (event := parse_event(line)) is not None:
                 yield event
             else:

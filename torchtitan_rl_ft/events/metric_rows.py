@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,7 @@ def read_row(line: bytes) -> Row | None:
 
 def read_metrics(path: Path) -> Iterator[Row]:
     """Yield the rows of `path`, or none if it does not exist."""
-    return itertools.chain.from_iterable(JsonlTail(path, parse=read_row).blocks())
+    return iter(JsonlTail(path, parse=read_row))
 
 
 def committed_rows(rows: Iterable[Row]) -> list[Row]:

@@ -15,16 +15,18 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from torchtitan_rl_ft.events import history, jsonl
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.accounts import Accounts, Balance, Ettr, EttrSample
 from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
-from torchtitan_rl_ft.events.history import Segment
-from torchtitan_rl_ft.events.log import Event, Kind
+from torchtitan_rl_ft.events.history import Rewards, Segment
+from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.nodes import Nodes
 from torchtitan_rl_ft.events.order import in_order, starts_segment
 from torchtitan_rl_ft.events.outages import Outages
-from torchtitan_rl_ft.events.processes import UPDATING, Processes, role_of
+from torchtitan_rl_ft.events.processes import Processes, role_of
+from torchtitan_rl_ft.events.whole_run import WholeRun
 
 MAX_SAMPLES = 200
 MAX_DETAILED_STEPS = 400
@@ -80,7 +82,8 @@ class RunModel:
 
     Its memory is bounded: ETTR details older than two sampling intervals are summed up, or sooner
     if steps are short. With `detail_s` the model is one for a report instead, which keeps that many
-    seconds of details, all outages, and `segments`. With `whole_run`, ETTR spans all run segments.
+    seconds of details, all outages, `segments`, `rewards` and `whole`. With `whole_run`, ETTR
+    spans all run segments.
     """
 
     def __init__(self, job: Job, *, detail_s: float | None = None, whole_run: bool = False) -> None:
@@ -89,6 +92,9 @@ class RunModel:
         self.processes, self.nodes = Processes(), Nodes()
         self.outages = Outages(MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
+        self.rewards = Rewards()
+        self.whole: WholeRun | None = None
+        self.gap_step: int | None = None  # the log lacked details up to this step
         self._accounts: Accounts | None = None
         # Across run segments:
         self.totals: Counter[Kind] = Counter()
@@ -125,13 +131,16 @@ class RunModel:
     def add(self, event: ev.TypedEvent) -> None:
         if self.first_event is None or starts_segment(event):  # roles started by hand have no RUN
             self._start_segment(event)
+        if isinstance(event, ev.Warn) and event.phase == jsonl.GAP:
+            self._skip_gap(event.mono_s)
         faults = self.processes.faults
         self._count(event)
         self._remember(event)
         self.processes.add(event)
         self.nodes.add(event)
         self.outages.add(event)
-        if self.segments:
+        if self.whole is not None:
+            self.whole.add(event)
             self.segments[-1].add(event, new_fault=self.processes.faults > faults)
         if self._accounts is not None:
             self._accounts.add(event)
@@ -139,14 +148,24 @@ class RunModel:
                 self._compact(self._accounts)
 
     def _compact(self, accounts: Accounts) -> None:
-        if self._detail_s is not None:
-            accounts.compact(self._detail_s, self._detail_s)
-        else:
+        if self._detail_s is None:
             every_s = self.job.ettr_sample_s
             accounts.compact(max(10.0, 2 * every_s), every_s, MAX_DETAILED_STEPS)
+        elif self._detail_s < math.inf:
+            accounts.compact(self._detail_s, self._detail_s, history.MAX_STEPS)
+
+    def _skip_gap(self, at_s: float) -> None:
+        """ETTR needs the details, so it starts again where they do."""
+        self.gap_step = self.step
+        if self._accounts is not None:
+            self._accounts = self._accounts.restarted(at_s)
 
     def add_metrics(self, row: Row) -> None:
         self.metrics = row
+        if self.for_report:
+            self.rewards.add(row)
+        for segment in self.segments[-1:]:
+            segment.add_row(row)
         self.metric_keys.update((key, None) for key in row if key not in self.metric_keys)
         for name, key in CURVES.items():
             if (value := row.get(key)) is not None:
@@ -154,7 +173,10 @@ class RunModel:
 
     def _start_segment(self, event: ev.TypedEvent) -> None:
         self._reset(event)
-        if self._detail_s is not None:
+        if self.for_report:
+            self.whole = self.whole or WholeRun(event)
+            for segment in self.segments[-1:]:
+                segment.close()
             self.segments.append(Segment(event.mono_s, event.wall_s))
         if self.measures_ettr and not (self._whole_run and self._accounts):
             outages = self.outages.all if self._whole_run else self.outages.current
@@ -230,6 +252,10 @@ class RunModel:
             return Measured()
         every_s = max(self.job.ettr_sample_s, (balance.end_s - balance.start_s) / MAX_SAMPLES)
         return Measured(balance.ettr(), balance.samples(self.job.ettr_window_s, every_s))
+
+    @property
+    def for_report(self) -> bool:
+        return self._detail_s is not None
 
     @property
     def version(self) -> int | None:

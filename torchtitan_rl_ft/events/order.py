@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from torchtitan_rl_ft.events.jsonl import whole_lines
+from torchtitan_rl_ft.events.jsonl import log_blocks
 from torchtitan_rl_ft.events.types import Run, TypedEvent, decode_line
 
 DISORDER_S = 1.0
@@ -41,13 +41,12 @@ def in_order(events: Iterable[TypedEvent], disorder_s: float = DISORDER_S) -> It
 
 def last_segment_offset(path: Path) -> int:
     """The byte at which the last run segment starts. Searches without parsing: 0.1 s per 100 MB."""
-    found = offset = 0
-    for block in whole_lines(path):
+    found = 0
+    for block, end in log_blocks(path):
         at = 0
         while (at := block.find(b'"kind":"run"', at)) >= 0:
             start, at = block.rfind(b"\n", 0, at) + 1, block.find(b"\n", at)
             with contextlib.suppress(ValueError):
                 if starts_segment(decode_line(block[start:at])):
-                    found = offset + start
-        offset += len(block)
+                    found = end - len(block) + start
     return found

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TypeVar
 
+from torchtitan_rl_ft.events import jsonl
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import Recent
 from torchtitan_rl_ft.events.outage import Outage
@@ -25,8 +26,8 @@ class SampleCosts:
     """Updates `samples_lost` and `samples_replayed` of the open outages."""
 
     def __init__(self) -> None:
-        self._batch_of_step = Recent[int, int]()
-        self._samples_of_batch = Recent[int, int]()
+        self._batch_of_step: Recent[int, int] = Recent()
+        self._samples_of_batch: Recent[int, int] = Recent()
         self._samples_per_group = 0
         self._in_flight: set[int] = set()  # prompt groups
         self._committed_step = 0
@@ -40,6 +41,8 @@ class SampleCosts:
         match event:
             case ev.Issue():
                 self._in_flight.update(event.group_ids)
+            case ev.Warn(phase=jsonl.GAP):
+                self._in_flight.clear()
             case ev.Accept():
                 self._in_flight.discard(event.group)
             case ev.Seal():
@@ -58,9 +61,8 @@ class SampleCosts:
                     self._refused.add(batch)
             case ev.Supersede():
                 self._committed_step = event.to_step
-                for step, batch in self._batch_of_step.items():
-                    if newest is not None and event.to_step < step <= event.from_step:
-                        newest.samples_replayed += self._samples_of_batch.get(batch, 0)
+                if newest is not None:
+                    newest.samples_replayed += self._samples(event.to_step, event.from_step)
             case ev.Move(tokens=0) if event.subject in open_:
                 open_[event.subject].samples_replayed += event.samples
             case ev.Move(tokens=0):
@@ -76,6 +78,13 @@ class SampleCosts:
                     self._batch_of_step = Recent(without_step(self._batch_of_step, event.step))
                 if newest is not None and event.drop_kind not in ROUTINE_DROPS:
                     newest.samples_lost += self._samples_per_group * len(event.group_ids)
+
+    def _samples(self, after: int, through: int) -> int:
+        """The samples of these steps. A forgotten step counts like the oldest known one."""
+        sizes = {s: self._samples_of_batch.get(b, 0) for s, b in self._batch_of_step.items()}
+        oldest = min(sizes, default=0)
+        forgotten = max(0, min(oldest - 1, through) - after) * sizes.get(oldest, 0)
+        return forgotten + sum(n for step, n in sizes.items() if after < step <= through)
 
     def begin(self, outage: Outage, step: int | None) -> None:
         """Charge a new outage with the work in flight. A trainer was computing `step`."""

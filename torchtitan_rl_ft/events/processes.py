@@ -8,10 +8,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.events.log import first_line
-
-UPDATING = frozenset({"serving", "stale", "installing", "paused"})
-"""The states that a healthy engine passes through for each new version."""
+from torchtitan_rl_ft.events.log import UPDATING, first_line
 
 GONE = frozenset({"ended", "restarting", "parked"})
 

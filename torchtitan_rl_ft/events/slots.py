@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import StepSet
@@ -101,6 +101,15 @@ class Slots:
         self._sealed: dict[int, list[Generation]] = {}  # by step
         self._trained: dict[int, list[Generation]] = {}  # by step
         self._trained_by: dict[int, set[str]] = {}  # by step
+
+    def restarted(self, at_s: float) -> Slots:
+        """The same slots without their work so far."""
+        new = Slots(at_s)
+        new._ranks = self._ranks
+        for name, slot in self.slots.items():
+            current = slot.current if slot.role == "engine" else None
+            new.slots[name] = replace(slot, phases=[], attempts=[], current=current)
+        return new
 
     def kept(self, slot: Slot, attempt: Attempt) -> bool:
         """Whether the attempt contributed to the committed history."""

@@ -121,7 +121,7 @@ class Fault(TypedEvent, frozen=True):
 
 
 class Warn(TypedEvent, frozen=True):
-    """Something is suspicious, and the run continues."""
+    """Something is suspicious, and the run continues. For the phase "gap", see jsonl.GAP."""
 
     shared: bool = False  # every process may report the same problem
 
@@ -169,7 +169,7 @@ class Partial(TypedEvent, frozen=True):
 
 
 class Move(TypedEvent, frozen=True):
-    """A request left an engine unfinished."""
+    """A request left an engine unfinished. With the phase "overload", its queue was full."""
 
     request: str = ""
     samples: int = 0

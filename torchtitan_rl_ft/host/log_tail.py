@@ -1,8 +1,9 @@
-"""The last lines of a role's log, for error messages."""
+"""The last lines of a role's log, for error messages, and the removal of old ones."""
 
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 _CONTROL_SEQUENCE = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|[@-Z\\^_])")
@@ -23,3 +24,22 @@ def last_lines(log: Path, n: int = 8) -> list[str]:
         return []
     lines = [line.rstrip()[:_LINE_CHARS] for line in text.splitlines() if line.strip()]
     return lines[-n:]
+
+
+def shorten(log: Path, limit_bytes: int) -> None:
+    """Copy the last `limit_bytes` of `log` to `log`.1, and keep only its first and last lines.
+
+    Its writers must append. A line that arrives just as the file is truncated is lost. Raises
+    OSError.
+    """
+    previous = log.with_name(f"{log.name}.1")
+    note = f"[lines removed, see observability.log_mb; the newest are in {previous.name}]\n"
+    with open(log, "a+b", buffering=0) as f, open(previous, "wb") as copy:
+        f.seek(0)
+        head = f.read(limit_bytes // 8).partition(note.encode())[0]
+        f.seek(max(0, f.seek(0, 2) - limit_bytes))
+        shutil.copyfileobj(f, copy)
+        f.seek(max(0, f.tell() - min(_TAIL_BYTES, limit_bytes // 8)))
+        tail = f.read()
+        f.truncate(head.rfind(b"\n") + 1)
+        f.write(note.encode() + tail.partition(b"\n")[2])

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
+from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.reports.following import follower_of
 
 logger = logging.getLogger(__name__)
@@ -50,6 +51,7 @@ class EttrMetrics:
         began_s = self._clock()
         try:
             self._measure()
+            trim_heap()  # or each thread's arena keeps its peak
         except OSError as e:
             logger.warning("cannot read the event log to measure ETTR, will retry: %s", e)
         except Exception:  # training continues
@@ -60,6 +62,7 @@ class EttrMetrics:
         self._due_s = began_s + max(self._follower.model.job.ettr_sample_s, rest_s)
 
     def _measure(self) -> None:
+        self._follower.restore()
         model = self._follower.model
         if model.first_event is None:
             self._follower.skip_to_last_segment()

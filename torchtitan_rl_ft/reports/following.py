@@ -8,9 +8,12 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.model import Job, RunModel
 
+DETAIL_S = 2 * 3600.0
+"""A report sums up older ETTR details, because a run can last for weeks."""
+
 
 def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollower:
-    """A follower of the job's run folder that has read nothing yet. See RunModel for `detail_s`."""
+    """A follower of the job's run folder that starts at its snapshot. RunModel has `detail_s`."""
     sections = resolved.sections
     mode = debug_mode(sections.rollout)
     trains, rolls_out = mode is not DebugMode.ROLLOUT_ONLY, mode is not DebugMode.TRAIN_ONLY
@@ -22,4 +25,6 @@ def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollowe
         ettr_sample_s=sections.observability.ettr_sample_s,
     )
     late_s = sections.cluster.node_timeout_s if sections.cluster.on_ray else 0.0
-    return RunFollower(resolved.run_folder, RunModel(job, detail_s=detail_s), late_s)
+    follower = RunFollower(resolved.run_folder, RunModel(job, detail_s=detail_s), late_s)
+    follower.restore()
+    return follower

@@ -7,16 +7,17 @@ last one stopped. Steps that a rewind undid are withdrawn first. A sink that fai
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Protocol
 
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, first_line, warn
-from torchtitan_rl_ft.events.metric_rows import Row, committed_rows, read_metrics, read_row
+from torchtitan_rl_ft.events.metric_rows import Row, read_metrics, read_row
 from torchtitan_rl_ft.run_folder import write_atomic
 
 POLL_S = 0.5
@@ -35,7 +36,7 @@ TITAN_NAMES = {
 _COUNTERS = ("step", "commit", "batch")
 
 
-History = Callable[[], list[Row]]
+History = Callable[[], Iterable[Row]]
 
 
 class MetricSink(Protocol):
@@ -82,9 +83,10 @@ class Follower:
         if JsonlTail(self._path).size() < self._offset:  # the cursor is an earlier run's
             self._offset, self._step, self._begun = 0, sys.maxsize, False
         tail = JsonlTail(self._path, offset=self._offset, parse=read_row)
-        lines = tail.read()
-        if not lines:
-            return
+        for lines in filter(None, tail.blocks()):
+            self._write(lines, tail.offset)
+
+    def _write(self, lines: list[Row], offset: int) -> None:
         self._sink = self._sink or self._make_sink()
         begun, self._begun = self._begun, False
         last, rewinds = self._step, self._rewinds
@@ -99,7 +101,7 @@ class Follower:
             if step == 1 or step % self._log_freq == 0:
                 self._sink.write(step, titan_values(line))
         self._sink.flush()
-        self._offset, self._step, self._rewinds = tail.offset, last, rewinds
+        self._offset, self._step, self._rewinds = offset, last, rewinds
         cursor = {"offset": self._offset, "step": last, "rewinds": rewinds}
         write_atomic(self._cursor, json.dumps(cursor).encode())
         self._begun = True
@@ -109,9 +111,14 @@ class Follower:
             self._sink.close()
 
 
-def standing(path: Path, before: int) -> list[Row]:
-    """The rows before step `before` that no rewind has undone."""
-    return [row for row in committed_rows(read_metrics(path)) if row["step"] < before]
+def standing(path: Path, before: int) -> Iterator[Row]:
+    """The rows before step `before` that no rewind has undone. Reads the file twice, so that it
+    holds only the rewinds in memory."""
+    steps = itertools.pairwise(row["step"] for row in read_metrics(path))
+    rewinds = [(i, b) for i, (a, b) in enumerate(steps) if b <= a]
+    for i, row in enumerate(read_metrics(path)):
+        if row["step"] < before and all(at < i or row["step"] < to for at, to in rewinds):
+            yield row
 
 
 def _read_cursor(path: Path) -> tuple[int, int, int]:

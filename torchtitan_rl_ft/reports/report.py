@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import asdict
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -19,37 +18,27 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
-from torchtitan_rl_ft.reports.following import follower_of
+from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.reports.summary import Summary, render, skipped_lines, summarise
-from torchtitan_rl_ft.reports.time_lost import whole_run_model
 from torchtitan_rl_ft.reports.trace import write_trace
 from torchtitan_rl_ft.run_folder import RunFolder
 
 TRACE_FILE = "trace.json.gz"
-
-DETAIL_S = 2 * 3600.0
-"""ETTR details older than this are summed up while reading, because a run can last for weeks."""
 
 
 def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
     """Summarize the run so far. Without `outcome`, take it from the run's events."""
     follower, folder = follower_of(resolved, DETAIL_S), resolved.run_folder
     follower.poll()
-    model, whole_run = follower.model, None
-    if len(model.segments) > 1:
-        events = chain.from_iterable(JsonlTail(folder.events, parse=decode_line).blocks())
-        whole_run = whole_run_model(events, model.job, DETAIL_S)
+    model = follower.model
     exports = filter(Path.is_dir, (folder.export, folder.export_best))
     return summarise(
         model,
-        # If this job trains nothing, any metrics in the folder are an earlier job's.
-        read_metrics(folder.metrics) if model.job.groups else [],
         outcome=outcome or _outcome(folder, model),
         transport=resolved.sections.rollout.weight_transport if model.job.engines else "",
         unreadable=follower.unreadable,
         exports=[(str(path), _exported_step(path)) for path in exports],
-        whole_run=whole_run,
     )
 
 
@@ -98,9 +87,8 @@ def main_trace(folder: RunFolder, target: str, as_json: bool) -> int:
     if not folder.events.exists():
         raise ConfigError(f"{folder.path} has no {folder.events.name}: no job ran there")
     tail = JsonlTail(folder.events, parse=decode_line)
-    events = chain.from_iterable(tail.blocks(tail.size()))
     try:
-        found = write_trace(path, events, read_metrics(folder.metrics), {"run": folder.path.name})
+        found = write_trace(path, tail, read_metrics(folder.metrics), {"run": folder.path.name})
     except OSError as e:
         raise ConfigError(f"the trace cannot be written to {path}: {e.strerror or e}") from e
     lines = [f"trace: {path}: {found.line()}; open it at https://ui.perfetto.dev"]

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-import statistics
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.events.bounded import Durations
 from torchtitan_rl_ft.events.history import Segment
 
 
@@ -34,13 +33,13 @@ class SaveAdvice:
     def of(cls, segments: Sequence[Segment]) -> SaveAdvice:
         faults = Counter(name.partition("-")[0] for s in segments for name in s.crashes)
         faults.update("supervisor" for s in segments[:-1] if not s.run or s.run.phase != "end")
-        costs_s = [cost_s for s in segments for cost_s in s.save_costs_s]
-        steps_s = [b[1] - a[1] for s in segments for a, b in itertools.pairwise(s.commit_s)]
+        costs = sum((s.save_costs for s in segments), Durations())
+        steps = sum((s.step_times for s in segments), Durations())
         return cls(
             wall_s=sum(s.end_s - s.start_s for s in segments),
             faults=dict(faults),
-            save_cost_s=statistics.median(costs_s) if costs_s else None,
-            step_s=statistics.median(steps_s) if steps_s else None,
+            save_cost_s=costs.median() if costs.count else None,
+            step_s=steps.median() if steps.count else None,
         )
 
     @property

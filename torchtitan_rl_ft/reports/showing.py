@@ -1,4 +1,4 @@
-"""Run the console and the status page while the supervisor runs its job."""
+"""Run the console and the status page, and keep up the run folder, while the job runs."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from torchtitan_rl_ft.events.log import EventSink, warn
 from torchtitan_rl_ft.reports import status_page
 from torchtitan_rl_ft.reports.console import ProgressConsole
 from torchtitan_rl_ft.reports.following import follower_of
+from torchtitan_rl_ft.reports.upkeep import keep_up
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ async def show(resolved: Resolved, events: EventSink) -> None:
     )
     thread.start()
     try:
-        await asyncio.Event().wait()
+        await keep_up(resolved, events)
     finally:
         stop.set_result(None)
         await asyncio.to_thread(thread.join, CLOSE_TIMEOUT_S)

@@ -54,7 +54,7 @@ class ProcessSpans:
     def __init__(self) -> None:
         self.committed_s = Recent[int, float]()  # by step
         self._step_began_s: float | None = None
-        self._issued_s = Recent[int, float]()  # by prompt group
+        self._issued_s: dict[int, float] = {}  # by prompt group in flight
         self._published_s = Recent[int | None, float]()  # by version
         self._up_s: dict[str, float] = {}  # by engine
         self._phase: ev.Phase | None = None

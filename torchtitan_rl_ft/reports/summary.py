@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import shlex
 import statistics
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from torchtitan_rl_ft.events.accounts import Ettr
 from torchtitan_rl_ft.events.history import Recovery, Segment
-from torchtitan_rl_ft.events.metric_rows import Row, committed_rows
+from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
@@ -41,6 +40,8 @@ class Summary:
     transport: str
     faults: dict[str, int]
     dropped: int
+    dropped_by_kind: dict[str, int]
+    overload_refusals: int
     recoveries: list[Recovery]
     dumps: list[str]
     # Of all run segments:
@@ -51,6 +52,7 @@ class Summary:
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
     task_changed: bool  # the evaluations belong to several series
     fault_count: FaultCount
+    heals_without_restart: int
     time_lost: TimeLost | None
     saving: SaveAdvice | None
     outages: list[Outage]
@@ -81,25 +83,23 @@ class Summary:
 
 def summarise(
     model: RunModel,
-    metrics: Iterable[Row],
     *,
     outcome: str,
     transport: str,
     unreadable: int = 0,
     exports: Sequence[tuple[str, int | None]] = (),
-    whole_run: RunModel | None = None,
 ) -> Summary:
     """`model` must keep its segments. `transport` is the configured one, which is shown unless
     serving reported another; it is empty if the job publishes nothing. `exports` are
-    folders and their steps. A resumed run needs `whole_run` for its time lost."""
+    folders and their steps."""
     last = model.segments[-1] if model.segments else Segment()
-    rows = committed_rows(
-        {k: v for k, v in row.items() if k in ("step", "reward/mean") or k.startswith("time/")}
-        for row in metrics
-    )
     dumps = [last.dumps[step] for step in sorted(last.dumps)]
-    by_step = {r["step"]: r.get("reward/mean") for r in rows} or {d.step: d.reward for d in dumps}
-    rewards = {step: reward for step, reward in by_step.items() if reward is not None}
+    # If this job trains nothing, any metrics in the folder are an earlier job's.
+    if steps := model.metrics.get("step", 0) if model.job.groups else 0:
+        reward_steps, rewards = list(model.rewards.steps), list(model.rewards.values)
+    else:
+        reward_steps = [d.step for d in dumps if d.reward is not None]
+        rewards = [d.reward for d in dumps if d.reward is not None]
     evaluations = evaluations_of(model.segments)
     evaluation = next((e for e in reversed(last.evaluations) if e.reward is not None), None)
     balance = model.balance()
@@ -110,54 +110,56 @@ def summarise(
         wall_s=last.end_s - last.start_s,
         eval_reward=None if evaluation is None else evaluation.reward,
         eval_prompts=0 if evaluation is None else evaluation.prompts,
-        phase_s=_phases(rows, last, ettr),
+        phase_s=_phases(last, ettr),
         ettr=ettr,
         transport=last.transport or transport,
         faults=dict(last.incidents),
-        dropped=last.drops,
+        dropped=last.drops.total(),
+        dropped_by_kind=dict(last.drops.most_common()),
+        overload_refusals=last.overload_refusals,
         recoveries=last.recoveries,
         dumps=[dump.path for dump in dumps],
-        steps=rows[-1]["step"] if rows else 0,
-        reward_steps=list(rewards),
-        rewards=list(rewards.values()),
+        steps=steps,
+        reward_steps=reward_steps,
+        rewards=rewards,
         evaluations=[(e.step, e.reward) for e in evaluations],
         held_out=evaluations[:1] + evaluations[1:][-1:],
         task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
         fault_count=FaultCount.of(model),
-        time_lost=TimeLost.of(whole_run or model),
+        heals_without_restart=sum(s.heals_without_restart for s in model.segments),
+        time_lost=TimeLost.of(model),
         saving=SaveAdvice.of(model.segments) if model.segments else None,
         outages=model.outages.all(),
         exports=[path for path, _ in exports],
         export_steps=[step for _, step in exports],
         checkpoint_step=model.checkpoint_step,
-        notes=_notes(unreadable, last.wall_jumps_s),
+        notes=_notes(unreadable, last.wall_jumps_s, model.gap_step),
     )
 
 
-def _phases(rows: Sequence[Row], segment: Segment, ettr: Ettr | None) -> dict[str, float]:
-    commit_s = dict(segment.commit_s)
-    rows = [row for row in rows if row["step"] in commit_s]
-    sums: dict[str, float] = defaultdict(float)
-    for row in rows:
-        for key, value in row.items():
-            if key.startswith("time/") and key.endswith("_s") and value is not None:
-                sums[key.removeprefix("time/").removesuffix("_s")] += value
+def _phases(segment: Segment, ettr: Ettr | None) -> dict[str, float]:
+    sums, first, commit = segment.phase_s, segment.first_row, segment.first_commit
     if ettr is None:
-        return dict(sums)
-    for first in rows[:1]:  # waiting for the first batch while engines start is start-up
-        after_startup_s = commit_s[first["step"]] - segment.start_s - ettr.startup_s
+        return sums
+    if first and commit:  # waiting for the first batch while engines start is start-up
+        after_startup_s = commit.mono_s - segment.start_s - ettr.startup_s
         early_s = max(0.0, (first.get("time/step_s") or 0.0) - after_startup_s)
         for key in ("step", "wait_batch"):
-            sums[key] -= min(early_s, first.get("time/wait_batch_s") or 0.0)
+            sums[key] = sums.get(key, 0.0) - min(early_s, first.get("time/wait_batch_s") or 0.0)
     return {"start-up": ettr.startup_s, **sums}
 
 
-def _notes(unreadable: int, wall_jumps_s: Sequence[float]) -> list[str]:
+def _notes(unreadable: int, wall_jumps_s: Sequence[float], gap_step: int | None) -> list[str]:
     notes = [skipped_lines(unreadable)] if unreadable else []
     if wall_jumps_s:
         jumps = ", ".join(f"{jump_s:+.1f} s" for jump_s in wall_jumps_s[:3])
         more = f" and {len(wall_jumps_s) - 3} more times" if len(wall_jumps_s) > 3 else ""
         notes.append(f"the wall clock jumped by {jumps}{more}; durations are not affected")
+    if gap_step is not None:
+        notes.append(
+            f"a snapshot was lost, and the event log lacks details up to step {gap_step}: ETTR "
+            "and the counts of prompt groups leave out those steps"
+        )
     return notes
 
 
@@ -204,7 +206,7 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
     result = [
         ("outcome", summary.outcome),
         held_out_rows(summary.held_out)[0],
-        ("faults", summary.fault_count.text()),
+        ("faults", _faults_text(summary)),
         ("time lost", "" if rollouts else _time_lost_text(summary)),
         *labeled("model", [] if rollouts else _model_lines(summary, run_folder)),
         ("dumps", _dumps_text(summary.dumps)),
@@ -213,6 +215,7 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
         (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
         ("reward", _reward_text(summary, unit)),
         *labeled("incidents", _some(incidents[:MAX_FAULT_LINES], incidents)),
+        ("overload", _overload_text(summary.overload_refusals)),
         *more,
         ("run folder", run_folder),
         *labeled("note", summary.notes),
@@ -246,7 +249,20 @@ def _model_lines(summary: Summary, run_folder: str) -> list[str]:
 
 
 def _dropped_text(summary: Summary) -> str:
-    return f"{summary.dropped} prompt groups or batches"
+    kinds = ", ".join(f"{n} {first_line(kind)}" for kind, n in summary.dropped_by_kind.items())
+    return f"{summary.dropped} prompt groups or batches" + (f": {kinds}" if kinds else "")
+
+
+def _faults_text(summary: Summary) -> str:
+    if not (n := summary.heals_without_restart):
+        return summary.fault_count.text()
+    heals = f"{n} {'heal' if n == 1 else 'heals'} without a restart"
+    return f"{summary.fault_count.text()}; {heals}" if summary.fault_count else heals
+
+
+def _overload_text(refusals: int) -> str:
+    text = f"engines refused at least {refusals} requests, which waited and were sent again"
+    return text if refusals else ""
 
 
 def _some(shown: list[str], lines: Sequence[str]) -> list[str]:

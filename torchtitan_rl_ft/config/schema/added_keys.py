@@ -8,6 +8,8 @@ _KEYS = frozenset(
     {
         "job.use_gpus",
         "model.revision",
+        "observability.event_detail_mb",
+        "observability.log_mb",
         "recovery.below_minimum_timeout_s",
         "recovery.fork_server",
         "recovery.parked_retry_s",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.ranges import (
+    NonNegativeFloat,
     Port,
     PositiveFloat,
 )
@@ -28,6 +29,14 @@ class ObservabilitySection:
 
     trace_samples: bool = True
     """Record each sample's timings in the event log, for `torchtitan report --trace`."""
+
+    event_detail_mb: NonNegativeFloat = 256.0
+    """Keep every event of the first and of the last this many MB of the event log. Between them,
+    events of single prompt groups and phases are removed (docs/monitoring.md). 0: keep all."""
+
+    log_mb: NonNegativeFloat = 8.0
+    """Shorten a process's log when it exceeds this many MB. Its first lines stay, and this much of
+    its end moves to attempt_N.log.1. 0: keep all."""
 
     profile_steps: str = ""
     """Steps during which to run torch.profiler in the trainers, such as "10-12" or "10". Traces go

@@ -9,6 +9,8 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.rollout.evaluation.series import latest_evaluation
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
+CACHED_RECORDS = 8
+
 
 class EvaluationLog:
     """An evaluation belongs to one step of one history, and to one series (series.py). It survives
@@ -72,6 +74,8 @@ class EvaluationLog:
                 del record["answers"]
             except (OSError, ValueError, KeyError, TypeError):  # evaluate again
                 return None
+            if len(self._records) >= CACHED_RECORDS:
+                del self._records[next(n for n in self._records if n)]  # every row needs step 0
             self._records[step] = {"series": 0, **record}
         return self._records[step]
 

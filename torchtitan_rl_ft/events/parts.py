@@ -1,0 +1,129 @@
+"""The files of a long event log, which forgets the details of old steps.
+
+    events.jsonl            all events up to a cut, and after it only the lasting ones
+    events.recent/N.jsonl   all events after the cut, in parts. The oldest parts are removed.
+    events.recent/N.start   the size of events.jsonl when part N began. `1.start` is the cut.
+
+Readers see one log: events.jsonl up to the start of the oldest part, and then the parts.
+
+Writers take no file lock, because any of them may be stopped. A line belongs to a part if it starts
+before the part's limit. A writer whose line started later writes it again in the next part.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import NamedTuple
+
+from torchtitan_rl_ft.run_folder import write_atomic
+
+PART_BYTES = 2**23
+"""Part of the format: readers and writers must agree on it."""
+
+STRIDE = 2**44
+"""Byte B of part N has the offset N * STRIDE + B in the log. events.jsonl is part 0."""
+
+
+class Part(NamedTuple):
+    number: int
+    path: Path
+    limit: int
+
+    @property
+    def base(self) -> int:
+        return self.number * STRIDE
+
+    def size(self) -> int:
+        try:
+            return self.path.stat().st_size
+        except FileNotFoundError:
+            return 0
+
+
+def part_path(log: Path, number: int, suffix: str = "jsonl") -> Path:
+    return log.with_suffix(".recent") / f"{number}.{suffix}" if number else log
+
+
+def parts_of(log: Path) -> list[Part]:
+    """Oldest first. A file that was never cut is its own only part."""
+    try:
+        names = [name.partition(".") for name in os.listdir(log.with_suffix(".recent"))]
+    except (FileNotFoundError, NotADirectoryError):
+        return [Part(0, log, sys.maxsize)]
+    numbers = sorted(int(n) for n, _, suffix in names if n.isdigit() and suffix == "jsonl")
+    later = [Part(n, part_path(log, n), PART_BYTES) for n in numbers]
+    for i, number in enumerate(numbers or [1]):
+        try:
+            return [Part(0, log, int(part_path(log, number, "start").read_bytes())), *later[i:]]
+        except (FileNotFoundError, ValueError):  # it has just been removed, or is damaged
+            continue
+    return [Part(0, log, sys.maxsize)]
+
+
+def limit_details(log: Path, keep_bytes: int, read_until: int) -> None:
+    """Keep all events of about the first and the last `keep_bytes`, and all after the offset
+    `read_until`. Raises OSError."""
+    first, *later = parts_of(log)
+    if first.limit == sys.maxsize and first.size() >= keep_bytes // 2:
+        _start(log, 1, ahead=keep_bytes // 2)  # so that nobody passes the cut before it is known
+    for part in later[: -1 - max(1, keep_bytes // PART_BYTES)]:
+        if part.number < read_until // STRIDE:
+            part.path.unlink()
+            part_path(log, part.number, "start").unlink(missing_ok=True)
+
+
+def _start(log: Path, number: int, ahead: int = 0) -> None:
+    if not (path := part_path(log, number, "start")).exists():
+        write_atomic(path, b"%d" % (log.stat().st_size + ahead))
+
+
+class Appender:
+    """Appends lines for the threads of one process. Raises an OSError that names the file."""
+
+    def __init__(self, log: Path) -> None:
+        log.parent.mkdir(parents=True, exist_ok=True)
+        self.log, self._lock = log, threading.RLock()
+        self._number = parts_of(log)[-1].number
+        self._fds = {n: _open(part_path(log, n)) for n in {0, self._number}}
+
+    def append(self, line: bytes, lasting: bool) -> None:
+        with self._lock:
+            also_first = lasting and self._number > 0
+            while self._write(self._number, line) >= self._limit():
+                self._advance()
+            if also_first:
+                self._write(0, line)
+
+    def close(self) -> None:
+        with self._lock:
+            for fd in self._fds.values():
+                os.close(fd)
+
+    def _limit(self) -> int:
+        return PART_BYTES if self._number else parts_of(self.log)[0].limit
+
+    def _advance(self) -> None:
+        number = max(self._number + 1, parts_of(self.log)[-1].number)
+        _start(self.log, number)
+        self._fds[number] = _open(part_path(self.log, number))
+        full, self._number = self._number, number
+        if full:
+            os.close(self._fds.pop(full))
+
+    def _write(self, number: int, line: bytes) -> int:
+        """Returns the byte at which the line starts."""
+        fd = self._fds[number]
+        try:
+            if os.write(fd, line) != len(line):  # the disk has just become full
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return os.lseek(fd, 0, os.SEEK_CUR) - len(line)
+        except OSError as e:
+            raise OSError(e.errno, e.strerror, str(part_path(self.log, number))) from None
+
+
+def _open(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)

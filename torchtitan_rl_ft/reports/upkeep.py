@@ -1,0 +1,86 @@
+"""Keep the folder of a long run small, and quick to read.
+
+The supervisor shortens the logs. Now and then it runs this module as a process, which updates the
+snapshots of the run model and then removes old event details.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from pathlib import Path
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventSink, warn
+from torchtitan_rl_ft.events.parts import limit_details
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.log_tail import shorten
+from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
+from torchtitan_rl_ft.run_folder import RunFolder
+
+NAME = "upkeep"
+INTERVAL_S = 10.0
+MB = 2**20
+
+SNAPSHOT_BYTES = 4 * MB
+"""The snapshots are updated after this many bytes of events."""
+
+
+async def keep_up(resolved: Resolved, events: EventSink) -> None:
+    """Runs until cancelled. Each kind of failure causes one warning, and is retried."""
+    folder, keys = resolved.run_folder, resolved.sections.observability
+    every = min(SNAPSHOT_BYTES, keys.event_detail_mb * MB / 2 or SNAPSHOT_BYTES)
+    began_s, done, warned = time.time(), 0, set[int | None]()
+    log = folder.log_file(NAME, folder.next_attempt(NAME))
+    while True:
+        await asyncio.sleep(INTERVAL_S)
+        try:
+            if (size := await asyncio.to_thread(JsonlTail(folder.events).size)) >= done + every:
+                done = size
+                await _condense_in_child(folder, log)
+            if keys.log_mb:
+                await asyncio.to_thread(shorten_logs, folder, int(keys.log_mb * MB), began_s)
+        except OSError as e:
+            if e.errno not in warned:
+                warned.add(e.errno)
+                warn(events, f"cannot limit the size of the run folder: {e}")
+
+
+async def _condense_in_child(folder: RunFolder, log: Path) -> None:
+    """Folding takes seconds and memory, which the supervisor does not have to spare."""
+    argv = [sys.executable, "-P", "-m", __name__, str(folder.path)]
+    child = process.spawn(argv, log=log, env=os.environ)
+    try:
+        if await child.wait() > 0:  # a signal comes from the end of the job
+            raise ChildProcessError(f"the snapshots were not updated, see {log}")
+    finally:
+        child.end()
+
+
+def condense(resolved: Resolved) -> None:
+    """Raises OSError."""
+    offsets = []
+    for detail_s in (None, DETAIL_S):
+        follower = follower_of(resolved, detail_s)
+        follower.poll()
+        offsets.append(follower.save())
+    if keep_mb := resolved.sections.observability.event_detail_mb:
+        limit_details(resolved.run_folder.events, int(keep_mb * MB), min(offsets))
+
+
+def shorten_logs(folder: RunFolder, limit_bytes: int, since_s: float) -> None:
+    """Shorten the logs that were written since the Unix time `since_s`. Raises OSError."""
+    for log in folder.path.glob("logs/*/attempt_*.log"):
+        with contextlib.suppress(FileNotFoundError):
+            stat = log.lstat()  # a link is short, so a log with two names is shortened once
+            if stat.st_size > limit_bytes and stat.st_mtime >= since_s:
+                shorten(log, limit_bytes)
+
+
+if __name__ == "__main__":
+    os.nice(10)
+    condense(Resolved.read(Path(sys.argv[1]), only_to_look=True))
