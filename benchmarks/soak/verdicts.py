@@ -46,7 +46,7 @@ def _accounts(job: Job) -> tuple[Audit, list[str]]:
     try:
         with snapshot(job.folder.journal) as rows:
             found = audit_rows(rows)
-            groups = rows("SELECT id, batch_id FROM groups")
+            groups = rows("SELECT id, batch_id FROM all_groups")
         lost = lost_groups(job.folder)
     except JournalError as e:
         return Audit(), [str(e)]

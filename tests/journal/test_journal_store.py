@@ -305,19 +305,6 @@ def test_a_cut_last_record_is_discarded_and_the_rest_is_kept(tmp_path: Path) -> 
         assert journal.audit().ok
 
 
-def test_a_damaged_payload_is_found(tmp_path: Path) -> None:
-    with reopen(tmp_path) as journal:
-        seal(journal)
-    with sqlite3.connect(tmp_path / "journal" / "journal.sqlite") as other:
-        payload = bytearray(other.execute("SELECT payload FROM batches").fetchone()[0])
-        payload[-1] ^= 1
-        other.execute("UPDATE batches SET payload = ?", (bytes(payload),))
-    with reopen(tmp_path) as journal:
-        with pytest.raises(JournalCorrupt, match="batch 1 does not match its digest"):
-            journal.batch_bytes(1)
-        assert "batch 1: its digest is" in journal.audit().problems[0]
-
-
 def test_a_full_disk_is_named_and_leaves_nothing_half_written(tmp_path: Path) -> None:
     with reopen(tmp_path) as journal:
         ids = issue(journal, 2)
@@ -326,6 +313,7 @@ def test_a_full_disk_is_named_and_leaves_nothing_half_written(tmp_path: Path) ->
         assert pages is not None
         journal._db.one(f"PRAGMA max_page_count={pages[0]}")  # SQLite's own "disk is full"
         big = make_batch(ids, samples_per_group=4000)
+        big.meta["note"] = "x" * 100_000
         with pytest.raises(JournalWriteError, match=r"journal\.sqlite: database or disk is full"):
             journal.seal(big, ids)
         assert journal.plan == {} and len(journal.accepted()) == 2
@@ -366,7 +354,7 @@ def test_a_write_that_the_system_refuses_is_named(tmp_path: Path) -> None:
         journal = Journal.open(Path(sys.argv[1]), events=EventList())
         ids = issue(journal, 2)
         accept(journal, ids)
-        size = 600_000
+        size = 1_000_000
         resource.setrlimit(resource.RLIMIT_FSIZE, (size, size))
         try:
             journal.seal(make_batch(ids, samples_per_group=9000), ids)
@@ -380,7 +368,8 @@ def test_a_write_that_the_system_refuses_is_named(tmp_path: Path) -> None:
     command = [sys.executable, "-c", code, str(tmp_path / "journal"), here]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "cannot write" in done.stdout and "journal.sqlite" in done.stdout
+    assert f"cannot write batch 1 to {tmp_path}/journal/batches: File too large" in done.stdout
+    assert not list(tmp_path.glob("journal/batches/*"))
     with reopen(tmp_path) as journal:
         assert journal.counts()["dropped"] == {"small enough": 1}
         assert journal.audit().ok
@@ -436,7 +425,7 @@ def test_audit_reads_the_file_while_it_is_written(tmp_path: Path) -> None:
             "3 samples with 14 tokens were trained, but its batch has 4 with",
         ),
         ("DELETE FROM plan WHERE step = 3", "the plan does not list the sealed batches"),
-        ("UPDATE batches SET payload = NULL WHERE id = 3", "has lost its data"),
+        ("UPDATE batches SET digest = 'x' WHERE id = 3", "has lost its data"),
         ("UPDATE meta SET value = 9 WHERE key = 'freed_through'", "freed up to step 9"),
     ],
 )

@@ -50,7 +50,7 @@ def report(capsys: pytest.CaptureFixture[str], *argv: object) -> tuple[int, str,
 
 
 def files(folder: Path) -> dict[str, bytes]:
-    return {f.name: f.read_bytes() for f in folder.iterdir() if not f.name.endswith("-shm")}
+    return {f.name: f.read_bytes() for f in folder.rglob("*.*") if not f.name.endswith("-shm")}
 
 
 def test_the_accounts_of_a_run(run: Path, capsys: pytest.CaptureFixture[str]) -> None:

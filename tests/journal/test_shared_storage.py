@@ -24,12 +24,12 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.host.storage import mount_of
-from torchtitan_rl_ft.journal import snapshot
+from torchtitan_rl_ft.journal import readers, snapshot
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder, folder_name
 from torchtitan_rl_ft.journal.database import FILE_NAME
-from torchtitan_rl_ft.journal.errors import JournalBusy, JournalWriteError
+from torchtitan_rl_ft.journal.errors import JournalBusy, JournalError, JournalWriteError
 from torchtitan_rl_ft.journal.members import process_gone
 from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.store import Journal
@@ -100,7 +100,32 @@ def test_an_exclusive_owner_waits_for_a_reader_that_came_first(tmp_path):
             assert len(journal.plan) == 1
 
 
+def test_a_reader_needs_no_copy_and_holds_up_no_write(tmp_path, owner, monkeypatch):
+    folder = tmp_path / "journal"
+    with monkeypatch.context() as patch:
+        patch.delattr(snapshot, "_copy")
+        with snapshot.snapshot(folder) as rows:
+            before = (folder / FILE_NAME).stat().st_mtime_ns
+            owner.seal(), owner.seal()
+            assert rows("SELECT count(*) FROM batches") == [(1,)]
+            assert (folder / FILE_NAME).stat().st_mtime_ns == before
+    monkeypatch.setattr(readers, "WAIT_S", 0.0)
+    assert audit(folder).counts["sealed"] == 6  # a copy: the owner has not written since
+    owner.seal()
+    monkeypatch.delattr(snapshot, "_copy")
+    assert audit(folder).counts["sealed"] == 8
+
+
+def test_a_reader_is_told_if_the_owner_closes_the_file_under_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(readers, "WAIT_S", 0.0)
+    journal = Journal.open(tmp_path, events=EventList(), exclusive=True)
+    with pytest.raises(JournalError, match="try again"), snapshot.snapshot(tmp_path):
+        seal(journal)
+        journal.close()
+
+
 def test_a_copy_is_made_again_if_the_log_restarts_meanwhile(tmp_path, owner, monkeypatch):
+    (tmp_path / "journal" / readers.FILE_NAME).unlink()  # the releases have none
     copy_file, copied = shutil.copyfile, []
 
     def copy_then_write(source, target):

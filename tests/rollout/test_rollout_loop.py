@@ -143,7 +143,7 @@ async def test_an_engine_that_stalls_now_and_then_makes_no_batch_too_old(tmp_pat
     async def generate(request, keep=None):
         nonlocal released
         found = await answer(request)
-        if trained % every == every // 2 and trained not in stalled.values():
+        if trained >= len(stalled) * every + every // 2:
             stalled[request.request_id] = begun = trained
             while trained < begun + stall:
                 await released.wait()
@@ -164,7 +164,7 @@ async def test_an_engine_that_stalls_now_and_then_makes_no_batch_too_old(tmp_pat
     assert max(m["policy_age/max"] for m in metas) == 1
     drops = host.kinds("drop")
     assert {f"group-{d['group']}.0" for d in drops} >= set(stalled)
-    assert len(stalled) >= steps // every - 2
+    assert len(stalled) == steps // every
     assert all("too old: policy age" in d["cause"] for d in drops)
     assert sum(m["dropped_groups"] for m in metas) == len(drops)
     assert sum(counts["dropped"].values()) == len(drops)
@@ -485,6 +485,9 @@ async def test_final_policy_must_be_served(tmp_path):
     async with Running(host) as ended:
         host.publish()
         await host.train(publish=False)
+        await asyncio.wait({ended}, timeout=1.2)
+        assert not ended.done()  # its trainer is still publishing
+        host.ledger.next_now(1, MEMBER.uuid)
         with pytest.raises(RolloutStalled, match="the policy of the last step"):
             await asyncio.wait_for(ended, 5)
 

@@ -173,14 +173,13 @@ def kept_samples(journal: Path) -> dict[tuple[int, int], tuple[list[int], list[i
 def sealed_samples(journal: Path) -> dict[tuple[int, int], tuple[np.ndarray, ...]]:
     """(group, sample) -> tokens, versions and log-probs of a response."""
     found = {}
-    with sqlite3.connect(f"file:{journal / 'journal.sqlite'}?mode=ro", uri=True) as db:
-        for (payload,) in db.execute("SELECT payload FROM batches"):
-            a = SealedBatch.from_bytes(payload).arrays
-            for i, group in enumerate(a["group_ids"].tolist()):
-                begin, end = a["sample_offsets"][i : i + 2]
-                part = slice(begin + a["prompt_lens"][i], end)
-                lists = (a["tokens"][part], a["versions"][part], a["logprobs"][part])
-                found[group, i % SAMPLES] = lists
+    for file in journal.glob("batches/*.safetensors"):
+        a = SealedBatch.from_bytes(file.read_bytes()).arrays
+        for i, group in enumerate(a["group_ids"].tolist()):
+            begin, end = a["sample_offsets"][i : i + 2]
+            part = slice(begin + a["prompt_lens"][i], end)
+            lists = (a["tokens"][part], a["versions"][part], a["logprobs"][part])
+            found[group, i % SAMPLES] = lists
     return found
 
 

@@ -75,7 +75,8 @@ def sample(n: int, reward: float, version: int = 3) -> tuple[Sample, float]:
 
 def sealed(groups, *, loss_norm="token", version=3, **keys) -> SealedBatch:
     keys.setdefault("age_of", lambda sampled_by: version - sampled_by)
-    return seal(groups, version=version, advantage_norm="std", loss_norm=loss_norm, **keys)
+    batch = seal(groups, version=version, advantage_norm="std", loss_norm=loss_norm, **keys)
+    return SealedBatch.from_bytes(b"".join(batch.chunks(0)))
 
 
 def test_layout_and_round_trip():

@@ -4,6 +4,7 @@ from collections import Counter
 
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.store import REISSUED
 
 
 def lost_groups(folder) -> dict[int, str]:
@@ -12,13 +13,13 @@ def lost_groups(folder) -> dict[int, str]:
     # The events are read first: in a job that still runs, the journal is ahead of them.
     accepted = Counter(e.data["group"] for e in read_events(folder.events) if e.kind is Kind.ACCEPT)
     with snapshot(folder.journal) as rows:
-        groups = rows("SELECT id, state, reason, prompt FROM groups ORDER BY id")
-    newest = {prompt: group for group, _, _, prompt in groups}
+        groups = rows("SELECT id, state, reason, coalesce(key, id) FROM all_groups ORDER BY id")
+    keys = {key for *_, key in groups}
     kept = {group for group, state, _, _ in groups if state in ("accepted", "sealed")}
     return {
         group: f"prompt group {group} was dropped: {reason}"
-        for group, state, reason, prompt in groups
-        if state == "dropped" and newest[prompt] == group
+        for group, state, reason, key in groups
+        if state == "dropped" and f"{key}{REISSUED}" not in keys
     } | {
         group: f"the accepted samples of group {group} were lost"
         for group, count in accepted.items()

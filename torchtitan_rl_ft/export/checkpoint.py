@@ -26,7 +26,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
     reading,
 )
 from torchtitan_rl_ft.journal.errors import JournalError
-from torchtitan_rl_ft.journal.snapshot import snapshot
+from torchtitan_rl_ft.journal.snapshot import superseded_versions
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, config_digest, read_hf_config
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -98,9 +98,7 @@ def _candidates(job: Resolved, step: int | None) -> list[CheckpointFolder]:
 
 def _superseded_versions(run: RunFolder) -> set[tuple[object, ...]]:
     try:
-        with snapshot(run.journal) as rows:
-            query = "SELECT step, token FROM commits"
-            return set(rows(f"{query} EXCEPT {query} WHERE superseded_by IS NULL"))
+        return superseded_versions(run.journal)
     except JournalError:  # a lost journal must not keep the weights from being recovered
         return set()
 

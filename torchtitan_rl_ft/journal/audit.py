@@ -10,9 +10,17 @@ from __future__ import annotations
 
 import itertools
 import json
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
+import numpy as np
+
+from torchtitan_rl_ft.journal.batch_files import BatchFiles
+from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
+from torchtitan_rl_ft.journal.errors import JournalCorrupt
+from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch, Share
 from torchtitan_rl_ft.journal.snapshot import Rows, snapshot
 
@@ -50,6 +58,11 @@ class Audit:
     dropped: dict[str, int] = field(default_factory=dict)  # by reason
     history: list[HistoryRow] = field(default_factory=list)
     superseded: int = 0
+    skipped: int = 0  # the steps before `history`, which were not audited
+
+    @property
+    def steps(self) -> int:
+        return self.skipped + len(self.history)
 
     @property
     def ok(self) -> bool:
@@ -65,30 +78,53 @@ def audit(folder: Path) -> Audit:
         return audit_rows(rows)
 
 
-def audit_rows(rows: Rows) -> Audit:
-    """Audit the journal that the query function `rows` reads."""
-    found = Audit()
-    _history(rows, found)
+def audit_rows(rows: Rows, *, recent: bool = False) -> Audit:
+    """Audit the journal that `rows` reads. With `recent`, skip all but the last RECENT_STEPS."""
+    found, token, batch_id = Audit(), GENESIS, 0
+    if recent and rows("PRAGMA user_version") != [(2,)]:  # that format has no counters
+        query = "SELECT step, token, batch_id FROM commits WHERE superseded_by IS NULL"
+        if before := rows(f"{query} ORDER BY step DESC LIMIT 1 OFFSET ?", RECENT_STEPS):
+            found.skipped, token, batch_id = before[0]
+    _history(rows, found, token)
     _superseded(rows, found)
-    _plan(rows, found)
+    _plan(rows, found, batch_id)
     _batches(rows, found)
-    _groups(rows, found)
+    if found.skipped:
+        found.counts = group_counts(rows, found.steps)
+        found.dropped = dict(rows("SELECT reason, groups FROM drops"))
+    else:
+        _groups(rows, found)
     return found
 
 
-def _history(rows: Rows, found: Audit) -> None:
-    token, last_id = GENESIS, 0
-    for *row, adopted, shares, commit_id, prev_token, sealed_digest, state in rows(
+def group_counts(rows: Callable[..., list[tuple[Any, ...]]], tip: int) -> dict[str, int]:
+    """The prompt groups by state, from the journal's counters and its untrained groups."""
+    ((issued, pending, accepted, sealed, dropped),) = rows(
+        "SELECT (SELECT value + 0 FROM meta WHERE key = 'issued'),"
+        " (SELECT count(*) FROM groups WHERE state = 'pending'),"
+        " (SELECT count(*) FROM groups WHERE state = 'accepted'),"
+        " (SELECT count(*) FROM plan CROSS JOIN groups USING (batch_id) WHERE step > ?),"
+        " (SELECT coalesce(sum(groups), 0) FROM drops)",
+        tip,
+    )
+    waiting = {"pending": pending, "accepted": accepted, "sealed": sealed}
+    return {**waiting, "trained": issued - sum(waiting.values()) - dropped, "dropped": dropped}
+
+
+def _history(rows: Rows, found: Audit, token: str) -> None:
+    last_id = 0
+    for *row, adopted, shares, commit_id, prev_token, sealed_digest, state in rows.each(
         "SELECT c.step, c.batch_id, c.digest, c.token, c.participants, b.samples, b.tokens,"
         " c.reporter, c.adopted, c.shares, c.id, c.prev_token, b.digest, b.state FROM commits c"
         " LEFT JOIN batches b ON b.id = c.batch_id WHERE c.superseded_by IS NULL"
-        " ORDER BY c.step, c.id"
+        " AND c.step > ? ORDER BY c.step, c.id",
+        found.skipped,
     ):
         shares = tuple(Share(*share) for share in json.loads(shares))
         commit = HistoryRow(*row, adopted=bool(adopted), shares=shares)
         where = f"commit of step {commit.step}"
-        if commit.step != len(found.history) + 1:
-            found.problems.append(f"{where}: expected step {len(found.history) + 1}")
+        if commit.step != found.steps + 1:
+            found.problems.append(f"{where}: expected step {found.steps + 1}")
         if prev_token != token:
             found.problems.append(f"{where}: it does not continue the previous commit")
         if commit_id <= last_id:
@@ -143,11 +179,13 @@ def _superseded(rows: Rows, found: Audit) -> None:
             found.problems.append(f"{where}: the chain of superseded commits is broken")
 
 
-def _plan(rows: Rows, found: Audit) -> None:
+def _plan(rows: Rows, found: Audit, after_batch: int) -> None:
     """Batches that were not dropped are planned, in the order they were sealed."""
-    planned = rows("SELECT step, batch_id FROM plan ORDER BY step")
-    sealed = [b for (b,) in rows("SELECT id FROM batches WHERE state = 'sealed' ORDER BY id")]
-    if planned != [(i + 1, b) for i, b in enumerate(sealed)]:
+    planned = rows("SELECT step, batch_id FROM plan WHERE step > ? ORDER BY step", found.skipped)
+    sealed = rows(
+        "SELECT id FROM batches WHERE state = 'sealed' AND id > ? ORDER BY id", after_batch
+    )
+    if planned != [(step, b) for step, (b,) in enumerate(sealed, found.skipped + 1)]:
         found.problems.append("the plan does not list the sealed batches in order")
     trained = [(c.step, c.batch_id) for c in found.history]
     if planned[: len(trained)] != trained:
@@ -157,21 +195,24 @@ def _plan(rows: Rows, found: Audit) -> None:
 def _batches(rows: Rows, found: Audit) -> None:
     freed = rows("SELECT value FROM meta WHERE key = 'freed_through'")
     freed_through = int(freed[0][0]) if freed else 0
-    tip = len(found.history)
+    tip = found.steps
     if freed_through > tip:
         found.problems.append(f"batches are freed up to step {freed_through}, after step {tip}")
-    ids = rows(
-        "SELECT b.id, b.digest, p.step, b.state, b.payload IS NULL FROM batches b"
-        " LEFT JOIN plan p ON p.batch_id = b.id ORDER BY b.id"
-    )
-    for batch_id, digest, step, state, gone in ids:
-        if gone:
-            if state == "sealed" and step > freed_through:
-                found.problems.append(f"batch {batch_id} (step {step}) has lost its data")
-            continue
-        (payload,) = rows("SELECT payload FROM batches WHERE id = ?", batch_id)[0]
+    files = BatchFiles(rows.batch_folder)
+    for batch_id, digest in rows(
+        "SELECT id, digest FROM plan JOIN batches ON id = batch_id WHERE step > ? ORDER BY step",
+        max(freed_through, found.skipped),
+    ):
+        (inline,) = rows("SELECT payload FROM batches WHERE id = ?", batch_id)[0]  # format 2
         try:
-            batch = SealedBatch.from_bytes(payload, digest)
+            if inline is not None:
+                batch = SealedBatch.from_bytes(memoryview(inline), digest)
+            else:
+                file = files.verified(BatchRef(batch_id, digest))
+                batch = SealedBatch.from_bytes(np.memmap(file, mode="r").data)
+        except JournalCorrupt as e:
+            found.problems.append(str(e))
+            continue
         except BatchCorrupt as e:
             found.problems.append(f"batch {batch_id}: {e}")
             continue
@@ -185,11 +226,13 @@ def _groups(rows: Rows, found: Audit) -> None:
     trained = {c.batch_id for c in found.history}
     states = {"pending": 0, "accepted": 0, "sealed": 0, "trained": 0, "dropped": 0}
     expected = 1
-    for group_id, state, has_samples, batch_id, reason, batch_state in rows(
-        "SELECT g.id, g.state, g.samples IS NOT NULL, g.batch_id, g.reason, b.state FROM groups g"
+    for group_id, state, has_samples, batch_id, reason, batch_state in rows.each(
+        "SELECT g.id, g.state, g.has_samples, g.batch_id, g.reason, b.state FROM all_groups g"
         " LEFT JOIN batches b ON b.id = g.batch_id ORDER BY g.id"
     ):
-        if group_id != expected:
+        if group_id < expected:
+            found.problems.append(f"prompt group {group_id} is recorded twice")
+        elif group_id > expected:
             found.problems.append(f"prompt group {expected} is missing")
         expected = group_id + 1
         if (state, bool(has_samples), batch_state, reason is not None) not in _VALID_GROUPS:

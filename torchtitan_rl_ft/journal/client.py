@@ -87,7 +87,7 @@ class LedgerClient:
 
     def batch(self, ref: BatchRef) -> SealedBatch:
         """Download a sealed batch and verify its digest. Raises BatchCorrupt."""
-        data = self._rpc.get_bytes(f"/v1/batches/{ref.batch_id}", deadline_s=self._deadline_s)
+        data = self._rpc.download(f"/v1/batches/{ref.batch_id}", deadline_s=self._deadline_s)
         return SealedBatch.from_bytes(data, ref.digest)
 
     def begin(

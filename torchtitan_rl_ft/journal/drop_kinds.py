@@ -1,7 +1,8 @@
-"""Classifies the reasons for dropping a prompt group, for the counts in `metrics.jsonl`."""
+"""Classifies and counts the reasons for dropping a prompt group."""
 
 from __future__ import annotations
 
+import sqlite3
 from collections import Counter
 from collections.abc import Iterable
 
@@ -28,6 +29,9 @@ KINDS = (*_KIND_BY_START.values(), OTHER)
 
 PREFIX = "dropped_groups/"
 
+MAX_REASONS = 1000
+"""A reason may quote its prompt or an error. After this many, new ones are counted by kind."""
+
 
 def kind(reason: str) -> str:
     """One of KINDS."""
@@ -40,3 +44,16 @@ def by_kind(reasons: Iterable[tuple[str, int]]) -> Counter[str]:
     for reason, count in reasons:
         found[kind(reason)] += count
     return found
+
+
+def count(db: sqlite3.Connection, reason: str, groups: int) -> None:
+    """Add to the table `drops`, in the open transaction."""
+    full = db.execute("SELECT 1 FROM drops WHERE id = ?", (MAX_REASONS,)).fetchone()
+    if full and not db.execute("SELECT 1 FROM drops WHERE reason = ?", (reason,)).fetchone():
+        start = next(filter(reason.startswith, _KIND_BY_START), OTHER)
+        reason = f"{start.rstrip()} (other reasons)"
+    db.execute(
+        "INSERT INTO drops (reason, groups) VALUES (?, ?)"
+        " ON CONFLICT DO UPDATE SET groups = groups + excluded.groups",
+        (reason, groups),
+    )

@@ -10,15 +10,18 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.journal.by_step import ByStep, HistoryIds
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError
 from torchtitan_rl_ft.journal.protocol import BatchRef
-from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Share
+from torchtitan_rl_ft.journal.records import INITIAL, CommitRecord, Share
 from torchtitan_rl_ft.journal.registry import Registry
 from torchtitan_rl_ft.version import Version
 
 _UNKNOWN = ""
 """The history id and batch digest of the steps before an in-memory journal's first checkpoint."""
+
+_NO_BATCH = BatchRef(0, _UNKNOWN)
 
 
 @dataclass(frozen=True)
@@ -41,32 +44,31 @@ class History(Registry):
 
     def __init__(self, db: Database, events: EventSink, wall_s: Callable[[], float]) -> None:
         super().__init__(db, events, wall_s)
-        self._base_batch_id = 0  # the last batch before `begin_after`
-        self._load()
-
-    def _load(self) -> None:
-        """Copy the chain and the plan into memory, where every request reads them.
-
-        Both grow with the run, by about 370 bytes a step. They are not trimmed: a late report or an
-        old checkpoint is judged by the history id of its step, however old that is.
-        """
-        self._history_ids = [GENESIS]
-        for step, token in self._db.all(
-            "SELECT step, token FROM commits WHERE superseded_by IS NULL ORDER BY step"
-        ):
-            if step != len(self._history_ids):
-                raise JournalCorrupt(
-                    f"{self._db.where}: the history lacks step {len(self._history_ids)}"
-                )
-            self._history_ids.append(token)
-        self._plan = {
-            step: BatchRef(batch_id, digest_)
-            for step, batch_id, digest_ in self._db.all(
-                "SELECT step, batch_id, digest FROM plan JOIN batches ON batches.id = batch_id"
-                " ORDER BY step"
-            )
-        }
+        self._base, self._base_batch = INITIAL, _NO_BATCH  # see `begin_after`
+        tip = self._number("SELECT coalesce(max(step), 0) FROM commits WHERE superseded_by IS NULL")
+        self._chain = ByStep(self._read_history_id, tip)
+        self._plan = ByStep(
+            self._read_batch, self._number("SELECT coalesce(max(step), 0) FROM plan")
+        )
         self._freed_through = int(self._meta("freed_through") or 0)
+        self._rewinds = self._number("SELECT count(*) FROM rewinds")
+
+    def _read_history_id(self, step: int) -> str:
+        if step <= self._base.step:
+            return self._base.history_id if step == self._base.step else _UNKNOWN
+        query = "SELECT token FROM commits WHERE superseded_by IS NULL AND step = ?"
+        return self._row_of(step, query)[0]
+
+    def _read_batch(self, step: int) -> BatchRef:
+        if step <= self._base.step:
+            return self._base_batch if step == self._base.step else _NO_BATCH
+        query = "SELECT id, digest FROM plan JOIN batches ON id = batch_id WHERE step = ?"
+        return BatchRef(*self._row_of(step, query))
+
+    def _row_of(self, step: int, query: str) -> tuple[Any, ...]:
+        if (row := self._db.one(query, step)) is None:
+            raise JournalCorrupt(f"{self._db.where}: the history lacks step {step}")
+        return row
 
     def begin_after(self, state: Version, batch: BatchRef | None) -> None:
         """Start an empty journal at `state`, whose last batch was `batch` (None if unknown).
@@ -79,14 +81,9 @@ class History(Registry):
             with self._db.write() as db:
                 db.execute("DELETE FROM checkpoints")
             self._checkpoints = self._load_checkpoints()
-            nothing = BatchRef(0, _UNKNOWN)
-            last = nothing if batch is None else batch
-            self._base_batch_id = last.batch_id
-            self._history_ids = [GENESIS, *[_UNKNOWN] * state.step]
-            self._history_ids[state.step] = state.history_id
-            self._plan = {step: nothing for step in range(1, state.step)}
-            if not state.fresh:
-                self._plan[state.step] = last
+            self._base, self._base_batch = state, batch or _NO_BATCH
+            self._chain.reload(state.step)
+            self._plan.reload(state.step)
             self._freed_through = state.step
 
     @property
@@ -97,23 +94,28 @@ class History(Registry):
     @property
     def tokens(self) -> Sequence[str]:
         """The history ids of the chain, by step. Read-only."""
-        return self._history_ids
+        return HistoryIds(self._chain)
 
     @property
-    def plan(self) -> Mapping[int, BatchRef]:
+    def plan(self) -> ByStep[BatchRef]:
         """The sealed batch of each step, trained steps included. Read-only."""
         return self._plan
 
     @property
     def tip(self) -> Version:
-        return Version(len(self._history_ids) - 1, self._history_ids[-1])
+        return Version(len(self._chain), self.tokens[-1])
 
     def on_chain(self, version: Version) -> bool:
         return version.step <= self.tip.step and self.tokens[version.step] == version.history_id
 
     def head(self) -> BatchRef | None:
         """The sealed batch to train next."""
-        return self._plan.get(len(self._history_ids))
+        return self._plan.get(len(self._chain) + 1)
+
+    def step_of(self, batch_id: int) -> int | None:
+        """The step that a batch is planned for, if that is the tip's or a later one."""
+        steps = range(max(1, len(self._chain)), len(self._plan) + 1)
+        return next((step for step in steps if self._plan[step].batch_id == batch_id), None)
 
     @property
     def sealed_ahead(self) -> int:
@@ -170,7 +172,7 @@ class History(Registry):
                     shares=record.shares,
                     reporter=reporter,
                 )
-            self._history_ids.append(record.token)
+            self._chain.append(record.token)
 
     def confirm(
         self, record: CommitRecord, *, reporter: str, metrics: Mapping[str, Any] | None
@@ -212,7 +214,8 @@ class History(Registry):
                     from_step=from_step,
                     to_step=to_step,
                 )
-            del self._history_ids[to_step + 1 :]
+            self._chain.reload(to_step)
+            self._rewinds += 1
 
     @property
     def known_history(self) -> bool:
@@ -221,18 +224,19 @@ class History(Registry):
     @property
     def rewinds(self) -> int:
         """How often the chain was rewound."""
-        return self._number("SELECT count(*) FROM rewinds")
+        return self._rewinds
 
     def last_commit_id(self) -> int:
         return self._number("SELECT coalesce(max(id), 0) FROM commits")
 
-    def commits_after(self, commit_id: int) -> list[Commit]:
-        """All commits with a higher id, superseded ones included, oldest first."""
+    def commits_after(self, commit_id: int, limit: int = -1) -> list[Commit]:
+        """The commits with a higher id, superseded ones included, oldest first."""
         rows = self._db.all(
             "SELECT id, step, batch_id, digest, prev_token, token, participants, quorum_id,"
             " shares, reporter, adopted, metrics, superseded_by FROM commits WHERE id > ?"
-            " ORDER BY id",
+            " ORDER BY id LIMIT ?",
             commit_id,
+            limit,
         )
         return [
             Commit(
@@ -245,26 +249,3 @@ class History(Registry):
             )
             for row in rows
         ]
-
-    def free_through(self, step: int) -> int:
-        """Delete the payloads of the batches up to `step`, which a durable checkpoint covers, and
-        return their number. The history up to `step` becomes final.
-
-        The tip's batch is kept until a later call, because `decide_next` names it when all members
-        at the tip are dead.
-        """
-        with self._mutex:
-            step = min(step, self.tip.step)
-            if step <= self._freed_through:
-                return 0
-            covered = min(step, self.tip.step - 1)
-            last = self._plan[covered].batch_id if covered else 0
-            with self._db.write() as db:
-                freed = db.execute(
-                    "UPDATE batches SET payload = NULL WHERE id <= ? AND payload IS NOT NULL",
-                    (last,),
-                ).rowcount
-                db.execute("INSERT OR REPLACE INTO meta VALUES ('freed_through', ?)", (str(step),))
-            self._freed_through = step
-            self._db.reclaim()
-        return freed

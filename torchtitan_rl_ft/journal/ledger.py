@@ -132,6 +132,11 @@ class Ledger:
         self._metrics.flush(final=True)
         self._notify()
 
+    @property
+    def trainers_busy(self) -> bool:
+        """Whether a group is publishing, saving or restoring."""
+        return self._members.any_busy()
+
     def note_progress(self) -> None:
         """Rollout has received samples, so trainers should keep waiting for their batch."""
         self._progress += 1
@@ -245,9 +250,8 @@ class Ledger:
         """The plan up to `last_step`. A resumed run may have sealed batches beyond it."""
         plan = self.journal.plan
         if self._last_step is None or len(plan) <= self._last_step:
-            return plan  # not a copy: this runs for every request, and the plan only grows
-        end = max(self._last_step, self.journal.tip.step)
-        return {step: batch for step, batch in plan.items() if step <= end}
+            return plan
+        return plan.through(max(self._last_step, self.journal.tip.step))
 
     def view(self) -> LedgerView:
         return LedgerView(
@@ -266,7 +270,10 @@ class Ledger:
     def attach(self, member: Member) -> AttachAnswer:
         """Register a new trainer and tell it what to load."""
         self._checkpoints.add_unreported()
-        self.journal.forget_members(self._members.forget_stale(member))
+        self.journal.forget_members(stale := self._members.forget_stale(member))
+        for by_uuid in (self._answered, self._last_begin, self._told_progress):
+            for uuid in stale:
+                by_uuid.pop(uuid, None)
         self.journal.add_member(member)
         self._members.holds(member, INITIAL, "starting")
         self._joiners = {member.uuid, *(u for u in self._joiners if u in self._members)}
@@ -301,7 +308,9 @@ class Ledger:
                 return None  # a quorum now would leave that group behind
             self._exits.begins_step(uuid)
             heal = bool(history_id) and protocol.must_heal(view, Version(step, history_id))
-            return NextBatch(self._step_of(batch), batch.batch_id, batch.digest, heal)
+            planned = self.journal.step_of(batch.batch_id)
+            assert planned is not None
+            return NextBatch(planned, batch.batch_id, batch.digest, heal)
         return Offer((PUBLISH,)) if self._offer_publish(view, step, uuid) else None
 
     async def next(
@@ -324,10 +333,6 @@ class Ledger:
         if goes_second and isinstance(answer, NextBatch):
             await asyncio.sleep(HEAD_START_S)
         return answer
-
-    def _step_of(self, batch: BatchRef) -> int:
-        plan = self.journal.plan
-        return next(step for step in range(len(plan), 0, -1) if plan[step] == batch)
 
     def _offer_publish(self, view: LedgerView, step: int, uuid: str) -> bool:
         tip = view.tip

@@ -50,13 +50,15 @@ class LedgerReport:
     superseded: list[SupersededRow]
 
     @classmethod
-    def of(cls, folder: Path) -> LedgerReport:
-        """Read the journal in `folder` (RUN/journal), whether or not its job is running.
+    def of(cls, folder: Path, *, groups: bool = True, recent: bool = False) -> LedgerReport:
+        """Read the journal in `folder` (RUN/journal), whether or not its job is running. Only
+        `to_json` needs `groups`. With `recent`, only the last steps are audited.
 
         Raises JournalError if the journal is missing, damaged or of another format.
         """
-        with snapshot(folder) as rows:
-            return cls(folder, audit_rows(rows), _groups(rows), _superseded(rows))
+        with snapshot(folder, thorough=not recent) as rows:
+            audit = audit_rows(rows, recent=recent)
+            return cls(folder, audit, _groups(rows) if groups else [], _superseded(rows))
 
     @property
     def shares(self) -> dict[str, tuple[int, int, int]]:
@@ -91,8 +93,10 @@ class LedgerReport:
 
     def lines(self) -> list[str]:
         history, counts = self.audit.history, self.audit.counts
+        skipped = f"steps 1..{self.audit.skipped}, because the job is running; --json audits all"
         rows = [
             ("journal", str(self.folder)),
+            *_labelled("skipped", [skipped] if self.audit.skipped else []),
             ("history", _history_text(history)),
             ("superseded", _superseded_text(self.superseded)),
             ("prompts", _prompts_text(counts)),
@@ -110,7 +114,7 @@ def _groups(rows: Rows) -> list[GroupRow]:
         GroupRow(*row)
         for row in rows(
             "SELECT g.id, g.key, CASE WHEN c.id IS NULL THEN g.state ELSE 'trained' END,"
-            " g.batch_id, p.step, g.reason FROM groups g"
+            " g.batch_id, p.step, g.reason FROM all_groups g"
             " LEFT JOIN plan p ON p.batch_id = g.batch_id"
             " LEFT JOIN commits c ON c.batch_id = g.batch_id AND c.superseded_by IS NULL"
             " ORDER BY g.id"
@@ -123,7 +127,7 @@ def _superseded(rows: Rows) -> list[SupersededRow]:
         SupersededRow(*row)
         for row in rows(
             "SELECT c.step, c.batch_id, c.token, c.participants, r.from_step, r.to_step, r.reason"
-            " FROM commits c JOIN rewinds r ON r.id = c.superseded_by ORDER BY c.id"
+            " FROM rewinds r CROSS JOIN commits c ON c.superseded_by = r.id ORDER BY c.id"
         )
     ]
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
-from safetensors.numpy import load, save
 
 from torchtitan_rl_ft.version import Version
 
@@ -29,6 +29,10 @@ ARRAYS: dict[str, Any] = {
     "rewards": np.float32,  # [N]
     "group_ids": np.int64,  # [N] journal id of the prompt group
 }
+PER_TOKEN = ("tokens", "logprobs", "loss_mask", "versions", "weights")
+
+# The names of safetensors' types, in the order in which that library stores arrays.
+_DTYPES: dict[Any, str] = {np.int64: "I64", np.float32: "F32", np.int32: "I32", np.uint8: "U8"}
 
 
 class BatchCorrupt(Exception):
@@ -59,28 +63,68 @@ class SealedBatch:
         """Tokens of each sample, [N]."""
         return np.diff(self.arrays["sample_offsets"])
 
+    def streamed(self) -> StreamedBatch:
+        sizes = {name: len(self.arrays[name]) for name in ARRAYS}
+        return StreamedBatch(self.meta, sizes, lambda name: [self.arrays[name]])
+
     def to_bytes(self) -> bytes:
-        arrays = {k: np.ascontiguousarray(self.arrays[k], dtype=t) for k, t in ARRAYS.items()}
-        head = {"format": BATCH_FORMAT, "batch_id": self.batch_id, "meta": self.meta}
-        return save(arrays, metadata={"batch": json.dumps(head, sort_keys=True)})
+        return b"".join(self.streamed().chunks(self.batch_id))
 
     @classmethod
-    def from_bytes(cls, data: bytes, expect_digest: str | None = None) -> SealedBatch:
-        """Raises BatchCorrupt."""
+    def from_bytes(cls, data: bytes | memoryview, expect_digest: str | None = None) -> SealedBatch:
+        """The arrays are views of a memoryview, and copies of bytes. Raises BatchCorrupt."""
         if expect_digest is not None and digest(data) != expect_digest:
             raise BatchCorrupt(f"its digest is {digest(data)}, expected {expect_digest}")
         try:
-            size = int.from_bytes(data[:8], "little")
-            head = json.loads(json.loads(data[8 : 8 + size])["__metadata__"]["batch"])
-            arrays = load(data)
-        except Exception as e:
+            body = 8 + int.from_bytes(data[:8], "little")
+            header = json.loads(bytes(data[8:body]))
+            head = json.loads(header.pop("__metadata__")["batch"])
+            dtypes = {name: entry["dtype"] for name, entry in header.items()}
+            if head["format"] != BATCH_FORMAT or dtypes != {
+                k: _DTYPES[t] for k, t in ARRAYS.items()
+            }:
+                raise BatchCorrupt(f"the sealed batch has an unknown format ({head['format']})")
+            arrays = {
+                name: np.frombuffer(
+                    data, ARRAYS[name], at["shape"][0], body + at["data_offsets"][0]
+                )
+                for name, at in header.items()
+            }
+        except (ValueError, LookupError, TypeError, AttributeError) as e:
             raise BatchCorrupt(f"not a sealed batch: {e}") from e
-        if head["format"] != BATCH_FORMAT or set(arrays) != set(ARRAYS):
-            raise BatchCorrupt(f"the sealed batch has an unknown format ({head['format']})")
+        if not isinstance(data, memoryview):
+            arrays = {name: array.copy() for name, array in arrays.items()}
         return cls(head["batch_id"], arrays, head["meta"])
 
 
-def digest(data: bytes) -> str:
+@dataclass(frozen=True)
+class StreamedBatch:
+    """A batch that need not be in memory at once. `parts(name)` yields one of ARRAYS in parts,
+    which have `sizes[name]` elements in all."""
+
+    meta: dict[str, Any]
+    sizes: dict[str, int]
+    parts: Callable[[str], Iterable[np.ndarray]]
+
+    def chunks(self, batch_id: int) -> Iterator[bytes | memoryview]:
+        """Exactly the bytes that the safetensors library would write: stored digests cover them."""
+        head = {"format": BATCH_FORMAT, "batch_id": batch_id, "meta": self.meta}
+        header: dict[str, Any] = {"__metadata__": {"batch": json.dumps(head, sort_keys=True)}}
+        names = [name for dtype in _DTYPES for name in sorted(ARRAYS) if ARRAYS[name] is dtype]
+        end = 0
+        for name in names:
+            dtype, size = ARRAYS[name], self.sizes[name]
+            start, end = end, end + size * np.dtype(dtype).itemsize
+            header[name] = {"dtype": _DTYPES[dtype], "shape": [size], "data_offsets": [start, end]}
+        text = json.dumps(header, separators=(",", ":")).encode()
+        text += b" " * (-len(text) % 8)
+        yield len(text).to_bytes(8, "little") + text
+        for name in names:
+            for part in self.parts(name):
+                yield np.ascontiguousarray(part, ARRAYS[name]).data
+
+
+def digest(data: bytes | memoryview) -> str:
     """Content digest of a sealed batch."""
     return hashlib.sha256(data).hexdigest()
 

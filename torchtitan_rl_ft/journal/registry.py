@@ -11,6 +11,9 @@ from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.journal.tables import Tables
 from torchtitan_rl_ft.version import Version
 
+OLD_CHECKPOINTS = 10
+"""Checkpoints before the last freed step cannot be loaded. This many are listed, to say so."""
+
 
 class Registry(Tables):
     """Stores rows about versions without checking that these are on the chain."""
@@ -40,11 +43,14 @@ class Registry(Tables):
 
     @property
     def checkpoints(self) -> Sequence[CheckpointRef]:
-        """Every checkpoint that was recorded, newest first; its files may be gone. Read-only."""
+        """The recorded checkpoints, newest first; their files may be gone. Read-only."""
         return self._checkpoints
 
     def _load_checkpoints(self) -> list[CheckpointRef]:
-        rows = self._db.all("SELECT step, token, path FROM checkpoints ORDER BY step DESC, id DESC")
+        freed = int(self._meta("freed_through") or 0)
+        query = "SELECT step, token, path FROM checkpoints WHERE {} ORDER BY step DESC, id DESC"
+        rows = self._db.all(query.format("step >= ?"), freed)
+        rows += self._db.all(query.format("step < ?") + " LIMIT ?", freed, OLD_CHECKPOINTS)
         return [CheckpointRef(*row) for row in rows]
 
     def add_published(self, version: int, state: Version) -> None:

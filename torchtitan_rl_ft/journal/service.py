@@ -6,6 +6,7 @@ the journal's state), 507 (the journal cannot be written) or 500. The last two f
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar
@@ -74,10 +75,14 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
     async def dead(request: web.Request) -> web.Response:
         return _json({"replica_ids": ledger.dead_groups()})
 
-    async def batch_bytes(request: web.Request) -> web.Response:
+    verifying = asyncio.Lock()  # groups ask at the same time, and one hash serves them all
+
+    async def batch_bytes(request: web.Request) -> web.FileResponse:
         with _http_errors(ledger):
-            data = ledger.journal.batch_bytes(int(request.match_info["batch_id"]))
-            return web.Response(body=data, content_type="application/octet-stream")
+            batch_id = int(request.match_info["batch_id"])
+            async with verifying:
+                file = await asyncio.to_thread(ledger.journal.batch_file, batch_id)
+        return web.FileResponse(file, headers={"Content-Type": "application/octet-stream"})
 
     return [
         post("attach", m.MemberRequest, attach),

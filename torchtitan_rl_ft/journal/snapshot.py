@@ -8,26 +8,45 @@ import shutil
 import sqlite3
 import tempfile
 import urllib.parse
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.journal.database import FILE_NAME, check_format, check_pages, sqlite_error
+from torchtitan_rl_ft.journal import readers, schema
+from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME
+from torchtitan_rl_ft.journal.database import (
+    FILE_NAME,
+    QUICK_CHECK_MAX_BYTES,
+    check_format,
+    check_pages,
+    sqlite_error,
+)
 from torchtitan_rl_ft.journal.errors import JournalError
-
-Rows = Callable[..., list[tuple[Any, ...]]]
 
 LOCK_WAIT_S = 0.2
 COPY_ATTEMPTS = 20
 WAL_HEADER_BYTES = 32
 
 
-@contextlib.contextmanager
-def snapshot(folder: Path) -> Generator[Rows]:
-    """A read-only query function on a consistent snapshot of the journal in `folder`.
+@dataclass(frozen=True)
+class Rows:
+    """Call it with a query and its values for a list of rows. `each` does not collect them."""
 
-    A journal that its owner keeps locked is copied to a temporary folder. The owner's own process
-    must not do that: closing any descriptor of a file releases the process's locks on it.
+    each: Callable[..., Iterable[tuple[Any, ...]]]
+    batch_folder: Path
+
+    def __call__(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
+        return list(self.each(sql, *values))
+
+
+@contextlib.contextmanager
+def snapshot(folder: Path, *, thorough: bool = True) -> Generator[Rows]:
+    """A read-only query function on a consistent snapshot of the journal in `folder`. Unless
+    `thorough` is set, the pages of a large file are not checked first.
+
+    A journal that its owner keeps locked may have to be copied. The owner's own process must not do
+    that: closing any descriptor of a file releases the process's locks on it.
 
     Raises JournalError if the journal is missing, damaged or of another format.
     """
@@ -39,32 +58,70 @@ def snapshot(folder: Path) -> Generator[Rows]:
     try:
         with contextlib.ExitStack() as stack:
             try:
-                db = stack.enter_context(_reading(path, str(path)))
+                db = stack.enter_context(_unlocked(path))
             except sqlite3.OperationalError as e:
                 if e.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY:
                     raise
-                db = stack.enter_context(_reading(stack.enter_context(_copy(path)), str(path)))
-            yield lambda sql, *values: db.execute(sql, values).fetchall()
+                db = stack.enter_context(_locked(path))
+            if thorough or path.stat().st_size <= QUICK_CHECK_MAX_BYTES:
+                check_pages(db, str(path))
+            yield Rows(lambda sql, *values: db.execute(sql, values), folder / FOLDER_NAME)
     except sqlite3.Error as e:
         raise sqlite_error(e, "read", str(path)) from e
 
 
+def superseded_versions(folder: Path) -> set[tuple[Any, ...]]:
+    """The (step, history id) that rewinds have taken off the chain. Raises JournalError."""
+    query = (
+        "SELECT step, token FROM commits c WHERE superseded_by > 0 AND token IS NOT"
+        " (SELECT token FROM commits WHERE superseded_by IS NULL AND step = c.step)"
+    )
+    with snapshot(folder, thorough=False) as rows:
+        return set(rows(query))
+
+
 @contextlib.contextmanager
-def _reading(path: Path, where: str) -> Generator[sqlite3.Connection]:
-    db = sqlite3.connect(_uri(path), uri=True, isolation_level=None, timeout=LOCK_WAIT_S)
-    with contextlib.closing(db):
-        db.execute("BEGIN")
-        check_format(db, where)
-        check_pages(db, where)
+def _unlocked(path: Path) -> Generator[sqlite3.Connection]:
+    with _reading(_uri(path), path):
+        pass  # an exclusive owner refuses this, and must not be held back while SQLite waits
+    with readers.reading(path.parent), _reading(_uri(path), path) as db:
         yield db
 
 
-def _uri(path: Path) -> str:
+@contextlib.contextmanager
+def _locked(path: Path) -> Generator[sqlite3.Connection]:
+    """Read an exclusive owner's database file in place if it is complete, or else a copy."""
+    with readers.reading(path.parent, until_complete=True) as complete:
+        if not complete:
+            with _copy(path) as copy, _reading(_uri(copy), path) as db:
+                yield db
+            return
+        with _reading(_uri(path, immutable=True), path) as db:
+            written_ns = path.stat().st_mtime_ns
+            try:
+                yield db
+            finally:
+                if path.stat().st_mtime_ns != written_ns:
+                    raise JournalError(f"{path} was closed while it was read: try again")
+
+
+@contextlib.contextmanager
+def _reading(uri: str, original: Path) -> Generator[sqlite3.Connection]:
+    db = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=LOCK_WAIT_S)
+    with contextlib.closing(db):
+        db.execute("BEGIN")
+        check_format(db, str(original))
+        if schema.format_of(db) == 2:
+            db.execute(f"CREATE TEMP VIEW all_groups AS {schema.GROUP_ROWS}")
+        yield db
+
+
+def _uri(path: Path, immutable: bool = False) -> str:
     """SQLite creates a file next to the journal even for reading, unless told it is immutable."""
     wal = _wal(path)
-    immutable = os.statvfs(path).f_flag & os.ST_RDONLY and not (wal.exists() and wal.stat().st_size)
+    frozen = os.statvfs(path).f_flag & os.ST_RDONLY and not (wal.exists() and wal.stat().st_size)
     return f"file:{urllib.parse.quote(str(path.resolve()))}?" + (
-        "immutable=1" if immutable else "mode=ro"
+        "immutable=1" if immutable or frozen else "mode=ro"
     )
 
 

@@ -41,6 +41,9 @@ REQUIRED = (
     *(PREFIX + kind for kind in KINDS),
 )
 
+TAIL_BYTES = 1 << 16
+COMMITS_AT_ONCE = 100
+
 
 class Evaluations(Protocol):
     def awaits(self, step: int) -> bool:
@@ -76,13 +79,15 @@ class StepMetrics:
         """Remove a partly written last line, and return the id of the last commit in the file."""
         try:
             with open(self._path, "a+b") as f:
-                f.seek(0)
-                last = end = 0
-                for line in f:
-                    if not line.endswith(b"\n"):
-                        break
-                    end += len(line)
-                    last = _commit_of(line) or last
+                start = end = size = f.seek(0, os.SEEK_END)
+                last = 0
+                while start and not last:  # read a longer tail each time
+                    start = f.seek(max(0, start - max(TAIL_BYTES, size - start)))
+                    end = start + len(f.readline()) if start else 0
+                    for line in f:
+                        if line.endswith(b"\n"):
+                            end += len(line)
+                            last = _commit_of(line) or last
                 f.truncate(end)
         except OSError as e:
             raise JournalWriteError(f"cannot open {self._path}: {e.strerror}") from e
@@ -98,12 +103,13 @@ class StepMetrics:
         Unless `final` is set, the newest commit waits for its evaluation and, if its report was
         lost, for another group's metrics.
         """
-        commits = self._journal.commits_after(self._written)
-        for i, commit in enumerate(commits):
-            if i == len(commits) - 1 and not final and self._incomplete(commit):
-                return
-            self._append(json.dumps(self._line(commit)).encode() + b"\n")
-            self._written = commit.commit_id
+        newest = self._journal.last_commit_id()
+        while self._written < newest:
+            for commit in self._journal.commits_after(self._written, COMMITS_AT_ONCE):
+                if commit.commit_id == newest and not final and self._incomplete(commit):
+                    return
+                self._append(json.dumps(self._line(commit)).encode() + b"\n")
+                self._written = commit.commit_id
 
     def _incomplete(self, commit: Commit) -> bool:
         if self._evaluations is not None and self._evaluations.awaits(commit.record.step):

@@ -1,4 +1,4 @@
-"""The journal: a run's prompt groups, sealed batches and commit history, in SQLite.
+"""The journal: a run's prompt groups, sealed batches and commit history.
 
 A prompt group is always in exactly one state: pending, accepted, sealed, trained (its batch is
 committed on the chain) or dropped with a reason. Data is stored as JSON and safetensors, never as a
@@ -7,30 +7,38 @@ pickle.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import secrets
+import shutil
 import sqlite3
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import numpy as np
 from safetensors.numpy import load, save
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal import drop_kinds
-from torchtitan_rl_ft.journal.audit import Audit, audit_rows
+from torchtitan_rl_ft.journal.audit import Audit, audit_rows, group_counts
+from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
+from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.history import History
 from torchtitan_rl_ft.journal.owner import OwnerLock
 from torchtitan_rl_ft.journal.partials import Partials, forget
 from torchtitan_rl_ft.journal.protocol import BatchRef
-from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, digest
+from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
+from torchtitan_rl_ft.journal.snapshot import Rows
+from torchtitan_rl_ft.journal.sweeper import Sweeper
+
+T = TypeVar("T")
 
 REISSUED = "+"
 """Ends the key of a group that repeats the prompt of a dropped one."""
@@ -86,6 +94,18 @@ class SealedInfo:
         return BatchRef(self.batch_id, self.digest)
 
 
+@dataclass(frozen=True)
+class WrittenBatch:
+    """A batch that has its file, but no row yet."""
+
+    ref: BatchRef
+    meta: dict[str, Any]
+    samples: int
+    tokens: int
+    group_ids: frozenset[int]
+    drops: Counter[str]  # by kind, those that `meta` counts
+
+
 class Journal(History, Partials):
     """The only writer of a journal; create it with `Journal.open`.
 
@@ -96,12 +116,41 @@ class Journal(History, Partials):
     in_memory = False
 
     def __init__(
-        self, db: Database, lock: OwnerLock, events: EventSink, wall_s: Callable[[], float]
+        self,
+        db: Database,
+        files: BatchFiles,
+        lock: OwnerLock,
+        events: EventSink,
+        wall_s: Callable[[], float],
     ) -> None:
         self._owner_lock = lock
         self.owner = db.take_over()
         super().__init__(db, events, wall_s)
         self.uuid = self._meta("uuid") or self._create_uuid()
+        self._files, self.sweeper = files, Sweeper(db, files)
+        self._freed_batch = int(self._meta("freed_batch") or 0)  # the highest freed id
+        self._tidy_files()
+
+    def _tidy_files(self) -> None:
+        """Remove the files that no row needs, and move the payloads of format 2 to files. They move
+        one at a time, so that this needs little room and continues after a kill."""
+        rows = self._db.all(
+            "SELECT id, digest, length(payload) FROM batches WHERE id > ? ORDER BY id DESC",
+            self._freed_batch,
+        )
+        needed = {self._files.path(BatchRef(*row[:2])) for row in rows}
+        first = self._freed_batch + 1 if self._db.has_readers() else 0
+        self._files.remove(lambda batch_id, path: batch_id >= first and path not in needed)
+        for batch_id, digest, inline in rows:
+            if not inline:
+                continue
+            (row,) = self._db.all("SELECT payload FROM batches WHERE id = ?", batch_id)
+            if self._files.write(batch_id, row).digest != digest:
+                continue  # damaged, which matters only if the batch is asked for
+            with self._db.write() as db:
+                db.execute("UPDATE batches SET payload = NULL WHERE id = ?", (batch_id,))
+            while self._db.reclaim():
+                pass
 
     def _create_uuid(self) -> str:
         name = secrets.token_hex(8)
@@ -121,27 +170,31 @@ class Journal(History, Partials):
     ) -> Self:
         """Open or create the journal in `folder` (RUN/journal).
 
-        With `durable=False` (`rollout.journal = false`) the journal starts empty and is kept in
-        memory. Set `exclusive` if other hosts can see the folder. Raises JournalBusy if another
+        With `durable=False` (`rollout.journal = false`) the journal starts empty and ends with the
+        process. Set `exclusive` if other hosts can see the folder. Raises JournalBusy if another
         live job owns the folder, JournalCorrupt, JournalWriteError.
         """
+        files = BatchFiles(folder / (FOLDER_NAME if durable else "scratch-batches"), durable)
         try:
-            folder.mkdir(parents=True, exist_ok=True)
+            files.folder.mkdir(parents=True, exist_ok=True)
         except OSError as e:
             raise JournalWriteError(f"cannot create {folder}: {e.strerror}") from e
-        lock = OwnerLock(folder)
-        try:
+        with contextlib.ExitStack() as on_error:
+            lock = OwnerLock(folder)
+            on_error.callback(lock.release)
             db = Database(folder / FILE_NAME if durable else None, exclusive=exclusive)
-            journal = cls(db, lock, events, wall_s)
+            on_error.callback(db.close)
+            journal = cls(db, files, lock, events, wall_s)
             journal.in_memory = not durable
             journal._outbox.recover()
-            return journal
-        except BaseException:
-            lock.release()
-            raise
+            on_error.pop_all()
+        return journal
 
     def close(self) -> None:
+        self.sweeper.close()
         self._db.close()
+        if self.in_memory:
+            shutil.rmtree(self._files.folder, ignore_errors=True)
         self._owner_lock.release()
 
     def __enter__(self) -> Self:
@@ -206,15 +259,14 @@ class Journal(History, Partials):
 
     def accepted(self, limit: int | None = None) -> list[PromptGroup]:
         """Accepted groups, oldest first, with their samples."""
-        rows = self._db.all(
-            "SELECT id, key, prompt, samples, meta, min_version, max_version FROM groups"
-            " WHERE state = 'accepted' ORDER BY id LIMIT ?",
-            -1 if limit is None else limit,
-        )
-        return [
-            PromptGroup(i, key, json.loads(prompt), load(samples), json.loads(meta), low, high)
-            for i, key, prompt, samples, meta, low, high in rows
-        ]
+        ids = "SELECT id FROM groups WHERE state = 'accepted' ORDER BY id LIMIT ?"
+        row = "SELECT key, prompt, samples, meta, min_version, max_version FROM groups WHERE id = ?"
+        with self._mutex:  # row by row, or all samples would be in memory twice
+            return [
+                PromptGroup(i, key, json.loads(prompt), load(samples), json.loads(meta), low, high)
+                for (i,) in self._db.all(ids, -1 if limit is None else limit)
+                for key, prompt, samples, meta, low, high in self._db.all(row, i)
+            ]
 
     def drop(self, group_id: int, reason: str) -> None:
         """Drop a pending or accepted group permanently."""
@@ -240,6 +292,7 @@ class Journal(History, Partials):
             (reason, self._wall_s(), group_id),
         )
         forget(db, group_id)
+        drop_kinds.count(db, reason, 1)
         self._outbox.put(
             db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason)
         )
@@ -248,10 +301,30 @@ class Journal(History, Partials):
 
     def next_batch_id(self) -> int:
         last = self._number("SELECT coalesce(max(id), 0) FROM batches")
-        return max(last, self._base_batch_id) + 1
+        return max(last, self._base_batch.batch_id) + 1
+
+    def write_batch(self, batch: StreamedBatch, imported_id: int | None = None) -> WrittenBatch:
+        """Write the file of the next batch, for `seal` or `import_batch`. This is their slow part;
+        it can run in a thread, and holds no lock while it writes."""
+        batch_id, drops = imported_id, Counter[str]()
+        if batch_id is None:
+            with self._mutex:
+                batch_id = self.next_batch_id()
+                drops = drop_kinds.by_kind(self._dropped()) - self._dropped_told()
+            by_kind = {drop_kinds.PREFIX + kind: drops[kind] for kind in drop_kinds.KINDS}
+            meta = {"dropped_groups": drops.total()} | by_kind | batch.meta
+            batch = dataclasses.replace(batch, meta=meta)
+        ref = self._files.write(batch_id, batch.chunks(batch_id))
+        groups = frozenset(i for part in batch.parts("group_ids") for i in np.unique(part).tolist())
+        samples, tokens = batch.sizes["prompt_lens"], batch.sizes["tokens"]
+        return WrittenBatch(ref, batch.meta, samples, tokens, groups, drops)
 
     def seal(
-        self, batch: SealedBatch, group_ids: Sequence[int], *, cursor: Any | None = None
+        self,
+        batch: SealedBatch | WrittenBatch,
+        group_ids: Sequence[int],
+        *,
+        cursor: Any | None = None,
     ) -> SealedInfo:
         """Store `batch` as the batch of the next free step, and mark its groups as sealed.
 
@@ -259,42 +332,31 @@ class Journal(History, Partials):
         the previous batch, unless `meta` already has these keys.
         """
         with self._change():
-            if set(np.unique(batch.arrays["group_ids"]).tolist()) != set(group_ids):
+            if isinstance(batch, SealedBatch):
+                batch = self.write_batch(batch.streamed())
+            if batch.group_ids != set(group_ids):
                 raise JournalStateError("the batch's samples do not match the given prompt groups")
-            dropped = drop_kinds.by_kind(self._dropped())
-            news = dropped - self._dropped_told()
-            batch = dataclasses.replace(
-                batch,
-                batch_id=self.next_batch_id(),
-                meta={"dropped_groups": news.total()}
-                | {drop_kinds.PREFIX + kind: news[kind] for kind in drop_kinds.KINDS}
-                | batch.meta,
-            )
-            payload = batch.to_bytes()
-            info = self._planned(batch, payload)
             now = self._wall_s()
             with self._db.write() as db:
                 for group_id in group_ids:
                     _require(db, group_id, "accepted")
-                _insert_batch(db, info, batch.meta, payload, now)
+                info = self._insert_batch(db, batch, now)
                 db.executemany(
                     "UPDATE groups SET state = 'sealed', batch_id = ?, samples = NULL,"
                     " changed_wall_s = ? WHERE id = ?",
                     [(info.batch_id, now, g) for g in group_ids],
                 )
-                told = json.dumps(dropped)
+                told = json.dumps(self._dropped_told() + batch.drops)
                 db.execute("INSERT OR REPLACE INTO meta VALUES ('dropped_told', ?)", (told,))
                 if cursor is not None:
                     _save_cursor(db, cursor)
                 self._seal_event(db, info, group_ids)
-            self._plan[info.step] = info.ref
+            self._plan.append(info.ref)
         return info
 
     def _dropped(self) -> list[tuple[str, int]]:
         """The number of dropped groups for each reason."""
-        return self._db.all(
-            "SELECT reason, count(*) FROM groups WHERE state = 'dropped' GROUP BY reason"
-        )
+        return self._db.all("SELECT reason, groups FROM drops")
 
     def _dropped_told(self) -> Counter[str]:
         """By kind, the dropped groups that the `meta` of a batch has already counted."""
@@ -308,23 +370,21 @@ class Journal(History, Partials):
             return drop_kinds.by_kind(first)
         return Counter(told)
 
-    def import_batch(self, batch: SealedBatch, prompts: Mapping[int, Any]) -> SealedInfo:
+    def import_batch(
+        self, batch: SealedBatch | WrittenBatch, prompts: Mapping[int, Any]
+    ) -> SealedInfo:
         """Plan a batch from another journal for the next free step, with its bytes and ids
         unchanged. `prompts` are JSON, by group id.
 
         Raises JournalStateError if batches arrive out of order, or a group is in an earlier batch.
         """
         with self._change():
-            if batch.batch_id < self.next_batch_id():
-                raise JournalStateError(
-                    f"batch {batch.batch_id} is out of order: its id is not the highest"
-                )
-            payload = batch.to_bytes()
-            info = self._planned(batch, payload)
+            if isinstance(batch, SealedBatch):
+                batch = self.write_batch(batch.streamed(), batch.batch_id)
             now = self._wall_s()
-            rows = [(i, json.dumps(p), info.batch_id, now, now) for i, p in prompts.items()]
+            rows = [(i, json.dumps(p), batch.ref.batch_id, now, now) for i, p in prompts.items()]
             with self._db.write() as db:
-                _insert_batch(db, info, batch.meta, payload, now)
+                info = self._insert_batch(db, batch, now)
                 for row in rows:
                     if db.execute("SELECT 1 FROM groups WHERE id = ?", row[:1]).fetchone():
                         raise JournalStateError(f"prompt group {row[0]} is in an earlier batch")
@@ -334,13 +394,22 @@ class Journal(History, Partials):
                         row,
                     )
                 self._seal_event(db, info, list(prompts))
-            self._plan[info.step] = info.ref
+            self._plan.append(info.ref)
         return info
 
-    def _planned(self, batch: SealedBatch, payload: bytes) -> SealedInfo:
-        return SealedInfo(
-            batch.batch_id, len(self._plan) + 1, digest(payload), batch.n_samples, batch.n_tokens
+    def _insert_batch(
+        self, db: sqlite3.Connection, batch: WrittenBatch, now_wall_s: float
+    ) -> SealedInfo:
+        batch_id, digest, step = batch.ref.batch_id, batch.ref.digest, len(self._plan) + 1
+        if batch_id < self.next_batch_id():
+            raise JournalStateError(f"batch {batch_id} is out of order: its id is not the highest")
+        db.execute(
+            "INSERT INTO batches (id, state, digest, meta, samples, tokens, sealed_wall_s)"
+            " VALUES (?, 'sealed', ?, ?, ?, ?, ?)",
+            (batch_id, digest, json.dumps(batch.meta), batch.samples, batch.tokens, now_wall_s),
         )
+        db.execute("INSERT INTO plan VALUES (?, ?)", (step, batch_id))
+        return SealedInfo(batch_id, step, digest, batch.samples, batch.tokens)
 
     def _seal_event(
         self, db: sqlite3.Connection, info: SealedInfo, group_ids: Sequence[int]
@@ -362,7 +431,7 @@ class Journal(History, Partials):
         The drops that its `meta` counted are counted again in the next batch that is sealed.
         """
         with self._change():
-            step = next((s for s, b in self._plan.items() if b.batch_id == batch_id), None)
+            step = self.step_of(batch_id)
             if step is None or step <= self.tip.step:
                 raise JournalStateError(f"batch {batch_id} is not waiting to be trained")
             now = self._wall_s()
@@ -385,6 +454,7 @@ class Journal(History, Partials):
                 db.execute("UPDATE plan SET step = 1 - step WHERE step > ?", (step,))
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
                 ids = [g for (g,) in groups]
+                drop_kinds.count(db, reason, len(ids))
                 self._outbox.put(
                     db,
                     Kind.DROP,
@@ -394,25 +464,58 @@ class Journal(History, Partials):
                     groups=ids,
                     drop_kind=drop_kinds.OTHER,
                 )
-            last = len(self._plan)
-            for later in range(step, last):
-                self._plan[later] = self._plan[later + 1]
-            del self._plan[last]
+            self._plan.reload(len(self._plan) - 1)
 
-    def batch_bytes(self, batch_id: int) -> bytes:
-        """The bytes of a sealed batch, verified against its digest.
+    def free_through(self, step: int) -> int:
+        """Free the batches up to `step`, which a durable checkpoint covers, and return their
+        number. The history up to `step` becomes final. `sweeper` then gives their space back.
+
+        The tip's batch is kept until a later call, because `decide_next` names it when all members
+        at the tip are dead.
+        """
+
+        def batch_id(kept_steps: int) -> int:
+            last = min(step, self.tip.step - kept_steps)
+            return self._plan[last].batch_id if last > 0 else 0
+
+        with self._mutex:
+            step = min(step, self.tip.step)
+            if step <= self._freed_through:
+                return 0
+            freed_batch = batch_id(kept_steps=1)
+            with self._db.write() as db:
+                query = "SELECT count(*) FROM batches WHERE id > ? AND id <= ?"
+                (freed,) = db.execute(query, (self._freed_batch, freed_batch)).fetchone()
+                db.execute(
+                    "INSERT OR REPLACE INTO meta VALUES ('freed_through', ?), ('freed_batch', ?)",
+                    (step, freed_batch),
+                )
+            self._freed_through, self._freed_batch = step, freed_batch
+            self.sweeper.start(freed_batch, batch_id(RECENT_STEPS))
+        return freed
+
+    def batch_file(self, batch_id: int) -> Path:
+        """The file of a sealed batch, verified against its digest. Any thread may call this.
 
         Raises JournalStateError if the batch is unknown or freed, JournalCorrupt.
         """
-        row = self._db.one("SELECT payload, digest FROM batches WHERE id = ?", batch_id)
+        return self._unless_freed(batch_id, self._files.verified)
+
+    def batch_bytes(self, batch_id: int) -> bytes:
+        """The content of `batch_file`."""
+        return self._unless_freed(batch_id, self._files.read)
+
+    def _unless_freed(self, batch_id: int, read: Callable[[BatchRef], T]) -> T:
+        row = self._db.one("SELECT id, digest FROM batches WHERE id = ?", batch_id)
         if row is None:
             raise JournalStateError(f"there is no batch {batch_id}")
-        payload, expected = row
-        if payload is None:
-            raise JournalStateError(f"batch {batch_id} is freed: a durable checkpoint covers it")
-        if digest(payload) != expected:
-            raise JournalCorrupt(f"{self._db.where}: batch {batch_id} does not match its digest")
-        return payload
+        try:
+            if batch_id > self._freed_batch:
+                return read(BatchRef(*row))
+        except JournalCorrupt:
+            if batch_id > self._freed_batch:  # or else it was freed meanwhile
+                raise
+        raise JournalStateError(f"batch {batch_id} is freed: a durable checkpoint covers it")
 
     def batch(self, batch_id: int) -> SealedBatch:
         try:
@@ -421,7 +524,7 @@ class Journal(History, Partials):
             raise JournalCorrupt(f"{self._db.where}: batch {batch_id}: {e}") from e
 
     def prompts(self, batch_id: int) -> dict[int, Any]:
-        """The prompts (JSON) of a sealed batch, by group id."""
+        """The prompts (JSON) of a sealed batch, by group id. Those of a freed one may be gone."""
         rows = self._db.all(
             "SELECT id, prompt FROM groups WHERE batch_id = ? ORDER BY id", batch_id
         )
@@ -438,28 +541,18 @@ class Journal(History, Partials):
 
     def audit(self) -> Audit:
         """Check the tables for consistency; see `audit.py`."""
-        return audit_rows(self._db.all)
+        return audit_rows(Rows(self._db.all, self._files.folder))
 
     def counts(self) -> dict[str, Any]:
         """The number of prompt groups in each state. `dropped` is split by reason."""
-        by_state = dict(self._db.all("SELECT state, count(*) FROM groups GROUP BY state"))
-        trained = self._number(
-            "SELECT count(*) FROM groups JOIN commits USING (batch_id)"
-            " WHERE groups.state = 'sealed' AND superseded_by IS NULL"
-        )
-        return {
-            "issued": sum(by_state.values()),
-            "pending": by_state.get("pending", 0),
-            "accepted": by_state.get("accepted", 0),
-            "sealed": by_state.get("sealed", 0) - trained,
-            "trained": trained,
-            "dropped": dict(self._dropped()),
-        }
+        counts = group_counts(self._db.all, self.tip.step)
+        return {"issued": sum(counts.values()), **counts, "dropped": dict(self._dropped())}
 
 
 def _insert_group(db: sqlite3.Connection, group: NewGroup, now_wall_s: float) -> int:
     key = group.key
-    if key is not None and db.execute("SELECT 1 FROM groups WHERE key = ?", (key,)).fetchone():
+    known = "SELECT 1 FROM groups WHERE key = ? UNION SELECT 1 FROM finished_groups WHERE key = ?"
+    if key is not None and db.execute(known, (key, key)).fetchone():
         raise JournalStateError(f"prompt {key!r} was issued before")
     group_id = db.execute(
         "INSERT INTO groups (key, prompt, state, issued_wall_s, changed_wall_s)"
@@ -485,29 +578,6 @@ def _accept_group(db: sqlite3.Connection, group: FinishedGroup, now_wall_s: floa
         ),
     )
     forget(db, group.group_id)
-
-
-def _insert_batch(
-    db: sqlite3.Connection,
-    info: SealedInfo,
-    meta: dict[str, Any],
-    payload: bytes,
-    now_wall_s: float,
-) -> None:
-    db.execute(
-        "INSERT INTO batches (id, state, digest, payload, meta, samples, tokens, sealed_wall_s)"
-        " VALUES (?, 'sealed', ?, ?, ?, ?, ?, ?)",
-        (
-            info.batch_id,
-            info.digest,
-            payload,
-            json.dumps(meta),
-            info.samples,
-            info.tokens,
-            now_wall_s,
-        ),
-    )
-    db.execute("INSERT INTO plan VALUES (?, ?)", (info.step, info.batch_id))
 
 
 def _save_cursor(db: sqlite3.Connection, cursor: Any) -> None:

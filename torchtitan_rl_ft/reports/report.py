@@ -71,8 +71,10 @@ def main_summary(folder: RunFolder, as_json: bool) -> int:
 def main_ledger(folder: RunFolder, as_json: bool) -> int:
     """`torchtitan report --ledger RUN`. Returns FAILED if the audit finds a problem. Raises
     JournalError if the journal cannot be read."""
-    report = LedgerReport.of(folder.journal)
-    _print(as_json, report.to_json(), report.lines())
+    report = LedgerReport.of(
+        folder.journal, groups=as_json, recent=not as_json and is_running(folder)
+    )
+    _print(as_json, report.to_json() if as_json else {}, report.lines())
     return ExitCode.DONE if report.audit.ok else ExitCode.FAILED
 
 

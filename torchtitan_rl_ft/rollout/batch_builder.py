@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection
@@ -89,7 +90,7 @@ class BatchBuilder:
                 late[group.group_id] = self._age_reason(age)
         return late
 
-    def seal_ready(self) -> dict[int, str]:
+    async def seal_ready(self) -> dict[int, str]:
         """Seal every batch whose groups are accepted. Returns accepted groups that are too old,
         like `too_late`. A job has such groups only if it resumes with a tighter schedule."""
         too_old = {}
@@ -105,7 +106,7 @@ class BatchBuilder:
                 break
             if not self.engine_check.poll(self._context.background):
                 break
-            self._seal(choice.seal)
+            await self._seal(choice.seal)
         return too_old
 
     def shorten_run_to_data(self) -> None:
@@ -130,13 +131,16 @@ class BatchBuilder:
         self.rules = replace(rules, total_steps=sealed)
         self._context.background.wake()
 
-    def _seal(self, group_ids: tuple[int, ...]) -> None:
+    async def _seal(self, group_ids: tuple[int, ...]) -> None:
+        """The work on the tokens runs in a thread, so that the ledger keeps answering."""
         context, rl = self._context, self._context.config.rl
         groups = [self.accepted.pop(group_id) for group_id in group_ids]
-        batch = seal(
+        ages = {v: self._age(v) for v in {v for group in groups for v in group.versions}}
+        batch = await asyncio.to_thread(
+            seal,
             groups,
             version=schedule.version_at(self._policy(), len(self._journal.plan)),
-            age_of=self._age,
+            age_of=ages.__getitem__,
             advantage_norm=rl.advantage_norm,
             loss_norm=rl.loss_norm,
             newest_version_only=rl.mask_off_policy_prefix,
@@ -145,10 +149,11 @@ class BatchBuilder:
         batch.meta["rollout/span_s"] = now_s - min(g.started_s or now_s for g in groups)
         batch.meta["rollout/engine_check_s"] = self.engine_check.took_s
         batch.meta.update(context.metrics.take(len(self.accepted), self._journal.sealed_ahead + 1))
-        sealed = self._journal.seal(batch, group_ids)
+        written = await asyncio.to_thread(self._journal.write_batch, batch)
+        sealed = self._journal.seal(written, group_ids)
         if self.dumps is not None:
             self.dumps.add(sealed.step)
-        context.starvation.sealed(bool(batch.arrays["advantages"].any()))
+        context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
 
     def _choose(self) -> schedule.Choice:
         waiting = self._waiting(self.accepted.values())

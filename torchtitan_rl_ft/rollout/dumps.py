@@ -127,14 +127,13 @@ def make_dump(
     origin: Origin, payload: bytes, prompts: Mapping[int, dict[str, Any]], codec: Codec
 ) -> RolloutDump:
     """Build a dump from the bytes of a sealed batch. Raises records.BatchCorrupt."""
-    batch = SealedBatch.from_bytes(payload, origin.digest)
+    batch = SealedBatch.from_bytes(memoryview(payload), origin.digest)
     a = batch.arrays
     starts = a["sample_offsets"][:-1] + a["prompt_lens"]
-    answers = [
-        a["tokens"][start:end].tolist()
+    responses = [
+        codec.response_text(a["tokens"][start:end].tolist())
         for start, end in zip(starts, a["sample_offsets"][1:], strict=True)
     ]
-    responses = [codec.response_text(answer) for answer in answers]
     return RolloutDump(batch, prompts, responses, origin)
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from bisect import bisect
 from collections import Counter, deque
 from collections.abc import Mapping
+from itertools import accumulate
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -31,6 +33,9 @@ FATAL_ERRORS = (ConfigError, JournalError, RolloutStalled, OSError)
 COMMIT_DELAY_S = 0.1
 """How long a finished group may wait for others, to share their transaction and its fsync. It does
 not wait if it completes a batch, or if no other group is running."""
+
+COMMIT_TOKENS = 1 << 19
+"""The most tokens that several groups may have in one transaction, for which the ledger waits."""
 
 
 class GroupPool:
@@ -112,6 +117,8 @@ class GroupPool:
                 raise error
             if error is not None:
                 self._retry_or_drop(group, error)
+            else:
+                del self._crashes[group.group_id]
         if (rewinds := self._journal.rewinds) != self._rewinds:
             self._rewinds = rewinds
             self._suspend()
@@ -136,10 +143,13 @@ class GroupPool:
         return fills_batch or not self._tasks or time.monotonic() >= self._commit_due_s
 
     def _accept_finished(self) -> None:
-        late = self._batches.too_late([group for group, _ in self._finished])
+        tokens = list(accumulate(len(group.arrays["tokens"]) for group, _ in self._finished))
+        count = max(1, bisect(tokens, COMMIT_TOKENS))
+        finished, self._finished = self._finished[:count], self._finished[count:]
+        late = self._batches.too_late([group for group, _ in finished])
         self.reissue(late)
-        finished = [(group, data) for group, data in self._finished if group.group_id not in late]
-        self._finished, now_s = [], time.monotonic()
+        finished = [(group, data) for group, data in finished if group.group_id not in late]
+        now_s = time.monotonic()
         self._journal.accept_all(
             [
                 FinishedGroup(
@@ -203,6 +213,7 @@ class GroupPool:
         self._context.metrics.failures += 1
         cause = f"{CRASHED} {self._crashes[group_id]} times, the last one: {describe_error(error)}"
         if self._crashes[group_id] >= self._config.rl.max_prompt_failures:
+            del self._crashes[group_id]
             return self._context.drop_group(group_id, cause)
         self._context.events.emit(Kind.WARN, cause=f"group {group_id} {cause}", group=group_id)
         self.queue.append(group)

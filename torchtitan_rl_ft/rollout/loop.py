@@ -17,6 +17,7 @@ restarted loop continues where the previous one stopped.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from torchtitan_rl_ft.events.log import Kind
@@ -63,16 +64,19 @@ class RolloutLoop:
                 elif self._batches.all_steps_done:
                     await self._finish_run()
                 else:
-                    self._advance()
+                    await self._advance()
                 if self._ledger.outcome is None:
+                    await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
                     await background.wait()
 
-    def _advance(self) -> None:
+    async def _advance(self) -> None:
         """Seal the batches that are ready, then start as many groups as the schedule allows."""
         self._evaluator.evaluate_if_due()
         if self._context.policy.current is None:
             return self._enter("waiting_for_policy")
-        self._groups.reissue(self._batches.seal_ready())
+        self._groups.reissue(await self._batches.seal_ready())
+        if self._ledger.exit_asked or self._drain_reason is not None:  # asked during a seal
+            return self._context.background.wake()
         self._groups.fill(self._batches.groups_wanted())
         if self._groups.exhausted:
             self._batches.shorten_run_to_data()
@@ -85,6 +89,8 @@ class RolloutLoop:
             return self._enter("waiting_for_dumps")
         if (policy := context.policy.serving(tip)) is None:
             self._enter("waiting_for_final_policy")
+            if self._ledger.trainers_busy:  # the limit counts from the end of a slow publish
+                context.metrics.enter(context.metrics.phase)
             if context.metrics.phase_s >= (limit_s := context.config.recovery.batch_wait_timeout_s):
                 raise RolloutStalled(
                     f"the policy of the last step ({tip.step}) was not served within {limit_s:g} s"

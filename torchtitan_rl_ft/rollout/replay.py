@@ -94,12 +94,20 @@ class DumpReplay:
     async def _seal(self, step: int) -> None:
         source = self._source
         dump = await asyncio.to_thread(load_dump, source.path(step))
-        batch = subsample(
-            dump.batch, source.share, seed=source.seed, step=step, loss_norm=source.loss_norm
+        batch = await asyncio.to_thread(
+            subsample,
+            dump.batch,
+            source.share,
+            seed=source.seed,
+            step=step,
+            loss_norm=source.loss_norm,
         )
-        kept = set(batch.arrays["group_ids"].tolist())
+        written = await asyncio.to_thread(
+            self._journal.write_batch, batch.streamed(), batch.batch_id
+        )
+        prompts = {i: p for i, p in dump.prompts.items() if i in written.group_ids}
         try:
-            self._journal.import_batch(batch, {i: p for i, p in dump.prompts.items() if i in kept})
+            self._journal.import_batch(written, prompts)
         except JournalStateError as e:
             raise DumpInvalid(
                 f"{source.path(step)} is from another run than the dumps before it: {e}"

@@ -103,6 +103,8 @@ def choose(rules: Rules, accepted: Sequence[Waiting], step: int) -> Choice:
     Older groups go first, but at least `fresh_needed` must come from that policy itself.
     """
     too_old = tuple(g.group_id for g in accepted if step - g.policy_step > rules.max_age)
+    if len(accepted) < rules.groups_per_step:
+        return Choice((), too_old)
     usable = sorted(
         (g for g in accepted if step - g.policy_step <= rules.max_age),
         key=lambda g: (g.policy_step, g.group_id),

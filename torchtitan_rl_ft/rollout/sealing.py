@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
 
-from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import group_advantages, has_signal
@@ -32,18 +32,16 @@ def group_arrays(
 ) -> dict[str, np.ndarray]:
     """GROUP_ARRAYS of one prompt group."""
     n = len(prompt_ids)
-    tokens, logprobs, versions, lengths = [], [], [], []
-    for s in samples:
-        tokens += [*prompt_ids, *s.output_ids]
-        logprobs += [*[0.0] * n, *s.logprobs]
-        versions += [*[-1] * n, *s.versions]
-        lengths.append(n + len(s.output_ids))
+
+    def joined(prompt: np.ndarray, responses: Iterable[Sequence[float]]) -> np.ndarray:
+        return np.concatenate([p for r in responses for p in (prompt, np.asarray(r, prompt.dtype))])
+
     arrays = {
-        "tokens": tokens,
-        "sample_offsets": np.concatenate([[0], np.cumsum(lengths)]),
+        "tokens": joined(np.asarray(prompt_ids, np.int32), (s.output_ids for s in samples)),
+        "sample_offsets": np.cumsum([0, *(n + len(s.output_ids) for s in samples)]),
         "prompt_lens": [n] * len(samples),
-        "logprobs": logprobs,
-        "versions": versions,
+        "logprobs": joined(np.zeros(n, np.float32), (s.logprobs for s in samples)),
+        "versions": joined(np.full(n, -1, np.int32), (s.versions for s in samples)),
         "rewards": rewards,
         "truncated": [s.finish_reason == "length" for s in samples],
     }
@@ -69,7 +67,38 @@ class AcceptedGroup:
     @cached_property
     def versions(self) -> set[int]:
         """The policy versions that sampled its tokens."""
-        return {self.min_version, *np.unique(self.arrays["versions"]).tolist()} - {-1}
+        versions = self.arrays["versions"]
+        changes = versions[versions != np.roll(versions, 1)]
+        return {self.min_version, *np.unique(changes).tolist()} - {-1}
+
+
+class _MaskedGroup:
+    """Which tokens of a group are trained on, and statistics of its response tokens."""
+
+    def __init__(self, group: AcceptedGroup, age_of: Mapping[int, int], newest_only: bool) -> None:
+        self.arrays = a = group.arrays
+        starts, self.lengths = a["sample_offsets"][:-1], np.diff(a["sample_offsets"])
+        response = np.arange(len(a["tokens"])) >= (starts + a["prompt_lens"]).repeat(self.lengths)
+        finite = np.isfinite(a["logprobs"])
+        self.mask = response & finite & np.isfinite(a["rewards"]).repeat(self.lengths)  # [T]
+        ages = np.full(len(response), max(age_of.values()), np.int32)
+        for version in group.versions:
+            ages[a["versions"] == version] = age_of[version]
+        if newest_only:
+            youngest = [part.min() if len(part) else 0 for part in np.split(ages, starts[1:])]
+            self.mask &= ages == np.repeat(youngest, self.lengths)
+        self.trained = [np.count_nonzero(part) for part in np.split(self.mask, starts[1:])]  # [S]
+        ages = ages[response]
+        self.age_sum, self.age_max = int(ages.sum()), int(ages.max(initial=0))
+        self.bad_logprobs = int(np.count_nonzero(response & ~finite))
+
+    def part(self, name: str, weights: np.ndarray) -> np.ndarray:
+        """Its part of one of the batch's PER_TOKEN arrays. `weights` are its samples', [S]."""
+        if name == "weights":
+            return weights.repeat(self.lengths) * self.mask
+        if name == "logprobs":
+            return np.where(self.mask, self.arrays[name], 0.0)
+        return self.mask if name == "loss_mask" else self.arrays[name]
 
 
 def seal(
@@ -80,41 +109,26 @@ def seal(
     advantage_norm: Literal["std", "none"],
     loss_norm: Literal["token", "sample"],
     newest_version_only: bool = False,
-) -> SealedBatch:
+) -> StreamedBatch:
     """The batch of `groups`, to be trained by policy `version`. The journal assigns its id.
     `age_of` gives the age of the tokens that a version sampled.
 
     Samples without a reward and tokens without a finite log-prob are masked out of the loss and of
     its denominator. `newest_version_only` also masks the tokens of a sample that are older than its
     newest ones.
-    """
-    arrays = {
-        name: np.concatenate([g.arrays[name] for g in groups])
-        for name in ("tokens", "prompt_lens", "logprobs", "versions", "rewards")
-    }
-    lengths = np.concatenate([np.diff(g.arrays["sample_offsets"]) for g in groups])
-    offsets = np.concatenate([[0], np.cumsum(lengths)]).astype(np.int64)
-    sample_of = np.repeat(np.arange(len(lengths)), lengths)  # [T]
-    position = np.arange(offsets[-1]) - offsets[sample_of]
 
-    response = position >= arrays["prompt_lens"][sample_of]
-    finite = np.isfinite(arrays["logprobs"])
-    judged = np.isfinite(arrays["rewards"])
-    mask = response & finite & judged[sample_of]
-    age_by_version = {v: age_of(v) for v in {v for g in groups for v in g.versions}}
-    max_age = max(age_by_version.values())
-    ages = np.full(len(mask), max_age, np.int32)
-    for sampled_by, age in age_by_version.items():
-        ages[arrays["versions"] == sampled_by] = age
-    if newest_version_only:
-        youngest = np.full(len(lengths), max_age, np.int32)
-        np.minimum.at(youngest, sample_of, ages)
-        mask &= ages == youngest[sample_of]
-    arrays["logprobs"] = np.where(mask, arrays["logprobs"], 0.0).astype(np.float32)
-    arrays |= {
-        "sample_offsets": offsets,
-        "loss_mask": mask.astype(np.uint8),
-        "weights": loss_weights(mask, sample_of, loss_norm),
+    Tokens are handled group by group, so this adds one byte for each to the memory of `groups`.
+    """
+    ages = {v: age_of(v) for v in {v for g in groups for v in g.versions}}
+    masked = [_MaskedGroup(g, ages, newest_version_only) for g in groups]
+    weights = np.split(
+        _sample_weights(np.concatenate([m.trained for m in masked]), loss_norm),
+        np.cumsum([len(m.lengths) for m in masked[:-1]], dtype=int),
+    )
+    arrays = {
+        "sample_offsets": np.cumsum(np.concatenate([[0], *(m.lengths for m in masked)])),
+        "prompt_lens": np.concatenate([g.arrays["prompt_lens"] for g in groups]),
+        "rewards": np.concatenate([g.arrays["rewards"] for g in groups]),
         "advantages": np.concatenate(
             [group_advantages(g.arrays["rewards"], advantage_norm) for g in groups]
         ),
@@ -122,8 +136,15 @@ def seal(
             [g.group_id for g in groups], [len(g.arrays["rewards"]) for g in groups]
         ),
     }
-    bad_logprobs = int((response & ~finite).sum())
-    return SealedBatch(0, arrays, _meta(groups, arrays, ages[response], version, bad_logprobs))
+
+    def parts(name: str) -> Iterable[np.ndarray]:
+        if name in arrays:
+            return [arrays[name]]
+        return (m.part(name, w) for m, w in zip(masked, weights, strict=True))
+
+    sizes = {name: len(array) for name, array in arrays.items()}
+    sizes |= dict.fromkeys(PER_TOKEN, int(arrays["sample_offsets"][-1]))
+    return StreamedBatch(_meta(groups, arrays, masked, version), sizes, parts)
 
 
 def loss_weights(
@@ -135,26 +156,26 @@ def loss_weights(
     "sample": the mean over samples of the mean over a sample's tokens (GRPO, arXiv 2402.03300,
     eq. 3). Samples without a trained token do not count. All zero when nothing is trained.
     """
-    weights = mask.astype(np.float64)
-    if norm == "sample":
-        per_sample = np.bincount(sample_of, weights=weights)
-        weights = weights / np.maximum(per_sample[sample_of], 1.0)
-        total = np.count_nonzero(per_sample)
-    else:
-        total = weights.sum()
-    return (weights / max(total, 1)).astype(np.float32)
+    return _sample_weights(np.bincount(sample_of, weights=mask), norm)[sample_of] * mask
+
+
+def _sample_weights(trained: np.ndarray, norm: Literal["token", "sample"]) -> np.ndarray:
+    """The weight of each sample's trained tokens, [N] float32, from their number."""
+    if norm == "token":
+        return np.full(len(trained), 1 / max(trained.sum(), 1), np.float32)
+    return (1 / np.maximum(trained, 1) / max(np.count_nonzero(trained), 1)).astype(np.float32)
 
 
 def _meta(
     groups: Sequence[AcceptedGroup],
     arrays: dict[str, np.ndarray],
-    ages: np.ndarray,
+    masked: Sequence[_MaskedGroup],
     version: int,
-    bad_logprobs: int,
 ) -> dict[str, Any]:
-    """Batch statistics. `ages` are those of the response tokens."""
+    """Batch statistics."""
     rewards = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
     lengths = np.diff(arrays["sample_offsets"]) - arrays["prompt_lens"]
+    tokens = int(lengths.sum())
     truncated = np.concatenate([g.arrays["truncated"] for g in groups])
     return {
         "reward/mean": _mean(rewards),
@@ -162,15 +183,15 @@ def _meta(
         "reward/missing": int(len(arrays["rewards"]) - len(rewards)),
         **reward_metrics(g.reward_log for g in groups),
         "policy_version": version,
-        "policy_age/mean": _mean(ages),
-        "policy_age/max": int(ages.max(initial=0)),
+        "policy_age/mean": sum(m.age_sum for m in masked) / tokens if tokens else None,
+        "policy_age/max": max(m.age_max for m in masked),
         "response_tokens/mean": _mean(lengths),
         "response_tokens/max": int(lengths.max(initial=0)),
         "truncated/fraction": _mean(truncated),
         "zero_signal/fraction": _mean(
             np.array([not has_signal(g.arrays["rewards"]) for g in groups])
         ),
-        "logprobs/non_finite": bad_logprobs,
+        "logprobs/non_finite": sum(m.bad_logprobs for m in masked),
         "groups": len(groups),
         "min_version": min(g.min_version for g in groups),
         "max_version": max(g.max_version for g in groups),

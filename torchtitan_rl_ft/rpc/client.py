@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import ssl
 import time
+from collections.abc import Callable
 from typing import Any
 
 import httpx
 
-from torchtitan_rl_ft.host import epochs
+from torchtitan_rl_ft.host import epochs, progress
 
 
 class RoleUnreachable(Exception):
@@ -39,15 +41,26 @@ class RoleClient:
         self._http = httpx.Client(headers=headers, trust_env=False, verify=trusts_nobody)
 
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
-        return self._request("GET", path, deadline_s, params=params).json()
+        return json.loads(self._request("GET", path, deadline_s, params=params))
 
     def get_bytes(self, path: str, *, deadline_s: float) -> bytes:
-        return self._request("GET", path, deadline_s).content
+        return self._request("GET", path, deadline_s)
+
+    def download(self, path: str, *, deadline_s: float) -> memoryview:
+        """Like `get_bytes`, without a second copy. The deadline ends no transfer that advances."""
+        return self._request("GET", path, deadline_s, _into_buffer)
 
     def post(self, path: str, body: dict[str, Any], *, deadline_s: float) -> Any:
-        return self._request("POST", path, deadline_s, json=body).json()
+        return json.loads(self._request("POST", path, deadline_s, json=body))
 
-    def _request(self, method: str, path: str, deadline_s: float, **kwargs: Any) -> httpx.Response:
+    def _request(
+        self,
+        method: str,
+        path: str,
+        deadline_s: float,
+        read: Callable[[httpx.Response], Any] = httpx.Response.read,
+        **kwargs: Any,
+    ) -> Any:
         """Retry until the role responds or `deadline_s` has passed.
 
         Raises RoleUnreachable, or RoleRefused for an error response, which is never retried.
@@ -59,12 +72,13 @@ class RoleClient:
             url = self._find_url()
             if url is not None and left > 0:
                 try:
-                    response = self._http.request(method, url + path, timeout=left, **kwargs)
+                    with self._http.stream(method, url + path, timeout=left, **kwargs) as response:
+                        if response.is_success:
+                            return read(response)
+                        response.read()
                 except httpx.TransportError as e:
                     last = f"{type(e).__name__}: {e}"
                 else:
-                    if response.is_success:
-                        return response
                     raise RoleRefused(response.status_code, _message(response))
             if end - time.monotonic() <= self._retry_delay_s:
                 raise RoleUnreachable(
@@ -74,6 +88,14 @@ class RoleClient:
 
     def close(self) -> None:
         self._http.close()
+
+
+def _into_buffer(response: httpx.Response) -> memoryview:
+    buffer = bytearray()
+    for chunk in response.iter_bytes():
+        buffer += chunk
+        progress.advance()
+    return memoryview(buffer)
 
 
 def _message(response: httpx.Response) -> str:

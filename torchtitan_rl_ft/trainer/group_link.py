@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+import torch
 import torch.distributed as dist
 
+from torchtitan_rl_ft.host import progress
+
 T = TypeVar("T")
+
+SLICE_BYTES = 32 << 20
+"""The size of one broadcast, so that the group's timeout measures lack of progress."""
 
 
 class PeerRankFailed(Exception):
@@ -43,6 +50,25 @@ class GroupLink:
             raise
         self._broadcast((True, value))
         return value
+
+    def ask_large(self, call: Callable[[], T]) -> T:
+        """Like `ask`, for a result with large, writable NumPy arrays. No rank copies them."""
+        if self._alone:
+            return call()
+        buffers: list[Any] = []
+
+        def outline() -> tuple[bytes, list[int]]:
+            rest = pickle.dumps(call(), 5, buffer_callback=lambda b: buffers.append(b.raw()))
+            return rest, [len(buffer) for buffer in buffers]
+
+        rest, sizes = self.ask(outline)
+        if not self.is_leader:
+            buffers += map(bytearray, sizes)
+        for buffer in filter(len, buffers):
+            for part in torch.frombuffer(buffer, dtype=torch.uint8).split(SLICE_BYTES):
+                dist.broadcast(part, src=0, group=self.group)
+                progress.advance()
+        return pickle.loads(rest, buffers=buffers)
 
     def gather(self, value: T) -> list[T]:
         """Every rank's `value`, by rank, on all ranks."""

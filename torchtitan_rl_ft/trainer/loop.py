@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.journal.records import Decision
@@ -82,6 +83,7 @@ class Loop:
 
         Raises RunStopped, NumericStop, TooManyRefusals, HealFailed, WrongResult, BatchWaitTimeout.
         """
+        download = lru_cache(maxsize=1)(self.ledger.batch)  # once for all attempts
         while True:
             self.phases.enter("waiting_for_batch")
             self.turns.release()
@@ -92,13 +94,13 @@ class Loop:
             if answer.decision is not Decision.GO:
                 # This group is behind, or on another history. Its peers must not wait for it.
                 if quorum.participants > 1:
-                    (self.window or self.attempt).abstain(self.ledger.batch(ready.batch), quorum)
+                    (self.window or self.attempt).abstain(download(ready.batch), quorum)
                     self.trainer.discard()
                 self.recovery.catch_up(answer)
                 continue
 
             assert answer.batch is not None
-            batch = self.ledger.batch(answer.batch)
+            batch = download(answer.batch)
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
             self.trainer.seed_step()
             result = self._train(work)

@@ -26,5 +26,5 @@ def without_gradient(batch: SealedBatch) -> np.ndarray:
 
 def trained_tokens(batch: SealedBatch) -> np.ndarray:
     """The number of tokens with a loss weight in each sample, [N]."""
-    weighted = np.flatnonzero(batch.arrays["weights"] > 0)
-    return np.diff(np.searchsorted(weighted, batch.arrays["sample_offsets"]))
+    samples = np.split(batch.arrays["weights"], batch.arrays["sample_offsets"][1:])[:-1]
+    return np.array([np.count_nonzero(weights > 0) for weights in samples], np.int64)

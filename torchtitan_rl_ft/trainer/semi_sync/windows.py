@@ -290,6 +290,5 @@ def _key(work: Work) -> tuple[Version, str]:
 
 def _sum_by_sample(batch: SealedBatch, values: np.ndarray) -> np.ndarray:
     """`values` [T] summed over each sample, [N]."""
-    offsets = batch.arrays["sample_offsets"]
-    running = np.concatenate([[0.0], np.cumsum(values, dtype=np.float64)])
-    return running[offsets[1:]] - running[offsets[:-1]]
+    samples = np.split(values, batch.arrays["sample_offsets"][1:])[:-1]
+    return np.array([sample.sum(dtype=np.float64) for sample in samples])

@@ -118,8 +118,7 @@ class GroupLedger:
         return answer, nonce
 
     def batch(self, ref: BatchRef) -> SealedBatch:
-        """Every rank downloads the batch itself."""
-        return self.client.batch(ref)
+        return self.link.ask_large(lambda: self.client.batch(ref))
 
     def report(self, record: CommitRecord, metrics: dict[str, float]) -> CommitAnswer | None:
         """Report a commit. Returns None if the ledger is unreachable."""

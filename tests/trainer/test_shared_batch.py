@@ -1,0 +1,48 @@
+"""Rank 0 downloads a batch for its replica group."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+RANKS = """
+import os, signal, sys
+sys.path.insert(0, sys.argv[2])
+from unittest.mock import Mock
+import pytest
+import torch.distributed as dist
+from journal_cases import SealedBatch, make_batch
+from torchtitan_rl_ft.trainer import group_link
+from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
+
+rank = next((r for r in (0, 1) if not os.fork()), 2)
+os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=3)
+group_link.SLICE_BYTES = 50
+data, client = make_batch([1, 2, 3]).to_bytes(), Mock()
+batch = SealedBatch.from_bytes(memoryview(bytearray(data)))
+client.batch.side_effect = [batch, OSError("no answer"), batch]
+unused = dict.fromkeys(["state", "phases", "events", "batch_wait_timeout_s"], Mock())
+ledger = GroupLedger(client=client, link=group_link.GroupLink(), **unused)
+
+assert ledger.batch(None).to_bytes() == data and client.batch.call_count == (rank == 0)
+with pytest.raises(group_link.PeerRankFailed if rank else OSError, match="no answer"):
+    ledger.batch(None)
+if rank == 0:  # dies after the first slice
+    group_link.progress.advance = lambda: os.kill(os.getpid(), signal.SIGKILL)
+with pytest.raises(RuntimeError):
+    ledger.batch(None)
+os.write(1, str(rank).encode())
+os._exit(0)
+"""
+
+
+def test_the_other_ranks_get_its_batch_or_its_failure(tmp_path):
+    command = [
+        sys.executable,
+        "-c",
+        RANKS,
+        tmp_path / "store",
+        Path(__file__).parents[1] / "support",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert sorted(done.stdout) == ["1", "2"], done.stderr
