@@ -50,9 +50,10 @@ class RequestRejected(Exception):
 
 
 class RequestFailed(Exception):
-    """No engine completed the request within its timeout or its retries.
+    """No engine completed the request.
 
-    `tried` is True if an engine received it, so the request itself may be the cause.
+    `tried` is True if the request itself is the cause. Otherwise the engines made no progress
+    within its timeout.
     """
 
     def __init__(self, message: str, tried: bool) -> None:
@@ -194,7 +195,7 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     """One per sample."""
 
     timeout_s: float = 0.0
-    """Required, and positive."""
+    """How long neither the request nor those that it waits for may advance. Required."""
 
     group: str = POLICY
     """The engine group to ask; by default, all groups that serve the policy."""
@@ -210,7 +211,8 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     """Fill in `Sample.legs`."""
 
     packed: bool = False
-    """Answer with columns in base64, and do not repeat streamed tokens (`Sample.omitted`)."""
+    """Answer with columns in base64, do not repeat streamed tokens (`Sample.omitted`), and send
+    heartbeats."""
 
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchtitan_rl_ft.serving.sampling.router import choose
+from torchtitan_rl_ft.serving.sampling.dispatch import choose
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes, RestartPolicy
 
 # Budget -----------------------------------------------------------------------------------------

@@ -74,7 +74,7 @@ def test_shortage(given_up: list[int], floor: int, missing: str | None) -> None:
 def test_a_generation_of_a_unit_ends_with_its_first_member() -> None:
     class Named:
         def __init__(self, name: str) -> None:
-            self.name, self.evicted = name, False
+            self.name, self.evicted, self.incident = name, False, object()
 
     async def check() -> None:
         unit = Unit()
@@ -86,6 +86,7 @@ def test_a_generation_of_a_unit_ends_with_its_first_member() -> None:
         its = unit.join(late)
         assert told[0].result() == "engine-1 of its unit was retired: killed"
         assert told[2].done() and not told[1].done()
+        assert first[0].incident is first[1].incident is not late.incident
         unit.leave(first[0], "with its unit")
         unit.leave(first[2], "with its unit")
         assert not its.done()

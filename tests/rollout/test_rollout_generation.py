@@ -105,14 +105,14 @@ async def test_nobody_there():
             await ServingClient(session, lambda: "http://127.0.0.1:9", "t").generate(REQUEST)
 
 
-async def test_answer_in_no_time_is_the_prompts_failure(monkeypatch):
+async def test_silent_serving_is_not_the_prompts_failure(monkeypatch):
     monkeypatch.setattr("torchtitan_rl_ft.rollout.serving_client.GRACE_S", 0.0)
 
     async def late(request):
         await asyncio.sleep(5)
 
     async with Served(late) as client:
-        with pytest.raises(GenerationFailed, match="no answer"):
+        with pytest.raises(ServingUnavailable, match="no answer"):
             await client.generate(REQUEST)
 
 

@@ -226,7 +226,9 @@ async def test_failing_prompt_is_dropped_with_a_reason(tmp_path):
         batch = await host.batch()
     assert 2 not in batch.arrays["group_ids"] and batch.n_samples == 12
     (drop,) = host.kinds("drop")
-    assert drop["cause"] == "generation failed 2 times, the last one: status 400: no"
+    reason, prompt = drop["cause"].split(", on prompt ")
+    assert reason == "generation failed 2 times, the last one: status 400: no"
+    assert [w["cause"] for w in host.kinds("warn")] == [f"dropped prompt {prompt}: status 400: no"]
     assert batch.meta["dropped_groups"] == 1
     assert sum(r.request_id.startswith("group-2.") for r in serving.requests) == 2
 

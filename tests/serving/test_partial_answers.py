@@ -18,11 +18,7 @@ from policies import tiny_model
 from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.serving_client import (
-    GenerationFailed,
-    ServingClient,
-    ServingUnavailable,
-)
+from torchtitan_rl_ft.rollout.serving_client import ServingClient, ServingUnavailable
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.routes import Routes
@@ -113,29 +109,44 @@ async def test_short_answers_and_callers_that_do_not_ask_get_plain_ones(
         assert not told
 
 
-@pytest.mark.parametrize("every_engine_dies", [True, False])
-async def test_a_failed_request_gives_what_it_has(
-    tmp_path: Path, model: Path, every_engine_dies: bool
+@pytest.mark.parametrize("interval", [0, INTERVAL])
+async def test_an_answer_that_advances_outlasts_its_timeout(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, interval: int
 ) -> None:
-    """Over its limit, or without engines: every token that serving got is told."""
+    """Evaluation asks for no partial samples, and lives on heartbeats."""
+    monkeypatch.setattr("torchtitan_rl_ft.rollout.serving_client.GRACE_S", 0.0)
+    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.generation.HEARTBEAT_S", 0.1)
     async with (
-        open_pool(tmp_path, model, engines=1, faults={0: SLOW}, min_engines=0) as pool,
+        open_pool(tmp_path, model, engines=1, faults={0: SLOW}, stream_interval_tokens=4) as pool,
+        client_of(pool) as client,
+    ):
+        await pool.publish(0)
+        part, heard = PartialGroup(2), []
+        asked = request(timeout_s=1.5, partial_interval_tokens=interval, packed=True)
+        samples = await client.generate(asked, lambda c: (heard.append(c), part.add(c)))
+        part.complete(samples)
+        assert [len(s.output_ids) for s in samples] == [TOKENS] * 2
+        assert [] in heard and not pool.seen("move")
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
+async def test_a_failed_request_gives_what_it_has(tmp_path: Path, model: Path, signum: int) -> None:
+    """Without progress, or without engines: every token that serving got is told."""
+    faults = {0: [*SLOW, {"warming_up": True}]}
+    async with (
+        open_pool(tmp_path, model, engines=1, faults=faults, min_engines=0) as pool,
         client_of(pool) as client,
     ):
         await pool.publish(0)
         part = PartialGroup(2)
-        error = GenerationFailed
-        if every_engine_dies:
-            error = (GenerationFailed, ServingUnavailable)
         asked = asyncio.create_task(client.generate(request(timeout_s=1.5), part.add))
-        if every_engine_dies:
-            async with asyncio.timeout(20):
-                while not part.tokens:
-                    await asyncio.sleep(0.01)
-            engine = pool.service.pool.slots[0].engine
-            assert engine is not None
-            os.kill(engine.process.id.pid, signal.SIGKILL)
-        with pytest.raises(error, match="2 of 2 samples not generated"):
+        async with asyncio.timeout(20):
+            while not part.tokens:
+                await asyncio.sleep(0.01)
+        engine = pool.service.pool.slots[0].engine
+        assert engine is not None
+        os.kill(engine.process.id.pid, signum)
+        with pytest.raises(ServingUnavailable, match="2 of 2 samples not generated"):
             await asked
         status = pool.service.status()
         assert part.tokens == status["drawn_tokens"] > 0 == status["wasted_tokens"]

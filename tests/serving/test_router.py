@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
+from torchtitan_rl_ft.engines.engine import Incident
+from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
@@ -51,6 +53,9 @@ class ScriptedEngine:
         self.gone = asyncio.Event()
         self.client = self
         self.group = SimpleNamespace(name="policy")
+        self.engines, self.plan = (self,), SimpleNamespace(unit=self.slot)
+        self.state, self.incident = EngineState.SERVING, Incident()
+        self.history = SimpleNamespace(watched_mono_s=0.0)
 
     async def generate(self, body: dict[str, Any], take: Take, timeout_s: float) -> None:
         self.asked.append(body)
@@ -104,15 +109,19 @@ async def answers(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> N
         say(engine, body, take, index, 0)
 
 
+async def alive(engines: list[ScriptedEngine]) -> bool:
+    return not any(e.gone.is_set() for e in engines)
+
+
 class Bench:
     def __init__(self, *scripts: Script) -> None:
         self.engines = [ScriptedEngine(i, script) for i, script in enumerate(scripts)]
-        self.events = EventList()
-        pool: Any = SimpleNamespace(
-            servers=lambda group: [e for e in self.engines if not e.gone.is_set()]
+        self.events, self.changes = EventList(), Changes()
+        self.pool: Any = SimpleNamespace(
+            servers=lambda group: [e for e in self.engines if not e.gone.is_set()], alive=alive
         )
         self.router = Router(
-            pool, Changes(), self.events, 5.0, interval_tokens=4, stops={"policy": {EOS}}
+            self.pool, self.changes, self.events, 5.0, interval_tokens=4, stops={"policy": {EOS}}
         )
 
     async def generate(self, n: int = 2, trace: bool = False, **sampling: Any) -> list[Sample]:
@@ -169,7 +178,7 @@ async def test_a_change_wakes_only_the_first_waiting_request() -> None:
 
 
 async def test_a_request_with_little_time_leaves_the_line(monkeypatch) -> None:
-    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.router.INSTALL_GRACE_S", 60)
+    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.dispatch.INSTALL_GRACE_S", 60)
     busy = ScriptedEngine(0, answers, in_flight=1)
     pool: Any = SimpleNamespace(servers=lambda group: [busy])
     router = Router(
@@ -179,7 +188,7 @@ async def test_a_request_with_little_time_leaves_the_line(monkeypatch) -> None:
         asyncio.create_task(
             router.generate(GenerateRequest("r", [1, 1], 1, {"max_new_tokens": 2}, [1], timeout_s))
         )
-        for timeout_s in (600.0, 2.0)
+        for timeout_s in (600.0, 0.5)
     )
     assert len(await hurried) == 1
     assert not patient.done()

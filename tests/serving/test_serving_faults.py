@@ -367,17 +367,6 @@ async def test_failing_requests_are_bounded_by_count_and_time(tmp_path: Path, mo
         assert pool.states() == ["serving", "serving"]  # the caller's short limit is no sign
 
 
-async def test_a_poisonous_prompt_fails_alone(tmp_path: Path, model: Path) -> None:
-    start = [{"poison": [7, 7, 7]}]
-    async with open_pool(
-        tmp_path, model, faults={0: start, 1: start}, engine_max_restarts=10
-    ) as pool:
-        await pool.publish(0)
-        with pytest.raises(RequestFailed, match="after 4 failures"):
-            await pool.generate("bad", input_ids=[7, 7, 7])
-        assert len(await pool.generate("good")) == 2
-
-
 # Nothing is left ------------------------------------------------------------------------------
 
 

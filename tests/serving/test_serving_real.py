@@ -283,7 +283,10 @@ def router_of_one(client: EngineClient, version: int, told: Callable[[], None]) 
         begin=lambda samples: None,
         end=lambda samples: None,
         made_progress=told,
+        plan=SimpleNamespace(unit=0),
+        state=None,
     )
+    engine.engines = (engine,)
     pool: Any = SimpleNamespace(servers=lambda group: [engine])
     return Router(pool, Changes(), EventList(), 60.0, 32, {"policy": set()})
 

@@ -27,6 +27,17 @@ class HealthHistory:
     checked_mono_s: float = float("-inf")  # end of the last check
 
 
+@dataclass(eq=False)
+class Incident:
+    """What became of an engine since it last proved healthy. Requests that fail keep it, so they
+    can move on before the verdict."""
+
+    fatal: bool | None = None
+    """Set at retirement. False if no request can be the cause: a planned stop or a lost node."""
+    excused: bool = False
+    """A prompt is the likely cause, so the death counts against neither slot nor node."""
+
+
 _ROUTINE = frozenset({EngineState.STALE, EngineState.INSTALLING, EngineState.SERVING})
 """Moves between these states happen at every step, and concern no other engine."""
 
@@ -79,6 +90,12 @@ class Engine:
         """Set by each token, and cleared at the start of a check."""
         now = time.monotonic()
         self.history = HealthHistory(now, now, now)
+        self.incident = Incident()
+
+    @property
+    def engines(self) -> tuple[Engine, ...]:
+        """The engines that work on its requests. A pair has two."""
+        return (self,)
 
     @property
     def state(self) -> EngineState:
@@ -106,6 +123,7 @@ class Engine:
         now = self.history.moved_mono_s = time.monotonic()
         if new in (EngineState.SERVING, EngineState.STANDBY):
             self.history.progress_mono_s = self.history.watched_mono_s = now
+            self._proved_healthy()
         self.attention.set()
         if new is EngineState.RETIRED:
             self.gone.set()
@@ -138,6 +156,11 @@ class Engine:
 
     def answered_probe(self) -> None:
         self.history.progress_mono_s = time.monotonic()
+        self._proved_healthy()
+
+    def _proved_healthy(self) -> None:
+        if self.incident.fatal is None:
+            self.incident = Incident()
 
     def begin(self, samples: int) -> None:
         self.in_flight += samples

@@ -67,6 +67,9 @@ class Incarnation:
         finally:
             for task in tasks:
                 task.cancel()
+            if engine.incident.fatal is None:  # or its unit has decided
+                lost = any(place.lost for place in engine.process.places)
+                engine.incident.fatal = not (self.ending or engine.evicted or lost)
             await _uninterrupted(self._retire(reason))
             await asyncio.gather(*tasks, return_exceptions=True)
         return reason

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole, Promotion
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
+from torchtitan_rl_ft.engines.verdict import SUSPECT_DELAY_S, Health
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartPolicy
 
@@ -247,6 +248,16 @@ class EnginePool:
             for task in late:
                 task.cancel()  # cancels only the wait, not the check
         return len(engines), sorted(e.slot for e in engines if e.gone.is_set())
+
+    async def alive(self, engines: Collection[Engine]) -> bool:
+        """Probe `engines` until all have answered. False once one is retired, or stays in a state
+        in which it cannot be probed."""
+        for engine in engines:
+            while (await self._shared.prober.check(engine)).health is not Health.ALIVE:
+                gone = await engine.changes.wait_until(engine.gone.is_set, SUSPECT_DELAY_S)
+                if gone or engine.state in (EngineState.STALE, EngineState.PAUSED):
+                    return False
+        return not any(engine.gone.is_set() for engine in engines)
 
     async def _verdict(self, engine: Engine) -> None:
         await self._shared.prober.check(engine)

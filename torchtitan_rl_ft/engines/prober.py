@@ -25,8 +25,13 @@ from torchtitan_rl_ft.engines.verdict import (
 from torchtitan_rl_ft.events.log import EventSink, Kind
 
 REFUSED_DELAY_S = 5.0
-"""The longest wait after a refused probe. Tokens may still arrive in this time, because an engine
-with a full queue refuses probes."""
+"""The longest wait after a refused probe. Tokens may still arrive in this time."""
+
+QUEUE_FULL = "queue is full"
+"""In the refusal of a request for which SGLang has no room. Only a running scheduler sends it."""
+
+OWN_STALL_S = 1.0
+"""A timer that is this late shows that serving itself did not run."""
 
 FIRST_FIGURES_S = 2.0
 """The delay between the first probe and the first request for load figures, capped at a quarter of
@@ -58,7 +63,10 @@ class Prober:
                 elif verdict.health is Health.CHECK:
                     await self.check(engine)
                 else:
+                    due_s = time.monotonic() + verdict.again_s
                     await _wait_for(engine.attention.wait(), verdict.again_s)
+                    if time.monotonic() - due_s > OWN_STALL_S:  # its answer may be unread
+                        engine.history.moved_mono_s = time.monotonic()
             return engine.dead_reason
         finally:
             if engine.checking is not None:
@@ -114,11 +122,13 @@ class _Check:
         self._accepted = 0  # probes that the engine may be working on
         self._before: Figures | None = None
         self._before_mono_s = self._began
+        self._stalled_s = 0.0
 
     async def run(self) -> Verdict:
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
         figures = asyncio.create_task(self._first_figures())
+        stalls = asyncio.create_task(self._measure_stalls())
         try:
             for number in range(1, self._limits.failures + 1):
                 until = self._began + number * self._limits.share_s
@@ -127,10 +137,21 @@ class _Check:
                 if (sign := await self._probe(progress, until)) is not None:
                     return Verdict(Health.ALIVE, sign)
                 self._engine.suspect(self._failures()[-1])
-            return await self._conclude()
+            verdict = await self._conclude()
+            if self._stalled_s > self._limits.timeout_s / 2:
+                return Verdict(Health.BUSY, f"serving itself stalled for {self._stalled_s:.3g} s")
+            return verdict
         finally:
-            for task in (progress, figures, *self._probes):
+            for task in (progress, figures, stalls, *self._probes):
                 task.cancel()
+
+    async def _measure_stalls(self) -> None:
+        """Add up the time in which serving could neither send a probe nor read an answer."""
+        tick_s = self._limits.timeout_s / 8
+        while True:
+            due_s = time.monotonic() + tick_s
+            await asyncio.sleep(tick_s)
+            self._stalled_s += time.monotonic() - due_s
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
         """Send another probe, and return the first sign of life. Returns None at `until`, or sooner
@@ -158,14 +179,14 @@ class _Check:
             )
 
     async def _ask(self, limit_s: float) -> str:
-        """Send a probe and return its error, or "" on success."""
+        """Send a probe and return its error, or "" for a sign of life."""
         try:
             await self._engine.client.probe(limit_s)
         except EngineTimeout:
             return self._silent()
         except EngineRefused as e:
             self._accepted -= 1
-            return str(e)
+            return "" if e.status == 429 or QUEUE_FULL in e.message else str(e)
         except Exception as e:  # no malformed answer counts as a sign of life
             return str(e) or type(e).__name__
         return ""

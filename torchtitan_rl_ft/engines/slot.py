@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.engines.client import MEMORY, EngineClient
-from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.engine import Engine, Incident
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.incarnation import Incarnation
 from torchtitan_rl_ft.engines.lent_slots import LentSlot
@@ -59,7 +59,8 @@ class Slot(SupervisedProcess):
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
         self._refused = False  # the last engine rejected its command line
-        self._evicted = False  # the last engine has left a draining node
+        self._excused = False  # the last engine has left a draining node, or met a suspect prompt
+        self._charged: list[tuple[float, Incident]] = []  # deaths that counted as restarts
         self._lost: RefillGate | None = None  # None until an engine has been lost
         self._task: asyncio.Task[None] | None = None
 
@@ -196,13 +197,13 @@ class Slot(SupervisedProcess):
         for `rollout.refill_start`."""
         shared = self._shared
         refused, self._refused = self._refused, False
-        evicted, self._evicted = self._evicted, False
+        excused, self._excused = self._excused, False
         await shared.changes.wait_until(lambda: self.lent is None, math.inf)
         if (lost := self._lost) is not None and not (refused or self.policy.parked):
             await shared.changes.wait_until(lambda: shared.may_start(lost), math.inf)
         if self.leaving:
             return False
-        if evicted:
+        if excused:
             await self.back_off(Retry(0.0))
         elif self.lent is None:
             why = "refused its command line (rollout.engine_args)"
@@ -245,8 +246,24 @@ class Slot(SupervisedProcess):
         engine = self._incarnation.engine
         reason = await self._run_incarnation(self._incarnation)
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
-        self._evicted = engine.evicted
+        self._excused = engine.evicted or engine.incident.excused
+        if not self._excused:
+            self._charged.append((time.monotonic(), engine.incident))
         return reason
+
+    def next_retry(self) -> Retry:
+        """The first death that a prompt causes is excused only later, once the prompt is found."""
+        since_s = time.monotonic() - self.policy.limits.window_s
+        for died_s, incident in self._charged:
+            if incident.excused:
+                self.policy.refund(died_s)
+        self._charged = [(at, i) for at, i in self._charged if at > since_s and not i.excused]
+        return super().next_retry()
+
+    def _blame_nodes(self) -> None:
+        incident = self.engine.incident if self.engine is not None else Incident()
+        if not (incident.fatal and incident.excused):
+            super()._blame_nodes()
 
     def park(self, cause: str, delay_s: float | None) -> None:
         reason = self.with_log(f"{self.name} {cause}", PARKED_LOG_LINES)

@@ -28,4 +28,5 @@ class Unit:
         for other, ended in members.items():
             if other is not engine and not ended.done():
                 other.evicted |= engine.evicted
+                other.incident = engine.incident
                 ended.set_result(f"{engine.name} of its unit was retired: {reason}")

@@ -37,6 +37,8 @@ from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk, count
 
 GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
 
+MAX_NAMED_PROMPTS = 10
+
 LONG_SAMPLE_TOKENS = 4096
 """The event loop runs after a longer sample is decoded. The tokenizer holds the GIL."""
 
@@ -60,6 +62,7 @@ class GroupRollout:
 
     def __init__(self, context: RolloutContext, judge: Judge) -> None:
         self._context, self._judge = context, judge
+        self._named: set[str] = set()
         rollout = context.config.rollout
         self._sampling = {
             "temperature": rollout.temperature,
@@ -94,9 +97,11 @@ class GroupRollout:
         started_s = time.monotonic()
 
         def on_chunks(chunks: Sequence[SampleChunk]) -> None:
-            partial.add(chunks)
-            if any(chunk.output_ids for chunk in chunks):
+            if chunks:
+                partial.add(chunks)
+            if not chunks or any(chunk.output_ids for chunk in chunks):
                 context.ledger.note_progress()
+                context.starvation.available()
 
         while True:
             oldest = partial.oldest_version
@@ -125,11 +130,12 @@ class GroupRollout:
                 failures += 1
                 if not held_out:
                     context.metrics.failures += 1
+                context.starvation.available()
                 context.starvation.failed(str(e))
                 if not partial.grew:  # the partial samples may be the cause
                     partial.clear()
                 if failures >= context.config.rl.max_prompt_failures:
-                    raise GroupDropped(_failure_reason(e, failures, prompt)) from e
+                    raise GroupDropped(self._failure_reason(e, failures, prompt)) from e
                 await pause(failures - 1)
             else:
                 if request.trace:
@@ -137,6 +143,17 @@ class GroupRollout:
                     times = GroupTimes(*at_s, failures + outages, [s.legs for s in samples])
                     group.trace = times.to_json(group.rewards)
                 return group
+
+    def _failure_reason(self, error: Exception, failures: int, prompt: Prompt) -> str:
+        """Also warns about the first prompts that cannot be generated."""
+        name = describe_prompt(prompt)
+        failed = f"failed {failures} times, the last one: {error}, on {name}"
+        if not isinstance(error, GenerationFailed):
+            return f"{REWARD} {failed}"
+        if name not in self._named and len(self._named) < MAX_NAMED_PROMPTS:
+            self._named.add(name)
+            self._context.events.emit(Kind.WARN, cause=f"dropped {name}: {error}")
+        return f"{GENERATION} {failed}"
 
     def _request(self, prompt: Prompt, *, greedy: bool) -> GenerateRequest:
         config = self._context.config
@@ -209,10 +226,3 @@ def _require_version(samples: Sequence[Sample], version: int | None) -> None:
     found = {v for sample in samples for v in (sample.min_version, sample.max_version)}
     if version is not None and found != {version}:
         raise GenerationFailed(f"answered by policy versions {sorted(found)}, not by {version}")
-
-
-def _failure_reason(error: Exception, failures: int, prompt: Prompt) -> str:
-    failed = f"failed {failures} times, the last one: {error}"
-    if isinstance(error, GenerationFailed):
-        return f"{GENERATION} {failed}"
-    return f"{REWARD} {failed}, on {describe_prompt(prompt)}"

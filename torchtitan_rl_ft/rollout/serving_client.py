@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from torchtitan_rl_ft.host.stall_limit import stall_limit
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.json_body import JsonBody
 from torchtitan_rl_ft.samples import (
@@ -42,7 +43,7 @@ OnChunks = Callable[[Sequence[SampleChunk]], None]
 
 
 class ServingUnavailable(Exception):
-    """Serving is down or has no engine. The prompt is not at fault, so retry."""
+    """Serving is down, silent or has no engine. The prompt is not at fault, so retry."""
 
 
 class GenerationFailed(Exception):
@@ -85,7 +86,8 @@ class ServingClient:
     async def generate(
         self, request: GenerateRequest, on_chunks: OnChunks = ignore_chunks
     ) -> list[Sample]:
-        """`on_chunks` receives the partial samples, and is not called after this returns."""
+        """`on_chunks` receives the partial samples, and is not called after this returns. A call
+        without chunks means that the samples grow."""
         timeout_s = request.timeout_s + GRACE_S
         answer = await self._request("/v1/generate", request, timeout_s, on_chunks)
         return checked_samples(answer, request.n)
@@ -125,21 +127,26 @@ class ServingClient:
     async def _request(
         self, path: str, body: object, timeout_s: float, on_chunks: OnChunks = ignore_chunks
     ) -> Any:
-        """POST `body`, or GET if it is None."""
+        """POST `body`, or GET if it is None. `timeout_s` limits serving's silence."""
         url = self._find_url()
         if url is None:
             raise ServingUnavailable("the serving role has not come up")
         async with turn(count_tokens(getattr(body, "held", None))):
             payload = None if body is None else JsonBody(encode(body, packed=True))
         answer: Any
+        response: aiohttp.ClientResponse | None = None
+        limit = stall_limit(timeout_s, lambda: response and response.content.total_bytes)
         try:
-            async with self._session.request(
-                "GET" if body is None else "POST",
-                url + path,
-                data=payload,
-                headers=self._headers,
-                timeout=aiohttp.ClientTimeout(total=timeout_s),
-            ) as response:
+            async with (
+                limit,
+                self._session.request(
+                    "GET" if body is None else "POST",
+                    url + path,
+                    data=payload,
+                    headers=self._headers,
+                    timeout=aiohttp.ClientTimeout(),
+                ) as response,
+            ):
                 if response.content_type == NDJSON:
                     answer = await _read_stream(response, on_chunks)
                 elif response.ok:
@@ -147,7 +154,8 @@ class ServingClient:
                 else:
                     answer = {"status": response.status, "error": await response.text()}
         except TimeoutError as e:
-            raise GenerationFailed(f"no answer from {path} within {timeout_s:.0f} s") from e
+            error = ServingUnavailable if isinstance(body, GenerateRequest) else GenerationFailed
+            raise error(f"no answer from {path} within {timeout_s:.0f} s") from e
         except (aiohttp.ClientError, OSError) as e:
             raise ServingUnavailable(f"{path}: {type(e).__name__}: {e}") from e
         except ValueError as e:
@@ -170,7 +178,8 @@ async def _read_stream(response: aiohttp.ClientResponse, on_chunks: OnChunks) ->
             parts.clear()
             if "partial" not in line:
                 return line
-            on_chunks(msgspec.convert(line["partial"], list[SampleChunk]))
+            if line["partial"] is not None:
+                on_chunks(msgspec.convert(line["partial"], list[SampleChunk]))
         parts.append(rest)
     raise aiohttp.ClientPayloadError("the answer broke off")
 

@@ -8,6 +8,7 @@ processes keep it below a minimum for too long.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import math
 from collections.abc import Callable, Sequence
@@ -128,6 +129,12 @@ class RestartPolicy:
         delay_s = limits.parked_retry_s * 2.0 ** min(self._times_parked, MAX_PARKED_DOUBLINGS)
         self._times_parked += 1
         return Retry(delay_s, parked=True, reason=reason)
+
+    def refund(self, failed_s: float) -> None:
+        """Take back the restart that followed the failure at `failed_s`."""
+        at = bisect.bisect_left(self._restarts_s, failed_s)
+        if at < len(self._restarts_s) and self._restarts_s[-1] - failed_s <= self.limits.window_s:
+            del self._restarts_s[at]
 
     def give_up(self, reason: str) -> Retry:
         """Park the process after a failure that every restart would repeat."""

@@ -29,8 +29,6 @@ class GatewayRoute(EngineClient):
     """Acts as an engine for the router. The response headers show which engine the gateway chose.
     As with any engine, a response from a version older than `version` is rejected."""
 
-    slot = -1  # none: the gateway cannot be told to avoid an engine
-
     def __init__(
         self,
         http: aiohttp.ClientSession,
@@ -47,6 +45,9 @@ class GatewayRoute(EngineClient):
         self.gone = asyncio.Event()
         """Set when the chosen engine is retired."""
         self._chosen: Engine | None = None
+        self._candidates = list(engines())
+        self.engines: list[Engine] = []
+        """The engine that got the request, once a response or an error has named it."""
         self._unrouted, self._abandoned = unrouted, ""
         self._samples = 0
         self._engine_at_fault = True
@@ -87,12 +88,9 @@ class GatewayRoute(EngineClient):
         connection to the gateway itself says nothing about an engine."""
         if not self._engine_at_fault:
             return
-        if self._chosen is not None:
-            self._chosen.suspect(reason)
-            return
-        for engine in self._engines():
-            if f"{engine.client.url}/" in reason:
-                engine.suspect(reason)
+        self.engines = self.engines or [e for e in self._candidates if f"{e.client.url}/" in reason]
+        for engine in self.engines:
+            engine.suspect(reason)
 
     # Answer ---------------------------------------------------------------------------------
 
@@ -119,7 +117,7 @@ class GatewayRoute(EngineClient):
         chosen = next((e for e in self._engines() if e.client.url == url), None)
         if chosen is None:
             raise AnswerInvalid(f"{NAME}: response from an engine that is not serving: {url!r}")
-        self._chosen, self.name = chosen, chosen.name
+        self._chosen, self.engines, self.name = chosen, [chosen], chosen.name
         self._unrouted.discard(self)
         chosen.begin(self._samples)
         self._watch = asyncio.create_task(self._until_gone(chosen))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from aiohttp import web
 
@@ -21,6 +22,7 @@ from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 
 DISCONNECT_POLL_S = 0.25
 DISCONNECTED = 499
+HEARTBEAT_S = 5.0
 
 
 class Generation:
@@ -58,6 +60,9 @@ class Responder:
     A caller that asked for partial samples has a `view`. Once a chunk is due, its response becomes
     a stream of JSON lines: `{"partial": [SampleChunk, ...]}` any number of times, then the usual
     body or `{"error", "status"}`. A request that ends before that gets a plain response.
+
+    A packed response also has a line every HEARTBEAT_S: `{"partial": []}` if its samples have
+    grown, and `{"partial": null}` if they wait.
     """
 
     def __init__(
@@ -73,10 +78,10 @@ class Responder:
             body = await self._encode(self._generation.result())
         except RequestError as e:
             view = self._view
-            if view is None or (self._stream is None and (e.status == 400 or not view.behind)):
+            if self._stream is None and (view is None or e.status == 400 or not view.behind):
                 raise
-            # Send the remaining tokens first, so that the caller can resume from them.
-            await self._send_chunks(view)
+            if view is not None:  # the caller can resume from the remaining tokens
+                await self._send_chunks(view)
             body = encode({"error": str(e), "status": e.status})
         if self._stream is None:
             return web.json_response(body=body)
@@ -88,6 +93,7 @@ class Responder:
         """Stream chunks until the task is done. The last caller to disconnect cancels it."""
         generation, task, view = self._generation, self._generation.task, self._view
         generation.callers += 1
+        beat_s, tokens = time.monotonic(), count_tokens(generation.progress.drafts)
         try:
             while not task.done():
                 if view is None:
@@ -99,6 +105,10 @@ class Responder:
                     raise RequestError(DISCONNECTED, "the caller disconnected")
                 if view is not None and view.due and not task.done():
                     await self._send_chunks(view)
+                if self._packed and time.monotonic() - beat_s >= HEARTBEAT_S:
+                    before, tokens = tokens, count_tokens(generation.progress.drafts)
+                    await self._send_line(encode({"partial": [] if tokens > before else None}))
+                    beat_s = time.monotonic()
         finally:
             generation.callers -= 1
             if not generation.callers:

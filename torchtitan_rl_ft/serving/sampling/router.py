@@ -1,60 +1,62 @@
-"""Chooses an engine for each request, and moves the request to another one if it fails."""
+"""Sends each request to an engine, and moves it to another one if that fails.
+
+Only what a request does alone on a healthy engine counts against it (suspects.py). Overload makes
+it wait (lanes.py, dispatch.py).
+"""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import math
 import time
-from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
-from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg
+from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
+from torchtitan_rl_ft.host.stall_limit import stall_limit
+from torchtitan_rl_ft.samples import (
+    GenerateRequest,
+    RequestFailed,
+    RequestRejected,
+    Sample,
+    count_tokens,
+)
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
-from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
+from torchtitan_rl_ft.serving.gateway.process import LONGEST_REQUEST_S
 from torchtitan_rl_ft.serving.sampling.continuation import (
     can_continue,
     finish_if_complete,
     request_body,
 )
+from torchtitan_rl_ft.serving.sampling.dispatch import Dispatcher
+from torchtitan_rl_ft.serving.sampling.lanes import Attempt
 from torchtitan_rl_ft.serving.sampling.progress import Progress
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation, Suspect, Suspects
 
 MAX_FAILURES = 4
 MAX_ABORTS = 16
-"""Counts only aborts that produced no token. In pause mode `abort`, every publish aborts."""
+"""Counts only aborts that kept no token, unless the request only waited during a publish."""
 
-RETRIED_STATUSES = frozenset({408, 429})
-"""Client errors that are caused by the engine's load, not by the request."""
+OVERLOAD_STATUSES = frozenset({408, 429, 503})
+"""Errors that are caused by the engine's load, not by the request."""
 
-
-GATEWAY_RETRY_S = 0.1
-"""The delay before a failed request goes to the gateway again. It doubles with each failure."""
-
-INSTALL_GRACE_S = 2.0
-"""How long requests for a new version may wait for more engines to install it."""
-
-Destination = Server | GatewayRoute
+OVERLOAD_EVENT_S = 10.0
+"""The least time between two events about overload."""
 
 
 class EngineGone(Exception):
     """The engine was retired while it was answering."""
 
 
-def choose(serving: Sequence[Server], avoid: Collection[int]) -> Server | None:
-    """The engine with the fewest samples in flight; ties go to the lowest slot. Slots in `avoid`
-    are used only if there is no other."""
-    fresh = [e for e in serving if e.slot not in avoid] or list(serving)
-    return min(fresh, key=lambda e: (e.in_flight, e.slot), default=None)
+class _Cleared(Exception):
+    """A suspect was cleared, and leaves its engine to the next one."""
 
 
 @dataclass
@@ -63,11 +65,11 @@ class Work:
 
     request: GenerateRequest
     progress: Progress
-    avoid: set[int] = field(default_factory=set)  # slots that failed it
+    prompt: Hashable
+    arrived_s: float
     failures: int = 0
     aborts: int = 0
-    fault: str = "no engine serves"
-    arrived_s: float = 0.0
+    fault: str = "no engine serves, or none has room"
 
     @property
     def drafts(self) -> list[Draft]:
@@ -86,6 +88,16 @@ class Work:
     def restart(self) -> int:
         """Discard the tokens of the unfinished samples and return their number."""
         return sum(self.drafts[i].cut(0) for i in self.missing)
+
+    def error(self, *, tried: bool) -> RequestFailed:
+        request = self.request
+        waited = "" if tried else f"{request.timeout_s:g} s without progress, "
+        return RequestFailed(
+            f"request {request.request_id}: {len(self.missing)} of {request.n} samples not "
+            f"generated after {waited}{self.failures} failures and {self.aborts} aborts "
+            f"({self.fault})",
+            tried,
+        )
 
 
 class Router:
@@ -107,11 +119,13 @@ class Router:
         clock: Callable[[], float] = time.monotonic,
         installing: Callable[[str], bool] = lambda group: False,
     ) -> None:
-        self._pool, self._changes, self._events = pool, changes, events
+        self._pool, self._events, self._stops, self._clock = pool, events, stops, clock
         self._engine_timeout_s, self._interval_tokens = engine_timeout_s, interval_tokens
-        self._stops, self._gateway, self._clock = stops, gateway, clock
-        self._installing, self._newest_version, self._grace_end = installing, 0, 0.0
-        self._lines: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing)
+        self._suspects = Suspects()
+        self._reported_refusals, self._reported_s = 0, -math.inf
+        self.refused_requests = 0
+        """Refused by an overloaded engine, and sent again."""
         self.drawn_tokens = 0
         """Received from engines."""
         self.wasted_tokens = 0
@@ -124,7 +138,8 @@ class Router:
     ) -> list[Sample]:
         """Return all samples in the order of the seeds. If an engine does not finish a sample,
         another one resumes it. Raises RequestRejected, RequestFailed."""
-        work = Work(request, progress or Progress(request), arrived_s=self._clock())
+        prompt = request.group, hash(tuple(request.input_ids))
+        work = Work(request, progress or Progress(request), prompt, self._clock())
         try:
             await self._complete(work)
         except BaseException as e:
@@ -135,143 +150,138 @@ class Router:
         return [draft.sample() for draft in work.drafts]
 
     async def _complete(self, work: Work) -> None:
-        request = work.request
-        end = self._clock() + request.timeout_s
-        while work.failures < MAX_FAILURES and work.aborts < MAX_ABORTS:
-            engine = await self._pick(work, end)
-            if engine is None:
-                break
-            stops = self._stops[engine.group.name]
-            for draft in work.drafts:  # held samples may be complete already
-                finish_if_complete(draft, request, stops)
-            if not work.missing:
-                return
-            legs = [Leg(work.drafts[i], engine.name, engine.version or 0) for i in work.missing]
-            if request.trace:
-                for leg in legs:
-                    leg.times = LegTimes(self._clock())
-            failed = await self._attempt(engine, work, legs, end)
-            self._close_legs(work, legs, stops)
-            if not work.missing:
-                return
-            if failed:
-                work.failures += 1
-                work.avoid.add(engine.slot)
-            elif not any(leg.tokens for leg in legs):
-                work.aborts += 1
-            self._events.emit(
-                Kind.MOVE,
-                cause=work.fault,
-                subject=engine.name,
-                request=request.request_id,
-                samples=len(work.missing),
-                tokens=work.tokens,
-            )
-        raise RequestFailed(
-            f"request {request.request_id}: {len(work.missing)} of {request.n} samples not "
-            f"generated within {request.timeout_s:g} s, after {work.failures} failures and "
-            f"{work.aborts} aborts ({work.fault})",
-            tried=work.failures + work.aborts > 0,
-        )
+        request, dispatcher = work.request, self._dispatcher
+        while missing := len(work.missing):
+            suspect = self._suspect(work)
+            if work.aborts >= MAX_ABORTS:
+                raise work.error(tried=True)
+            idle_s = self._clock() - max(work.arrived_s, dispatcher.heard_s[request.group])
+            if idle_s >= request.timeout_s:
+                raise work.error(tried=False)
+            attempt = await dispatcher.admit(request.group, missing, suspect, request.timeout_s)
+            if attempt is None:
+                raise work.error(tried=False)
+            try:
+                if await self._may_send(work, attempt):
+                    await self._attempt(work, attempt)
+            finally:
+                dispatcher.release(attempt)
+        self._suspects.finished(work.prompt)
 
-    async def _attempt(
-        self, engine: Destination, work: Work, legs: Sequence[Leg], end: float
-    ) -> bool:
-        """Send the unfinished samples to one engine. Returns True if it failed; an abort is not a
-        failure. Raises RequestRejected."""
-        body = request_body(work.request, work.drafts, work.missing, self._interval_tokens)
-        try:
-            await self._ask(engine, body, legs, end, work.progress)
-        except EngineRefused as e:
-            if _is_invalid_request(e) and not work.tokens:
-                raise RequestRejected(e.message) from e
-            if _is_invalid_request(e):  # only the continuation is invalid
-                self.wasted_tokens += work.restart()
-            work.fault = f"{engine.name}: {e}"
-        except (EngineUnreachable, EngineGone, AnswerInvalid) as e:
-            if isinstance(e, AnswerInvalid):
-                self.wasted_tokens += sum(leg.undo() for leg in legs)
-            work.fault = str(e)
-            # A timeout says nothing about the engine if it was the caller's own deadline.
-            if not isinstance(e, EngineTimeout) or end > self._clock():
-                engine.suspect(str(e))
-        else:
-            work.fault = f"{engine.name} aborted the request"
+    def _suspect(self, work: Work) -> Suspect | None:
+        """The record of the request's prompt. Raises RequestFailed if the prompt is deadly."""
+        suspect = self._suspects.get(work.prompt)
+        if suspect is not None and suspect.deadly:
+            self._suspects.excuse(suspect.incidents)
+            raise RequestFailed("the prompt crashes or hangs its engine, also alone", tried=True)
+        return suspect
+
+    async def _may_send(self, work: Work, attempt: Attempt) -> bool:
+        """Another request with the same prompt may have changed its isolation during the wait. An
+        engine that has died already must not testify against it."""
+        suspect = attempt.suspect = self._suspect(work)
+        if attempt.isolation is not (suspect.isolation if suspect else Isolation.NONE):
             return False
+        if attempt.isolation is Isolation.ALONE:
+            return await self._pool.alive(attempt.destination.engines) and _undisturbed(attempt)
         return True
 
-    async def _pick(self, work: Work, end: float) -> Destination | None:
-        """Wait for an engine of the group that serves the required version; None at the deadline.
-        Requests for the policy go through the gateway, if there is one and it is not parked."""
-        group = work.request.group
-        gateway = self._gateway if group == POLICY else None
+    async def _attempt(self, work: Work, attempt: Attempt) -> None:
+        """Send unfinished samples to one engine. Raises RequestRejected, RequestFailed."""
+        request, engine = work.request, attempt.destination
+        stops = self._stops[engine.group.name]
+        for draft in work.drafts:  # held samples may be complete already
+            finish_if_complete(draft, request, stops)
+        if not (indices := work.missing[: attempt.samples]):
+            return
+        legs = [Leg(work.drafts[i], engine.name, engine.version or 0) for i in indices]
+        if request.trace:
+            for leg in legs:
+                leg.times = LegTimes(self._clock())
+        body = request_body(request, work.drafts, indices, self._interval_tokens)
+        if attempt.suspect or attempt.lane.window(self._clock()):
+            body["stream"] = True  # others wait for its first token
+        earlier, error = attempt.suspect.failures if attempt.suspect else 0, None
+        try:
+            await self._ask(work, attempt, body, legs)
+            work.fault = f"{engine.name} aborted the request"
+        except _Cleared:
+            return self._close_legs(work, legs, stops)
+        except (EngineRefused, EngineUnreachable, EngineGone, AnswerInvalid) as e:
+            work.fault = f"{engine.name}: {e}" if isinstance(e, EngineRefused) else str(e)
+            if isinstance(e, EngineRefused) and e.status in OVERLOAD_STATUSES:
+                self._close_legs(work, legs, stops)
+                return self._overloaded(work, attempt)
+            error = type(e)
+            self._failed(work, attempt, legs, e, earlier)
+        self._close_legs(work, legs, stops)
+        if all(leg.draft.finish_reason for leg in legs):
+            return
+        self._events.emit(
+            Kind.MOVE,
+            cause=work.fault,
+            subject=engine.name,
+            request=request.request_id,
+            samples=len(work.missing),
+            tokens=work.tokens,
+        )
+        if error is None:
+            waited = attempt.queued == attempt.samples and not _undisturbed(attempt)
+            work.aborts += not (waited or any(leg.tokens for leg in legs))
+        elif attempt.isolation is Isolation.ALONE:
+            survived = await self._pool.alive(engine.engines)
+            if survived and (earlier + 1 >= MAX_FAILURES or error is EngineTimeout):
+                raise work.error(tried=True)
 
-        def through() -> list[Engine]:
-            target = self._pool.target
-            found = self._pool.serving(target.release.version) if target is not None else []
-            return gateway.listed_of(found) if gateway is not None else []
+    def _overloaded(self, work: Work, attempt: Attempt) -> None:
+        self._dispatcher.refused(attempt)
+        self.refused_requests += 1
+        if self._clock() - self._reported_s >= OVERLOAD_EVENT_S:
+            self._events.emit(
+                Kind.MOVE,
+                phase="overload",
+                cause=work.fault,
+                subject=attempt.destination.name,
+                request=work.request.request_id,
+                samples=len(work.missing),
+                tokens=work.tokens,
+                refusals=self.refused_requests - self._reported_refusals,
+            )
+            self._reported_refusals, self._reported_s = self.refused_requests, self._clock()
 
-        def serving() -> Sequence[Server]:
-            direct = gateway is None or gateway.policy.parked
-            return self._pool.servers(group) if direct else through()
-
-        if gateway is not None and work.failures:
-            # The gateway may choose the same engine again until it learns that it is gone.
-            delay_s = GATEWAY_RETRY_S * 2.0 ** (work.failures - 1)
-            await asyncio.sleep(max(0.0, min(delay_s, end - self._clock())))
-        async with self._turn(group, (end - self._clock()) / 2):
-            found = await self._await_engines(serving, group, end)
-        if self._clock() >= end:
-            return None
-        if gateway is not None and not gateway.policy.parked:
-            return gateway.route(through())
-        return choose(found, work.avoid)
-
-    @contextlib.asynccontextmanager
-    async def _turn(self, group: str, timeout_s: float) -> AsyncGenerator[None]:
-        """Requests wait for engines in line, so that a change wakes only the first of them. After
-        `timeout_s` a request stops waiting for its turn: those before it may have more time."""
-        async with contextlib.AsyncExitStack() as stack:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await stack.enter_async_context(self._lines[group])
-            yield
-
-    async def _await_engines(
-        self, serving: Callable[[], Sequence[Server]], group: str, end: float
-    ) -> Sequence[Server]:
-        """Wait until an engine serves, and briefly for its peers if it is busy. In sync mode all
-        requests of a step arrive when the first engine has the new version; it would get them all.
-        """
-        found: Sequence[Server] = ()
-
-        def any_serves() -> bool:
-            nonlocal found
-            return bool(found := serving())
-
-        def would_spread() -> bool:
-            return any(not e.in_flight for e in found) or not self._installing(group)
-
-        await self._changes.wait_until(any_serves, end - self._clock())
-        now, version = self._clock(), max((e.version or 0 for e in found), default=0)
-        if version > self._newest_version:
-            self._newest_version, self._grace_end = version, now + INSTALL_GRACE_S
-        if now < self._grace_end and not would_spread():
-            grace_s = min(self._grace_end - now, (end - now) / 2)
-            if not await self._changes.wait_until(lambda: any_serves() and would_spread(), grace_s):
-                await self._changes.wait_until(any_serves, end - self._clock())
-        return found
+    def _failed(
+        self, work: Work, attempt: Attempt, legs: Sequence[Leg], error: Exception, earlier: int
+    ) -> None:
+        """Suspect the engine and the prompt, and discard bad tokens. Raises RequestRejected."""
+        engine, tokens = attempt.destination, count_tokens(work.drafts)
+        if isinstance(error, EngineRefused):
+            if 400 <= error.status < 500:
+                if not work.tokens:
+                    raise RequestRejected(error.message) from error
+                self.wasted_tokens += work.restart()  # only the continuation is invalid
+        # A timeout says nothing about the engine if it was the caller's own, shorter one.
+        elif type(error) is not EngineTimeout or work.request.timeout_s >= self._engine_timeout_s:
+            engine.suspect(str(error))
+        if isinstance(error, AnswerInvalid):
+            self.wasted_tokens += sum(leg.undo() for leg in legs)
+        work.failures += 1
+        if not any(e.incident.fatal is False for e in engine.engines):
+            self._suspects.failed(
+                work.prompt,
+                engine.engines,
+                earlier=earlier,
+                isolated=attempt.isolation is not Isolation.NONE,
+                was_read=attempt.queued < attempt.samples,
+                tokens=tokens,
+            )
 
     async def _ask(
-        self,
-        engine: Destination,
-        body: dict[str, Any],
-        legs: Sequence[Leg],
-        end: float,
-        progress: Progress,
+        self, work: Work, attempt: Attempt, body: dict[str, Any], legs: Sequence[Leg]
     ) -> None:
-        """Stream the engine's messages into the legs until all have ended or the engine is retired.
-        Later messages of a retired engine are ignored."""
+        """Stream the engine's messages into the legs until all have ended, the engine is retired,
+        or nothing advances. Later messages of a retired engine are ignored."""
+        engine, lane, progress = attempt.destination, attempt.lane, work.progress
+        heard_s, group = self._dispatcher.heard_s, work.request.group
 
         def take(message: dict[str, Any]) -> None:
             if engine.gone.is_set():
@@ -284,25 +294,51 @@ class Router:
             if new := leg.take(message):
                 self.drawn_tokens += new
                 engine.made_progress()
+                heard_s[group] = lane.heard_s = attempt.heard_s = self._clock()
+                if attempt.queued and new == leg.tokens:
+                    self._dispatcher.started(attempt)
             if leg.times is not None:
                 leg.times.record(self._clock(), message, leg.ended)
             progress.grew(leg.draft)
+            if attempt.suspect is not None:
+                self._clear_if_past(work, attempt, attempt.suspect)
 
-        limit_s = max(0.001, min(self._engine_timeout_s, end - self._clock()))
-        answer = asyncio.create_task(engine.client.generate(body, take, limit_s))
+        def advanced_s() -> float:
+            """An install pauses the engine, and has its own limit."""
+            paused = any(e.state is EngineState.INSTALLING for e in engine.engines)
+            return self._clock() if paused else lane.progress_s(attempt)
+
+        limit_s = min(self._engine_timeout_s, work.request.timeout_s)
+        answer = asyncio.create_task(engine.client.generate(body, take, LONGEST_REQUEST_S))
         gone = asyncio.create_task(engine.gone.wait())
         engine.begin(len(legs))
         try:
-            await asyncio.wait({answer, gone}, return_when=asyncio.FIRST_COMPLETED)
+            async with stall_limit(limit_s, advanced_s):
+                await asyncio.wait({answer, gone}, return_when=asyncio.FIRST_COMPLETED)
             if not answer.done():
                 raise EngineGone(f"{engine.name} was retired: {engine.reason}")
             answer.result()
+        except TimeoutError:
+            raise EngineTimeout(f"{engine.name} /generate: no answer in {limit_s:.3g} s") from None
         finally:
             gone.cancel()
             answer.cancel()
             engine.end(len(legs))
         if not all(leg.ended for leg in legs):
             raise AnswerInvalid(f"{engine.name} did not answer all of {len(legs)} samples")
+
+    def _clear_if_past(self, work: Work, attempt: Attempt, suspect: Suspect) -> None:
+        """A failed engine may have been one message ahead on each sample. Raises _Cleared."""
+        unseen = self._interval_tokens * attempt.samples
+        if count_tokens(work.drafts) <= suspect.reached_tokens + unseen:
+            return
+        attempt.suspect = None
+        self._suspects.pop(work.prompt, None)
+        if attempt.isolation is Isolation.ALONE:
+            others = self._dispatcher.waiting[work.request.group, Isolation.ALONE]
+            if others and can_continue(work.request.sampling):
+                raise _Cleared
+            self._dispatcher.end_isolation(attempt)
 
     def _close_legs(self, work: Work, legs: Sequence[Leg], stops: Collection[int]) -> None:
         """Record the attempt. Keep the tokens of unfinished samples if they can be resumed."""
@@ -319,5 +355,9 @@ class Router:
             self.wasted_tokens += work.restart()
 
 
-def _is_invalid_request(refusal: EngineRefused) -> bool:
-    return 400 <= refusal.status < 500 and refusal.status not in RETRIED_STATUSES
+def _undisturbed(attempt: Attempt) -> bool:
+    """Whether its engines have been serving since it was admitted."""
+    return all(
+        e.state is EngineState.SERVING and e.history.watched_mono_s <= attempt.sent_s
+        for e in attempt.destination.engines
+    )

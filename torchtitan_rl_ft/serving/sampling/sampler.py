@@ -79,6 +79,7 @@ class Sampler:
             "drawn_tokens": self._router.drawn_tokens,
             "wasted_tokens": self._router.wasted_tokens,
             "continued_tokens": self._router.continued_tokens,
+            "refused_requests": self._router.refused_requests,
         }
 
 

@@ -1,0 +1,34 @@
+"""A time limit on the lack of progress."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+
+TICKS = 8
+
+
+@contextlib.asynccontextmanager
+async def stall_limit(limit_s: float, progress: Callable[[], object]) -> AsyncGenerator[None]:
+    """Raise TimeoutError once `progress()` has kept its value for `limit_s`.
+
+    It counts ticks instead of reading the clock, so a stall of this process costs only one tick.
+    """
+    loop = asyncio.get_running_loop()
+    async with asyncio.timeout(None) as timeout:
+
+        def tick(before: object, left: int) -> None:
+            nonlocal timer
+            now = progress()
+            if left := left - 1 if now == before else TICKS:
+                timer = loop.call_later(limit_s / TICKS, tick, now, left)
+            else:
+                timeout.reschedule(0)
+
+        timer = loop.call_later(limit_s / TICKS, tick, progress(), TICKS)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            progress = object  # `tick` is in a cycle, which must not keep the caller's data alive

@@ -1,0 +1,103 @@
+"""The requests in flight on one engine, and how many more its queue takes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchtitan_rl_ft.engines.pair import Server
+from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation, Suspect
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
+"""An engine gets no request for this long after a refusal. It doubles until a sample starts."""
+
+RELAX_S, RELAX_STEPS = 2.0, 10
+"""A window doubles after each such time without a refusal, and ends after this many."""
+
+Destination = Server | GatewayRoute
+
+
+@dataclass(eq=False)
+class Attempt:
+    """Some samples of one request, on one destination."""
+
+    destination: Destination
+    lane: Lane
+    samples: int
+    suspect: Suspect | None
+    isolation: Isolation
+    sent_s: float
+    heard_s: float
+    """The time of its last token. Waiting behind older attempts counts as progress too."""
+    queued: int
+    """Its samples without a token yet."""
+    queued_ahead: int
+
+
+class Lane:
+    """One engine, one prefill/decode unit, or the gateway.
+
+    SGLang does not wait for room in its queue: it refuses each sample that does not fit. After a
+    refusal, a window limits the samples that have no token yet. Running samples do not count, so
+    even a small window keeps the engine full.
+    """
+
+    def __init__(self) -> None:
+        self.attempts: dict[Attempt, None] = {}
+        """Oldest first."""
+        self.trial: Attempt | None = None
+        """The attempt of its one isolated suspect."""
+        self.queued = 0
+        self.heard_s = 0.0
+        self._window = 0
+        self._refused_s = self._paused_until_s = float("-inf")
+        self._pause_s = FIRST_PAUSE_S
+
+    def window(self, now_s: float) -> int | None:
+        steps = (now_s - self._refused_s) / RELAX_S
+        return self._window << int(steps) if steps < RELAX_STEPS else None
+
+    def room(self, samples: int, now_s: float) -> int:
+        """How many of `samples` to send now. They are split only if they exceed the window."""
+        if (window := self.window(now_s)) is None:
+            return samples
+        samples = min(samples, window)
+        return samples if now_s >= self._paused_until_s and self.queued + samples <= window else 0
+
+    def refused(self, attempt: Attempt, now_s: float) -> float:
+        """Narrow the window. Returns the seconds until the next request may be sent."""
+        fits = max(attempt.queued_ahead, attempt.samples // 2, 1)
+        if attempt.sent_s >= self._paused_until_s:  # the refusals of one burst count once
+            self._paused_until_s = now_s + self._pause_s
+            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+        self._window, self._refused_s = min(fits, self.window(now_s) or fits), now_s
+        return self._paused_until_s - now_s
+
+    def add(self, attempt: Attempt) -> None:
+        self.attempts[attempt] = None
+        self.queued += attempt.queued
+        if attempt.isolation is not Isolation.NONE:
+            self.trial = attempt
+
+    def started(self, attempt: Attempt) -> None:
+        """A sample has its first token."""
+        attempt.queued -= 1
+        self.queued -= 1
+        self._pause_s = FIRST_PAUSE_S
+
+    def remove(self, attempt: Attempt) -> None:
+        was_oldest = attempt is self._oldest
+        del self.attempts[attempt]
+        self.queued -= attempt.queued
+        if self.trial is attempt:
+            self.trial = None
+        if was_oldest and (oldest := self._oldest) is not None:
+            oldest.heard_s = self.heard_s
+
+    def progress_s(self, attempt: Attempt) -> float:
+        """When the attempt last advanced. Only the oldest has nobody to wait for."""
+        return attempt.heard_s if attempt is self._oldest else self.heard_s
+
+    @property
+    def _oldest(self) -> Attempt | None:
+        return next(iter(self.attempts), None)
