@@ -23,15 +23,13 @@ from torchtitan_rl_ft.engines.verdict import (
     judge,
 )
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.awake_clock import AwakeClock
 
 REFUSED_DELAY_S = 5.0
 """The longest wait after a refused probe. Tokens may still arrive in this time."""
 
 QUEUE_FULL = "queue is full"
 """In the refusal of a request for which SGLang has no room. Only a running scheduler sends it."""
-
-OWN_STALL_S = 1.0
-"""A timer that is this late shows that serving itself did not run."""
 
 FIRST_FIGURES_S = 2.0
 """The delay between the first probe and the first request for load figures, capped at a quarter of
@@ -47,6 +45,11 @@ class Prober:
 
     def __init__(self, limits: Limits, events: EventSink) -> None:
         self._limits, self._events = limits, events
+        self._awake_s = AwakeClock()
+
+    def _stalled_s(self) -> float:
+        """For how long so far serving itself could neither send a probe nor read an answer."""
+        return time.monotonic() - self._awake_s()
 
     def judge_by(self, limits: Limits) -> None:
         """Use `limits` for all later checks."""
@@ -63,10 +66,9 @@ class Prober:
                 elif verdict.health is Health.CHECK:
                     await self.check(engine)
                 else:
-                    due_s = time.monotonic() + verdict.again_s
+                    before_s = self._stalled_s()
                     await _wait_for(engine.attention.wait(), verdict.again_s)
-                    if time.monotonic() - due_s > OWN_STALL_S:  # its answer may be unread
-                        engine.history.moved_mono_s = time.monotonic()
+                    engine.history.moved_mono_s += self._stalled_s() - before_s
             return engine.dead_reason
         finally:
             if engine.checking is not None:
@@ -88,7 +90,11 @@ class Prober:
         async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
                 return Verdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
+            before_s = self._stalled_s()
             verdict = await _Check(engine, self._limits).run()
+            stalled_s = self._stalled_s() - before_s
+            if verdict.health is Health.DEAD and stalled_s > self._limits.timeout_s / 4:
+                verdict = Verdict(Health.BUSY, f"serving itself stalled for {stalled_s:.3g} s")
             engine.history.checked_mono_s = time.monotonic()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
@@ -122,13 +128,11 @@ class _Check:
         self._accepted = 0  # probes that the engine may be working on
         self._before: Figures | None = None
         self._before_mono_s = self._began
-        self._stalled_s = 0.0
 
     async def run(self) -> Verdict:
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
         figures = asyncio.create_task(self._first_figures())
-        stalls = asyncio.create_task(self._measure_stalls())
         try:
             for number in range(1, self._limits.failures + 1):
                 until = self._began + number * self._limits.share_s
@@ -137,21 +141,10 @@ class _Check:
                 if (sign := await self._probe(progress, until)) is not None:
                     return Verdict(Health.ALIVE, sign)
                 self._engine.suspect(self._failures()[-1])
-            verdict = await self._conclude()
-            if self._stalled_s > self._limits.timeout_s / 2:
-                return Verdict(Health.BUSY, f"serving itself stalled for {self._stalled_s:.3g} s")
-            return verdict
+            return await self._conclude()
         finally:
-            for task in (progress, figures, stalls, *self._probes):
+            for task in (progress, figures, *self._probes):
                 task.cancel()
-
-    async def _measure_stalls(self) -> None:
-        """Add up the time in which serving could neither send a probe nor read an answer."""
-        tick_s = self._limits.timeout_s / 8
-        while True:
-            due_s = time.monotonic() + tick_s
-            await asyncio.sleep(tick_s)
-            self._stalled_s += time.monotonic() - due_s
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
         """Send another probe, and return the first sign of life. Returns None at `until`, or sooner

@@ -1,0 +1,92 @@
+"""Deadly prompts and full queues, with the real pool and its health checks over fake engines."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from policies import tiny_model
+from serving_pool import Pool, open_pool
+
+from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.samples import RequestFailed
+
+DEADLY = [7, 7]
+PAIR = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
+LAYOUTS = {"gateway": {"router": "smg"}, "pair": {"groups": PAIR}, "two": {}}
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tiny_model(tmp_path_factory.mktemp("model") / "m")
+
+
+async def failures(pool: Pool, **fields: Any) -> list[int]:
+    """Ask for twelve prompts as rollout does, and return those that failed."""
+
+    async def fails(token: int) -> bool:
+        while True:
+            try:
+                return not await pool.generate(f"r{token}", input_ids=[7, token], **fields)
+            except RequestFailed as e:
+                if e.tried:
+                    return True
+
+    return [i for i, failed in enumerate(await asyncio.gather(*map(fails, range(12)))) if failed]
+
+
+async def check_deadly(run: Path, model: Path, fault: str, **keys: Any) -> None:
+    start = [{fault: DEADLY, "token_s": 0.005}]
+    async with open_pool(run, model, faults={0: start, 1: start}, **keys) as pool:
+        await pool.publish(0)
+        for _epoch in range(2):
+            assert await failures(pool) == [7]
+        await pool.until(lambda: set(pool.states()) == {"serving"})
+        assert len(pool.seen("exit")) == 3 * (2 if "groups" in keys else 1)
+        assert not pool.seen("park")
+        for slot in pool.service.pool.slots:  # as if nothing had happened
+            assert slot.next_retry().delay_s == 0
+
+
+async def test_a_prompt_that_crashes_the_only_engine(tmp_path: Path, model: Path) -> None:
+    await check_deadly(tmp_path, model, "poison", engines=1)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_a_prompt_that_crashes_any_engine(tmp_path: Path, model: Path, layout: str) -> None:
+    await check_deadly(tmp_path, model, "poison", **LAYOUTS[layout])
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"request_timeout_s": 1.5}, {"health_check_first_wait": 0.0, "health_check_interval": 0.5}],
+    ids=["request times out", "health check"],
+)
+async def test_a_prompt_that_hangs_its_engine(tmp_path: Path, model: Path, keys: dict) -> None:
+    await check_deadly(tmp_path, model, "hang", health_check_timeout=2.0, **keys)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_a_full_queue_fails_nothing(tmp_path: Path, model: Path, layout: str) -> None:
+    start = [{"max_samples": 4, "token_s": 0.002}]
+    async with open_pool(tmp_path, model, faults={0: start, 1: start}, **LAYOUTS[layout]) as pool:
+        await pool.publish(0)
+        assert await failures(pool, n=6) == []
+        assert pool.service.status()["refused_requests"]
+        assert {move["phase"] for move in pool.seen("move")} == {"overload"}
+
+
+async def test_neither_a_full_queue_nor_a_stall_of_serving_fails_a_health_check(
+    tmp_path: Path, model: Path
+) -> None:
+    async with open_pool(tmp_path, model, engines=1, health_check_timeout=1.0) as pool:
+        await pool.publish(0)
+        await pool.fault(0, max_samples=0)
+        assert (await pool.service.check(10.0))["retired"] == []
+        await pool.fault(0, max_samples=9, probe_hang=True)
+        asyncio.get_running_loop().call_later(0.1, time.sleep, 1.5)
+        assert (await pool.service.check(10.0))["retired"] == []
+        assert (await pool.service.check(10.0))["retired"] == [0]
