@@ -19,6 +19,7 @@ CONTEXT_TOKENS = 512
 Tell = Callable[[dict[str, Any]], Awaitable[None]]
 
 ABORTED = {"type": "abort", "message": "Aborted", "status_code": None, "err_type": None}
+QUEUE_FULL = {"type": "abort", "message": "The request queue is full.", "status_code": 503}
 
 KNOWN_SAMPLING = {
     "max_new_tokens",
@@ -55,6 +56,12 @@ class Generation(EngineState):
             rooms = self.half.rooms(body, len(prompts)) if self.half else None
         except RoomMissing as e:
             return web.json_response({"error": {"message": str(e)}}, status=400)
+        if len(self.samples) + len(prompts) > self.faults.get("max_samples", math.inf):
+            if stream is None:
+                return web.json_response({"detail": QUEUE_FULL["message"]}, status=503)
+            await stream.open()
+            await stream.send({"output_ids": [], "meta_info": {"finish_reason": QUEUE_FULL}})
+            return await stream.close()
         if str(body.get("rid", "")).startswith("probe-"):
             return await self.probe(body["rid"])
         self.requests += 1
@@ -63,6 +70,8 @@ class Generation(EngineState):
             return web.Response(status=500, text="Internal Server Error")
         if prompts[0] == self.faults.get("poison"):
             os.kill(os.getpid(), signal.SIGKILL)
+        if prompts[0] == self.faults.get("hang"):
+            self.worker.send(signal.SIGSTOP)
         single = isinstance(body["input_ids"][0], int) and len(prompts) == 1
         outputs = self._outputs(prompts, parameters, body, streamed=stream is not None)
         if stream is not None:
