@@ -157,8 +157,8 @@ class RolloutSection:
     when the engine dies. Requests for at most this many tokens are not streamed."""
 
     request_timeout_s: PositiveFloat = 120.0
-    """Timeout for generating one prompt's samples, and for a reward call in the rollout process, in
-    seconds."""
+    """Seconds that one prompt's generation may go without a token, not counting the wait behind
+    requests that advance. Also the timeout of a reward call in the rollout process."""
 
     max_concurrent_groups: PositiveInt = 64
     """Maximum number of prompt groups that are generated at the same time."""
