@@ -7,24 +7,60 @@ wake-up of the control plane, and hide its cost.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
-import json
 import random
 import secrets
+import time
 from typing import Any
 
 import msgspec
+import numpy as np
 from aiohttp import web
 
+from benchmarks.real_size.load import CYCLE, current
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import messages
 
-LOAD_S, TRANSFER_S, MESSAGE_S = 0.5, 0.1, 0.3
-"""The longest delay of an install, of a transfer, and between a request's streamed messages."""
+LOAD_S, TRANSFER_S = 0.5, 0.1
+"""The longest delay of an install and of a transfer."""
 
 STREAM_INTERVAL = 32
 PARAMETERS = 300
-TOKEN = 5
+
+
+@functools.cache
+def _message_template(block: int) -> bytes:
+    """An event with SGLang's fields and the tokens of one block of `CYCLE`."""
+    ids = list(CYCLE[block * STREAM_INTERVAL :][:STREAM_INTERVAL])
+    logprobs = np.random.default_rng(block).exponential(0.5, len(ids)).astype(np.float32).tolist()
+    meta = {
+        "id": secrets.token_hex(16),
+        "finish_reason": msgspec.Raw(b"%(finish)b"),
+        "prompt_tokens": 3,
+        "weight_version": "%(version)b",
+        "num_retractions": 0,
+        "input_token_logprobs": [[None, 3, None]],
+        "output_token_logprobs": [[-p, i, None] for p, i in zip(logprobs, ids, strict=True)],
+        "output_token_logprobs_length": msgspec.Raw(b"%(done)d"),
+        "reasoning_tokens": 0,
+        "completion_tokens": msgspec.Raw(b"%(done)d"),
+        "cached_tokens": 0,
+        "cached_tokens_details": None,
+        "dp_rank": None,
+    }
+    message = {"text": "word" * len(ids), "output_ids": ids, "meta_info": meta}
+    return b"data: %b\n\n" % msgspec.json.encode(message | {"index": msgspec.Raw(b"%(index)d")})
+
+
+def _message(index: int, sampling: dict[str, Any], done: int, version: bytes) -> bytes:
+    left, finish = sampling["max_new_tokens"] - done, b"null"
+    if not left:
+        span = b'{"version":"%b","start":0,"end":%d}' % (version, done)
+        finish = b'{"type":"length"},"weight_versions":[%b]' % span
+    block = (sampling["sampling_seed"] - left // STREAM_INTERVAL) % (len(CYCLE) // STREAM_INTERVAL)
+    values = {b"index": index, b"done": done, b"version": version, b"finish": finish}
+    return _message_template(block) % values
 
 
 def _checksums(path: str) -> dict[str, str]:
@@ -42,7 +78,10 @@ class Engine:
         self._version, self._path = "default", ""
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        body = await request.json() if request.can_read_body else {}
+        fields = msgspec.json.decode(
+            await request.content.read() or b"{}", type=dict[str, msgspec.Raw]
+        )
+        body = {key: msgspec.json.decode(raw) for key, raw in fields.items() if key != "input_ids"}
         match request.path:
             case "/generate" if body.get("stream"):
                 return await self._stream(request, body["sampling_params"])
@@ -55,23 +94,21 @@ class Engine:
                 return web.json_response({"ranks": [{"checksums": _checksums(self._path)}]})
         return web.json_response({"success": True, "weight_version": self._version})
 
-    async def _stream(self, request: web.BaseRequest, sampling: Any) -> web.StreamResponse:
-        samples = sampling if isinstance(sampling, list) else [sampling] * sampling["n"]
-        length = samples[0]["max_new_tokens"]
-        response = web.StreamResponse()
-        await response.prepare(request)
-        for done in range(STREAM_INTERVAL, length + 1, STREAM_INTERVAL):
-            await _delay(MESSAGE_S)
-            meta = {
-                "finish_reason": {"type": "length"} if done == length else None,
-                "weight_version": self._version,
-                "completion_tokens": done,
-                "output_token_logprobs": [[-0.5, TOKEN, None]] * STREAM_INTERVAL,
-            }
-            message = {"output_ids": [TOKEN] * STREAM_INTERVAL, "meta_info": meta}
-            events = (json.dumps(message | {"index": i}) for i in range(len(samples)))
-            await response.write("".join(f"data: {event}\n\n" for event in events).encode())
-        await response.write_eof(b"data: [DONE]\n\n")
+    async def _stream(self, request: web.BaseRequest, samples: Any) -> web.StreamResponse:
+        """One write for each sample and message, as in SGLang."""
+        period_s = current().samples * STREAM_INTERVAL / current().tokens_per_s
+        due_s = time.monotonic() + random.uniform(0, period_s)
+        longest = max(sampling["max_new_tokens"] for sampling in samples)
+        response, version = web.StreamResponse(), self._version.encode()
+        with contextlib.suppress(ConnectionError):  # serving has cancelled the request
+            await response.prepare(request)
+            for done in range(STREAM_INTERVAL, longest + 1, STREAM_INTERVAL):
+                await asyncio.sleep(max(0.0, due_s - time.monotonic()))
+                due_s += period_s
+                for index, sampling in enumerate(samples):
+                    if done <= sampling["max_new_tokens"]:
+                        await response.write(_message(index, sampling, done, version))
+            await response.write_eof(b"data: [DONE]\n\n")
         return response
 
 

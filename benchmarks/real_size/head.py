@@ -6,7 +6,8 @@ import sys
 from dataclasses import replace
 from unittest.mock import patch
 
-from benchmarks.control_plane import stand_in_ray
+from benchmarks.real_size import stand_in_ray
+from benchmarks.real_size.load import GPUS_PER_NODE
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -19,16 +20,19 @@ from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 
 
 def write_plan(resolved: Resolved, *_: object) -> Resolved:
-    """The trainer has the first node, and the engines fill the others."""
-    nodes = {"trainer-0": [stand_in_ray.node_name(0)]}
+    """Each replica group has a node, and the engines fill the others."""
+    groups = resolved.sections.fault_tolerance.replica_groups
+    nodes = {f"trainer-{group}": [stand_in_ray.node_name(group)] for group in range(groups)}
     for slot in range(resolved.sections.rollout.engines):
-        nodes[f"engine-{slot}"] = [stand_in_ray.node_name(1 + slot // stand_in_ray.GPUS_PER_NODE)]
+        nodes[f"engine-{slot}"] = [stand_in_ray.node_name(groups + slot // GPUS_PER_NODE)]
     ClusterPlan(head_address="127.0.0.1", resource="GPU", nodes=nodes).write(resolved.run_folder)
     return resolved
 
 
 def scripted_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
-    modules = {"serving": f"{__package__}.head", "trainer-0": f"{__package__}.trainer"}
+    modules = {"serving": f"{__package__}.head"}
+    for group in range(sections.fault_tolerance.replica_groups):
+        modules[f"trainer-{group}"] = f"{__package__}.trainer"
     return [
         replace(s, argv=(sys.executable, "-m", modules.get(s.name, s.argv[2]), *s.argv[3:]))
         for s in role_specs(sections, folder)

@@ -12,11 +12,11 @@ from typing import Any
 
 import aiohttp
 
+from benchmarks.real_size.load import GPUS_PER_NODE, current
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceSetup
 
-SOCKET_ENV, NODES_ENV = "CONTROL_PLANE_SOCKET", "CONTROL_PLANE_NODES"
-GPUS_PER_NODE = 8
+SOCKET_ENV = "REAL_SIZE_SOCKET"
 
 _used_gpus = Counter[str]()
 
@@ -35,7 +35,7 @@ def address() -> str:
 
 
 def nodes() -> list[Node]:
-    names = map(node_name, range(int(os.environ[NODES_ENV])))
+    names = map(node_name, range(current().nodes))
     return [
         Node(n, n, f"127.0.1.{i}", {"GPU": GPUS_PER_NODE}, {"GPU": GPUS_PER_NODE - _used_gpus[n]})
         for i, n in enumerate(names, start=1)

@@ -1,1 +1,0 @@
-"""The CPU time of the control plane, by the number of engines."""

@@ -1,0 +1,1 @@
+"""The roles of the head under the load of a large, long job."""

@@ -1,0 +1,124 @@
+"""The head's roles at the size of a real job: stalls, false deaths, CPU time and memory.
+
+    python -m benchmarks.real_size [--quick] [--out FILE] [--verify]
+
+A job with 32 engines and 128 ranks resumes a journal of 100,000 finished steps. It generates,
+seals and commits a batch of 512 x 8k tokens. A second job does so with 2,048 x 32k. All samples
+are in flight together and end together. Rollout is killed when 3/4 of the tokens have arrived.
+
+The supervisor, serving, rollout, the reward workers and the lighthouse are real. Engines, weight
+servers and ranks are scripted. One process plays all nodes, with a real `PlaceActor` per place.
+Ray is replaced by calls over a Unix socket, so its CPU time is missing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from benchmarks.live.driver import Job
+from benchmarks.real_size.job import ROLES, release, started
+from benchmarks.real_size.load import Load
+from benchmarks.real_size.trainer import DONE
+from benchmarks.real_size.watch import RoleWatch
+from benchmarks.report import Aim, finish
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.rpc.client import RoleClient
+
+LOADS = Load(512, 8192), Load(2048, 32_768)
+KILL_AT = 0.75
+LINEAR = 1.25
+"""The most by which a cost per token may grow from one load to the next."""
+
+
+def drawn_tokens(serving: RoleClient) -> int:
+    return serving.get("/v1/status", deadline_s=60)["drawn_tokens"]
+
+
+def run_step(job: Job, load: Load, serving: RoleClient) -> None:
+    limit_s = 120 + 4 * load.tokens / load.tokens_per_s
+
+    def kill_is_due() -> bool:
+        missing = KILL_AT * load.tokens - drawn_tokens(serving)
+        time.sleep(max(0.0, missing / load.tokens_per_s / 2))  # each look costs serving CPU time
+        return missing <= 0
+
+    rollout = job.process_of("rollout")
+    release(job)
+    job.wait_for(kill_is_due, "tokens", limit_s)
+    process.kill(rollout)
+    job.wait_for((job.folder.path / DONE).exists, "the step", limit_s)
+
+
+def measure(load: Load, folder: Path) -> dict[str, Any]:
+    with started(load, folder) as job, contextlib.ExitStack() as stack:
+        token = next(job.state.glob("*/*.token")).read_text()
+        serving = RoleClient("serving", lambda: job.folder.role_url("serving"), job.session.token())
+        stack.callback(serving.close)
+        roles = {role: stack.enter_context(RoleWatch(job.folder, role, token)) for role in ROLES}
+        began_s = time.monotonic()
+        run_step(job, load, serving)
+        took_s, drawn = time.monotonic() - began_s, drawn_tokens(serving)
+        stack.close()
+        restarted = [e.data["subject"] for e in job.events(Kind.SPAWN)]
+        for name in (*set(restarted), "rollout"):
+            restarted.remove(name)
+        faults = [e.cause for e in job.events(Kind.FAULT) if e.data.get("subject") != "rollout"]
+        dead = [f"trainer-{group}" for group in roles["rollout"].dead_groups]
+        audit = job.audit()
+    assert audit.history[-1].step == load.finished_steps + load.steps
+    return {
+        **msgspec.structs.asdict(load),
+        "took_s": round(took_s, 1),
+        "repeated_share": round(drawn / load.tokens - 1, 4),
+        "stall_s": {role: round(w.stall_s, 2) for role, w in roles.items()},
+        "cpu_us": {role: round(1e6 * w.cpu_s / load.tokens, 2) for role, w in roles.items()},
+        "bytes": {role: round(w.growth_bytes / load.tokens, 1) for role, w in roles.items()},
+        "idle_mb": {role: round(w.idle_bytes / 1e6) for role, w in roles.items()},
+        "false_deaths": [*restarted, *faults, *dead],
+        "ledger_problems": [*audit.problems, *audit.dropped, *["superseded"] * audit.superseded],
+    }
+
+
+def aims_of(rows: list[dict[str, Any]]) -> dict[str, Aim]:
+    aims = {
+        "stall_s": Aim(max(max(row["stall_s"].values()) for row in rows), 1.0),
+        "false_deaths": Aim(sum(len(row["false_deaths"]) for row in rows), 0),
+        "serving_us_per_token": Aim(max(row["cpu_us"]["serving"] for row in rows), 2.0),
+        "bytes_per_token": Aim(max(sum(row["bytes"].values()) for row in rows), 40),
+        "ledger_problems": Aim(sum(len(row["ledger_problems"]) for row in rows), 0),
+    }
+    if len(rows) > 1:
+        for name, key in (("time", "cpu_us"), ("memory", "bytes")):
+            small, large = (sum(row[key].values()) for row in rows)
+            aims[f"growth_of_{name}_per_token"] = Aim(large / small, LINEAR)
+    return aims
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--quick", action="store_true", help="only 512 x 8k tokens")
+    parser.add_argument("--out", type=Path)
+    parser.add_argument("--verify", action="store_true")
+    args = parser.parse_args()
+    rows = []
+    for load in LOADS[:1] if args.quick else LOADS:
+        with tempfile.TemporaryDirectory(prefix="real_size_") as folder:
+            rows.append(row := measure(load, Path(folder)))
+        print(f"{load.samples:,} x {load.length:,} tokens in {row['took_s']} s")
+        for role in ROLES:
+            costs = f"{row['cpu_us'][role]:.2f} µs and {row['bytes'][role]:.1f} bytes per token"
+            print(f"  {role:10}  longest stall {row['stall_s'][role]:.2f} s  {costs}", flush=True)
+    return finish("real_size", {"rows": rows}, aims_of(rows), verify=args.verify, out=args.out)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

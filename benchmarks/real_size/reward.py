@@ -1,0 +1,5 @@
+"""A reward that costs nothing. Like a user's file, it runs in worker processes."""
+
+
+def parity(completions: list[str], **columns: object) -> list[float]:
+    return [float(ord(text[-1]) % 2) for text in completions]

@@ -1,0 +1,167 @@
+"""A replica group that computes nothing. Every rank sends heartbeats. The first one also joins the
+lighthouse's quorum, downloads the batch, commits it and publishes a manifest."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from benchmarks.real_size.load import CYCLE, current
+from benchmarks.real_size.stand_in_ray import node_name
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.host.phase_file import PhaseFile
+from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats, Offer, Ready, Stop
+from torchtitan_rl_ft.journal.protocol import PUBLISH
+from torchtitan_rl_ft.journal.records import CommitRecord, SealedBatch, next_token
+from torchtitan_rl_ft.roles.lighthouse import load_extension
+from torchtitan_rl_ft.roles.trainer import wait_for_role
+from torchtitan_rl_ft.rpc.client import RoleClient
+from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
+from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.trainer.process.addresses import role_client
+from torchtitan_rl_ft.trainer.process.identity import event_sink, this_member
+from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
+from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, Manifest, TensorEntry
+from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Upload
+
+GO, DONE = "go", "done"
+"""Files in the run folder: the groups wait for the first, and write the second at the end."""
+
+TENSORS, CHUNKS_PER_TENSOR = 400, 10  # 16 GB, as for 8 billion parameters in bfloat16
+DEADLINE_S = 300.0
+
+
+def publish(serving: RoleClient, version: Version, node: str) -> int:
+    checksums = ((CHUNK_BYTES, secrets.token_hex(16)),) * CHUNKS_PER_TENSOR
+    shape = [CHUNKS_PER_TENSOR, CHUNK_BYTES // 2]
+    entry = TensorEntry("BF16", shape, "", WEIGHTS_FILE, checksums)
+    manifest = Manifest(version, {f"tensor.{i}": entry for i in range(TENSORS)})
+    attempt = Owner.from_environment().attempt
+
+    def post(route: str, request: msgspec.Struct) -> Any:
+        return serving.post(route, msgspec.to_builtins(request), deadline_s=DEADLINE_S)
+
+    nbytes = manifest.image.nbytes
+    reserve = ReserveRequest(version.step, nbytes, [0], DEADLINE_S, attempt, [node])
+    (upload,) = msgspec.convert(post("/v1/reserve", reserve), list[Upload])
+    request = PublishRequest(
+        step=version.step,
+        token=version.history_id,
+        deadline_s=DEADLINE_S,
+        attempt=attempt,
+        manifest=manifest,
+        uploads=[(upload, list(range(len(manifest.chunks))))],
+        wait_relays="all",
+        verify_later=True,
+    )
+    return post("/v1/publish", request)["version"]
+
+
+def fork_ranks(run: RunFolder, name: str) -> PhaseFile:
+    """Returns in the first rank only. The others end with it."""
+    first = os.getpid()
+    rank = next((r for r in range(1, current().ranks_per_group) if not os.fork()), 0)
+    phase = PhaseFile(run.phases, name, str(rank))
+    if not rank:
+        return phase
+    while os.getppid() == first:
+        phase.enter("waiting_for_batch")
+        time.sleep(1.0)
+    sys.exit()
+
+
+def join_lighthouse(run: RunFolder, name: str, phase: PhaseFile) -> Callable[[], object]:
+    """Start the group's heartbeats. Returns a function that waits for all groups."""
+    deadline, url = timedelta(seconds=DEADLINE_S), wait_for_role(run, "lighthouse", DEADLINE_S)
+    lighthouse, leases = load_extension().LighthouseClient(url, deadline), Leases(run)
+
+    def beat() -> None:
+        while True:
+            lighthouse.heartbeat(name)
+            leases.renew(name)
+            phase.enter("waiting_for_batch")
+            time.sleep(0.1)
+
+    threading.Thread(target=beat, daemon=True).start()
+    return lambda: lighthouse.quorum(name, deadline)
+
+
+def check(batch: SealedBatch) -> None:
+    """Every response is whole, although a fault may have interrupted it."""
+    tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"]
+    assert batch.n_samples == current().samples
+    for start, end in zip(offsets[:-1] + batch.arrays["prompt_lens"], offsets[1:], strict=True):
+        assert end - start == current().length
+        assert (np.diff(tokens[start:end]) % (CYCLE.stop - CYCLE.start) == CYCLE.step).all()
+
+
+def download_and_discard(run: RunFolder, batch_id: int) -> None:
+    """One machine has no memory for the copies of all groups."""
+    url = f"{run.role_url('rollout')}/v1/batches/{batch_id}"
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {run.token()}"})
+    direct, buffer = urllib.request.build_opener(urllib.request.ProxyHandler({})), bytearray(2**20)
+    with direct.open(request, timeout=DEADLINE_S) as response:
+        while response.readinto(buffer):
+            pass
+        assert not response.length
+
+
+def main() -> None:
+    run, load = RunFolder(os.environ[RUN_ENV]), current()
+    group = int(sys.argv[sys.argv.index("--fault_tolerance.replica_id") + 1])
+    name, groups = f"trainer-{group}", load.replica_groups
+    quorum = join_lighthouse(run, name, fork_ranks(run, name))
+    serving, events = role_client(run, "serving"), event_sink(run, group)
+    ledger = LedgerClient(role_client(run, "rollout"), this_member(group), DEADLINE_S)
+    (_, state), tail, due_s = ledger.attach(), None, 0.0
+    (beats := LiveBeats(ledger)).start(state, "waiting_for_batch")
+
+    def publish_state() -> None:
+        ledger.duty_done(PUBLISH, state, {"version": publish(serving, state, node_name(group))})
+
+    while state.step < load.finished_steps + load.steps:
+        events.emit(Kind.PHASE, phase="waiting_for_batch", step=state.step + 1)
+        while not (run.path / GO).exists():
+            time.sleep(0.1)
+        match ledger.next_batch(state.step, DEADLINE_S, state.history_id):
+            case Stop():
+                return
+            case Offer(duties=duties) if PUBLISH in duties and ledger.duty(PUBLISH, state)[0]:
+                publish_state()
+            case Ready(step=step, batch=ref):
+                quorum()
+                assert ledger.begin(state, tail, participants=groups, quorum_id=1).batch == ref
+                events.emit(Kind.PHASE, phase="forward_backward", step=step)
+                if group:
+                    download_and_discard(run, ref.batch_id)
+                else:
+                    check(ledger.batch(ref))
+                time.sleep(max(0.0, due_s - time.monotonic()))
+                due_s = time.monotonic() + load.step_s
+                quorum()
+                history_id = next_token(state.history_id, ref.digest, 0)
+                tail = CommitRecord(
+                    step, ref.batch_id, ref.digest, state.history_id, history_id, groups, 1
+                )
+                beats.update(state := tail.version, "waiting_for_batch")
+                if PUBLISH in ledger.committed(tail, {}).duties:
+                    publish_state()
+    quorum()
+    (run.path / DONE).touch()
+    threading.Event().wait()
+
+
+if __name__ == "__main__":
+    main()
