@@ -71,7 +71,7 @@ async def step(
     async def roll_out(g: int, group_id: int) -> None:
         seeds = [random.randrange(2**31) for _ in range(samples)]
         sampling = {"max_new_tokens": tokens, "ignore_eos": True}
-        partial = writer.restore(group_id, samples)
+        partial = await writer.restore(group_id, samples)
         found = await client.generate(
             GenerateRequest(
                 f"{name}-{g}",

@@ -73,7 +73,7 @@ def measure(load: Load, folder: Path) -> dict[str, Any]:
             restarted.remove(name)
         faults = [e.cause for e in job.events(Kind.FAULT) if e.data.get("subject") != "rollout"]
         dead = [f"trainer-{group}" for group in roles["rollout"].dead_groups]
-        audit = job.audit()
+        audit, drops = job.audit(), [e.cause for e in job.events(Kind.DROP)]
     assert audit.history[-1].step == load.finished_steps + load.steps
     return {
         **msgspec.structs.asdict(load),
@@ -84,7 +84,7 @@ def measure(load: Load, folder: Path) -> dict[str, Any]:
         "bytes": {role: round(w.growth_bytes / load.tokens, 1) for role, w in roles.items()},
         "idle_mb": {role: round(w.idle_bytes / 1e6) for role, w in roles.items()},
         "false_deaths": [*restarted, *faults, *dead],
-        "ledger_problems": [*audit.problems, *audit.dropped, *["superseded"] * audit.superseded],
+        "ledger_problems": [*audit.problems, *drops, *["superseded"] * audit.superseded],
     }
 
 

@@ -12,6 +12,7 @@ import msgspec
 from tokenizers.decoders import ByteLevel
 
 from benchmarks.live.driver import SUPERVISOR, Job, TimedJob
+from benchmarks.real_size import long_journal
 from benchmarks.real_size.load import LOAD_ENV, SAMPLES_PER_PROMPT, VOCABULARY, Load
 from benchmarks.real_size.stand_in_ray import SOCKET_ENV
 from benchmarks.real_size.trainer import GO
@@ -68,6 +69,8 @@ def job_file(load: Load, folder: Path) -> Path:
 def started(load: Load, folder: Path) -> Generator[Job]:
     """The job, once all its roles are up. It generates nothing before `release`."""
     config = job_file(load, folder)
+    if load.finished_steps:
+        long_journal.fill(folder / "run", load.finished_steps)
     with TimedJob(folder / "run") as job:
         # Only the namespace cluster keeps Ray from contacting outside addresses.
         (folder / "ray.py").write_text("raise ImportError('this benchmark must not use Ray')")

@@ -2,4 +2,4 @@
 
 
 def parity(completions: list[str], **columns: object) -> list[float]:
-    return [float(ord(text[-1]) % 2) for text in completions]
+    return [float(sum(text[-4:].encode()) % 2) for text in completions]

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats, Offer, Ready, Stop
 from torchtitan_rl_ft.journal.protocol import PUBLISH
-from torchtitan_rl_ft.journal.records import CommitRecord, SealedBatch, next_token
+from torchtitan_rl_ft.journal.records import CommitRecord, SealedBatch, Share, next_token
 from torchtitan_rl_ft.roles.lighthouse import load_extension
 from torchtitan_rl_ft.roles.trainer import wait_for_role
 from torchtitan_rl_ft.rpc.client import RoleClient
@@ -98,24 +98,32 @@ def join_lighthouse(run: RunFolder, name: str, phase: PhaseFile) -> Callable[[],
     return lambda: lighthouse.quorum(name, deadline)
 
 
-def check(batch: SealedBatch) -> None:
-    """Every response is whole, although a fault may have interrupted it."""
+def check(batch: SealedBatch) -> int:
+    """Every response must be whole, also after a fault. Returns the number of tokens."""
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"]
     assert batch.n_samples == current().samples
     for start, end in zip(offsets[:-1] + batch.arrays["prompt_lens"], offsets[1:], strict=True):
         assert end - start == current().length
         assert (np.diff(tokens[start:end]) % (CYCLE.stop - CYCLE.start) == CYCLE.step).all()
+    return batch.n_tokens
 
 
-def download_and_discard(run: RunFolder, batch_id: int) -> None:
-    """One machine has no memory for the copies of all groups."""
+def download_and_discard(run: RunFolder, batch_id: int) -> int:
+    """Returns the number of tokens. One machine has no memory for the copies of all groups."""
     url = f"{run.role_url('rollout')}/v1/batches/{batch_id}"
     request = urllib.request.Request(url, headers={"Authorization": f"Bearer {run.token()}"})
     direct, buffer = urllib.request.build_opener(urllib.request.ProxyHandler({})), bytearray(2**20)
     with direct.open(request, timeout=DEADLINE_S) as response:
+        header = msgspec.json.decode(response.read(int.from_bytes(response.read(8), "little")))
         while response.readinto(buffer):
             pass
         assert not response.length
+    return header["tokens"]["shape"][0]
+
+
+def equal_shares(tokens: int) -> tuple[Share, ...]:
+    n, samples = current().replica_groups, current().samples
+    return tuple(Share(f"trainer-{i}", (samples + i) // n, (tokens + i) // n) for i in range(n))
 
 
 def main() -> None:
@@ -140,20 +148,20 @@ def main() -> None:
                 return
             case Offer(duties=duties) if PUBLISH in duties and ledger.duty(PUBLISH, state)[0]:
                 publish_state()
-            case Ready(step=step, batch=ref):
+            case Ready(step=step, batch=ref) if step > state.step:
                 quorum()
                 assert ledger.begin(state, tail, participants=groups, quorum_id=1).batch == ref
                 events.emit(Kind.PHASE, phase="forward_backward", step=step)
                 if group:
-                    download_and_discard(run, ref.batch_id)
+                    shares = equal_shares(download_and_discard(run, ref.batch_id))
                 else:
-                    check(ledger.batch(ref))
+                    shares = equal_shares(check(ledger.batch(ref)))
                 time.sleep(max(0.0, due_s - time.monotonic()))
                 due_s = time.monotonic() + load.step_s
                 quorum()
                 history_id = next_token(state.history_id, ref.digest, 0)
                 tail = CommitRecord(
-                    step, ref.batch_id, ref.digest, state.history_id, history_id, groups, 1
+                    step, ref.batch_id, ref.digest, state.history_id, history_id, groups, 1, shares
                 )
                 beats.update(state := tail.version, "waiting_for_batch")
                 if PUBLISH in ledger.committed(tail, {}).duties:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 from pathlib import Path
@@ -18,7 +19,7 @@ from serving_pool import Pool, open_pool  # noqa: E402
 from torchtitan_rl_ft.config.sections import EngineGroup  # noqa: E402
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, checked_samples  # noqa: E402
-from torchtitan_rl_ft.samples import RequestRejected  # noqa: E402
+from torchtitan_rl_ft.samples import RequestRejected, encode  # noqa: E402
 
 
 @pytest.fixture(scope="module")
@@ -240,7 +241,7 @@ async def test_requests_stay_in_their_group(tmp_path: Path, model: Path, referen
         assert [s.output_ids for s in policy] != [s.output_ids for s in frozen]
         shown = frozen[0].to_json()
         assert (shown["versions"], shown["min_version"], shown["max_version"]) == (None,) * 3
-        answer = {"samples": [s.to_json() for s in frozen]}
+        answer = json.loads(encode({"samples": [s.to_json() for s in frozen]}))
         with pytest.raises(GenerationFailed, match="got `null`.*versions"):
             checked_samples(answer, 2)
         with pytest.raises(RequestRejected, match="group 'judge' is unknown: policy, reference"):

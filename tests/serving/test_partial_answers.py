@@ -188,3 +188,32 @@ async def test_invalid_requests_get_a_400_that_names_the_field(tmp_path: Path, m
             response = await http.post("/v1/generate", json=valid | nulls)
             [sample, _] = (await response.json())["samples"]
     assert set(sample) == {*good, "engine", "min_version", "max_version"}
+
+
+async def test_a_packed_answer_is_the_same_and_sends_no_token_twice(tmp_path, model):
+    async with (
+        open_pool(tmp_path, model, faults={0: SLOW, 1: SLOW}) as pool,
+        client_of(pool) as client,
+    ):
+        await pool.publish(0)
+        partial = PartialGroup(2)
+        plain, packed = await asyncio.gather(
+            client.generate(request("plain")),
+            client.generate(request("packed", packed=True), partial.add),
+        )
+        assert sum(sample.omitted for sample in packed) == partial.tokens > 0
+        with pytest.raises(GenerationFailed, match="never arrived"):
+            PartialGroup(2).complete(packed)
+        partial.complete(packed)
+        assert [replace(s, engine="") for s in packed] == [replace(s, engine="") for s in plain]
+
+
+async def test_finished_answers_are_kept_up_to_a_number_of_tokens(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.serving.sampling.route.CACHED_TOKENS", 3 * TOKENS)
+    async with open_pool(tmp_path, model) as pool, client_of(pool) as client:
+        await pool.publish(0)
+        generated = []
+        for name in "aabba":
+            await client.generate(request(name))
+            generated.append(pool.service.status()["drawn_tokens"] // (2 * TOKENS))
+        assert generated == [1, 1, 2, 2, 3]

@@ -40,6 +40,10 @@ class Partials(Tables):
                 rows,
             )
 
+    def partial_count(self, group_id: int) -> int:
+        """The number of a group's chunks."""
+        return self._db.all("SELECT count(*) FROM partials WHERE group_id = ?", group_id)[0][0]
+
     def partial(self, group_id: int) -> list[SampleChunk]:
         """The chunks of a group in order, up to the first damaged one."""
         found = []

@@ -186,7 +186,7 @@ class GroupPool:
 
     async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
         started_s = time.monotonic()
-        partial = self.partials.restore(group_id, self._config.rl.samples_per_prompt)
+        partial = await self.partials.restore(group_id, self._config.rl.samples_per_prompt)
         try:
             scored = await self._rollout.run(
                 f"group-{group_id}", prompt, partial, self._batches.why_too_old

@@ -6,9 +6,13 @@ import asyncio
 from collections.abc import Sequence
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, OnChunks, ignore_chunks
 from torchtitan_rl_ft.samples import Sample, SampleChunk, count_tokens
+
+CHUNKS_PER_WRITE = 1024
+"""Keeps a transaction short, because the ledger waits for it."""
 
 
 class PartialGroup:
@@ -70,20 +74,21 @@ class PartialWriter:
     write share the next transaction. `interval_tokens` is `recovery.partial_interval_tokens`."""
 
     def __init__(self, journal: Journal, events: EventSink, interval_tokens: int) -> None:
-        self._journal, self._events, self._enabled = journal, events, interval_tokens > 0
-        self._unwritten: dict[int, list[SampleChunk]] = {}
+        self._journal, self._events, self._interval_tokens = journal, events, interval_tokens
+        self._unwritten: list[tuple[int, SampleChunk]] = []
         self._arrived = asyncio.Event()
 
-    def restore(self, group_id: int, n: int) -> PartialGroup:
+    async def restore(self, group_id: int, n: int) -> PartialGroup:
         """The group's journaled tokens, if any. Later changes to the result are journaled."""
 
         def write_later(chunks: Sequence[SampleChunk]) -> None:
-            self._unwritten.setdefault(group_id, []).extend(chunks)
+            self._unwritten += ((group_id, chunk) for chunk in chunks)
             self._arrived.set()
 
         group = PartialGroup(n, write_later)
-        if self._enabled:
-            group.load(self._journal.partial(group_id))
+        if self._interval_tokens and (chunks := self._journal.partial_count(group_id)):
+            async with turn(chunks * self._interval_tokens):
+                group.load(self._journal.partial(group_id))
         if group.tokens:
             self._events.emit(Kind.PARTIAL, phase="resume", group=group_id, tokens=group.tokens)
         return group
@@ -92,6 +97,10 @@ class PartialWriter:
         """Run until cancelled. Raises JournalError."""
         while True:
             await self._arrived.wait()
-            self._arrived.clear()
-            chunks, self._unwritten = self._unwritten, {}
+            chunks: dict[int, list[SampleChunk]] = {}
+            for group_id, chunk in self._unwritten[:CHUNKS_PER_WRITE]:
+                chunks.setdefault(group_id, []).append(chunk)
+            del self._unwritten[:CHUNKS_PER_WRITE]
+            if not self._unwritten:
+                self._arrived.clear()
             await asyncio.to_thread(self._journal.keep_partials, chunks)

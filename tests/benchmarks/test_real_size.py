@@ -1,0 +1,12 @@
+"""The small form of the benchmark. Its scripted ranks check every token of the batch."""
+
+from benchmarks.real_size.__main__ import measure
+from benchmarks.real_size.load import Load
+
+
+def test_a_long_job_with_long_samples_loses_nothing_with_rollout(tmp_path):
+    load = Load(128, 8192, engines=4, replica_groups=2, ranks_per_group=2, finished_steps=2000)
+    found = measure(load, tmp_path)
+    assert found["false_deaths"] == []
+    assert found["ledger_problems"] == []
+    assert 0 <= found["repeated_share"] < 0.5  # 0.75 if the samples began again
