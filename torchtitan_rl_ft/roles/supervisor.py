@@ -33,7 +33,16 @@ from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render_brief
-from torchtitan_rl_ft.roles import cluster, fork_server, job, launchers, plan, ray_job, transport
+from torchtitan_rl_ft.roles import (
+    cluster,
+    fork_server,
+    host_check,
+    job,
+    launchers,
+    plan,
+    ray_job,
+    transport,
+)
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
@@ -77,6 +86,7 @@ def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
                 roles = plan.plan(resolved, visible_gpus(), plan.size_of(model_folder(resolved)))
                 warnings.add(*plan.local_shortfalls(resolved, roles))
             resolved = _with_transport(resolved, session, warnings)
+            host_check.admit(resolved, warnings)
             start = job.prepare(resolved, session, warnings)
             specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]
             return run_job(resolved, start, specs, session, warnings)
