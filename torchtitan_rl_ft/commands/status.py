@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import time
-from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,8 +12,9 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.json_text import text_of
+from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import first_line
-from torchtitan_rl_ft.events.metric_rows import read_metrics
+from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.nodes import on_nodes
 from torchtitan_rl_ft.reports.following import follower_of
@@ -192,7 +192,7 @@ def _roles(folder: RunFolder) -> list[dict[str, Any]]:
 
 
 def _last_step(folder: RunFolder) -> int | None:
-    last = deque(read_metrics(folder.metrics), maxlen=1)
+    last = JsonlTail(folder.metrics, parse=read_row).last(1)
     return last[0]["step"] if last else None
 
 

@@ -28,6 +28,7 @@ class EvaluationLog:
         self._folder, self._journal = folder, journal
         self._interval, self._last_step = interval, last_step
         self._records: dict[int, dict[str, Any]] = {}  # by step, without the answers
+        self._newest: dict[tuple[int, int], dict[str, Any] | None] = {}
 
     def awaits(self, step: int) -> bool:
         """True if training must not go past `step` before its policy is evaluated. Batches that
@@ -47,19 +48,26 @@ class EvaluationLog:
         for path in (self._folder.latest_evaluation, file):
             write_atomic(path, text.encode(errors="replace"))
         self._records.pop(record["step"], None)
+        self._newest = {}
         self.floor = record["reward/floor"]
 
     def metrics(self, step: int) -> dict[str, Any]:
         """The newest evaluation up to `step`, for that step's line of metrics.jsonl."""
         if not self._interval:
             return {}
-        scheduled = range(step - step % self._interval, -1, -self._interval)
-        record = self._record(step) or next(filter(None, map(self._record, scheduled)), None)
+        record = self._record(step) or self._newest_scheduled(step - step % self._interval)
         if record is None:
             return {}
         initial = (self._record(0) or {}).get("reward/mean")
         values = {f"eval/{key}": value for key, value in record.items() if key != "history"}
         return {**values, "eval/reward/initial": initial}
+
+    def _newest_scheduled(self, step: int) -> dict[str, Any] | None:
+        """The search may read every file, so its result is kept."""
+        if (key := (step, self._journal.rewinds)) not in self._newest:
+            records = map(self._record, range(step, -1, -self._interval))
+            self._newest = {key: next(filter(None, records), None)}
+        return self._newest[key]
 
     def _record(self, step: int) -> dict[str, Any] | None:
         if step > self._journal.tip.step or (record := self._stored(step)) is None:
