@@ -25,6 +25,7 @@ OPTIONAL = {
     Kind.FAULT: {"limit_s"},
     Kind.WARN: {"shared"},
     Kind.CHAOS: {"fault"},
+    Kind.MOVE: {"refusals"},
     Kind.STOP: {"replica_id"},
     Kind.DROP: {"group", "groups", "batch"},
     Kind.PUBLISH: {"transport"},

@@ -157,3 +157,15 @@ def test_where_the_model_of_an_unfinished_run_is(run):
         f"{run.folder.export_best} (step 1)",
         "the checkpoint of step 2 is not exported: run `torchtitan export 'my run' OUT`",
     ]
+
+
+def test_drops_overload_and_heals_are_named(run):
+    run.steps(2)
+    assert (run.row("dropped"), run.row("overload"), run.row("faults")) == (None, None, "none")
+    for kind in ("too_long", "generation_failed", "generation_failed"):
+        run.emit("rollout", Kind.DROP, group=run.issue()[0], drop_kind=kind)
+        run.emit("serving", Kind.MOVE, phase="overload", subject="engine-0", refusals=4)
+    run.emit("trainer-0", Kind.HEAL, step=2, restarted=False)
+    run.steps(2)
+    assert run.row("dropped").endswith(": 2 generation_failed, 1 too_long")
+    assert run.row("overload").startswith("engines refused at least 12 requests")

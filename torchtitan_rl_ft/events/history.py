@@ -180,6 +180,8 @@ class Segment:
                 self.transport = event.transport or self.transport
             case ev.Drop():
                 self.drops[event.drop_kind] += 1
+            case ev.Move():
+                self.overload_refusals += event.refusals
             case ev.Refuse():
                 self._incidents["refused commits"] += 1
             case ev.Stop(replica_id=None):

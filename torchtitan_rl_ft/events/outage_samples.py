@@ -63,9 +63,9 @@ class SampleCosts:
                 self._committed_step = event.to_step
                 if newest is not None:
                     newest.samples_replayed += self._samples(event.to_step, event.from_step)
-            case ev.Move(tokens=0) if event.subject in open_:
+            case ev.Move(tokens=0, refusals=0) if event.subject in open_:
                 open_[event.subject].samples_replayed += event.samples
-            case ev.Move(tokens=0):
+            case ev.Move(tokens=0, refusals=0):
                 self._moved[event.subject] += event.samples
             case ev.Transition(new="serving"):
                 del self._moved[event.subject]

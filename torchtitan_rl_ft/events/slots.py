@@ -149,7 +149,7 @@ class Slots:
                 if (lost := self.slots.get(event.replaces or "")) is not None:
                     lost.away_s = at_s  # it becomes the standby
                     slot.took_over.append((lost.name, at_s))
-            case ev.Move(tokens=0) if (group := event.group) is not None:
+            case ev.Move(tokens=0, refusals=0) if (group := event.group) is not None:
                 self._moved[group].append(event)
             case _ if event.role == "trainer" and isinstance(event, FROM_RANK):
                 self._add_from_rank(slot, event)

@@ -171,6 +171,7 @@ class Partial(TypedEvent, frozen=True):
 class Move(TypedEvent, frozen=True):
     """A request left an engine unfinished. With the phase "overload", its queue was full."""
 
+    refusals: int = 0  # since the last such event
     request: str = ""
     samples: int = 0
     tokens: int = 0  # generated tokens that were kept
