@@ -196,6 +196,8 @@ SLOW = {
     "test_job_supervisor.py",
     "test_journal_kill.py",
     "test_journal_store.py",
+    "test_long_runs.py",
+    "test_shared_batch.py",
     "test_launcher_contract.py",
     "test_lost_replies.py",
     "test_math_task.py",
