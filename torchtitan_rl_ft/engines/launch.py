@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
 from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_problem, hosts_of
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
-from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.platform import sglang_cpu, sglang_nixl, sglang_server, sglang_stages
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
@@ -110,7 +110,8 @@ class SGLangCommands:
         model = self.model_path(plan.group)
         wider, variables = widened_context(self._rollout, self._fixed(plan.group), model)
         shared += wider
-        hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python)
+        colocated = self._rollout.placement == "colocated"
+        hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
         if len(hosts) > 1:
             variables[sglang_stages.FOLDER_ENV] = str(self._folder.path)
         elif first.node and len(places) == 1:  # keeps the store on loopback
@@ -228,8 +229,8 @@ def stream_arguments(rollout: RolloutSection) -> list[str]:
 
 
 def has_accelerator() -> bool:
-    """Whether a GPU is visible. Needs no GPU library."""
-    return bool(visible_gpus())
+    """Whether engines run on GPUs. Needs no GPU library."""
+    return expects_gpus()
 
 
 def check_model_folder(path: Path) -> str | None:
