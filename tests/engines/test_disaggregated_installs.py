@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
 from policies import tiny_model
 from serving_pool import open_pool
 
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.engines.pair import Pair
 
 HALVES = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
 
@@ -30,3 +33,31 @@ async def test_an_install_under_load_drains_and_keeps_the_unit(tmp_path: Path) -
                 (8, 1, 2)
             ] * 2
         assert pool.seen("exit") == pool.seen("fault") == []
+
+
+async def until_in_transfer(pool) -> None:
+    decode = pool.service.pool.slots[1].engine.client
+    async with asyncio.timeout(15):
+        while not (await decode.queues(5))["decode_transfer_queue"]:
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize(("mode", "first"), [("retract", 6), ("in_place", 1)])
+async def test_a_request_waits_between_the_engines_through_installs(tmp_path, mode, first) -> None:
+    model = tiny_model(tmp_path / "m")
+    async with open_pool(tmp_path / "run", model, groups=HALVES, pause_mode=mode) as pool:
+        await pool.publish(0)
+        await pool.fault(1, hold_transfers=True)
+        asked = asyncio.create_task(pool.generate())
+        for step in range(1, 6):
+            await until_in_transfer(pool)
+            await pool.publish(step)
+        await pool.fault(1, hold_transfers=False)
+        assert [list(s.versions) for s in await asked] == [[first] + [6] * 7] * 2
+        assert all("500" not in move["cause"] for move in pool.seen("move"))
+
+
+def test_a_decoded_token_does_not_hide_a_hung_prefill_engine() -> None:
+    prefill, decode = Mock(client=Mock(url="http://127.0.0.1")), Mock()
+    Pair(prefill, decode).made_progress()
+    assert decode.made_progress.called and not prefill.made_progress.called

@@ -102,6 +102,18 @@ GROUPS = [
 ]
 
 
+def test_the_transfer_settings_are_only_defaults(tmp_path: Path, monkeypatch) -> None:
+    def env(slot: int, on_cpu: bool) -> dict[str, str]:
+        return prepared(launcher(tmp_path, on_cpu, groups=GROUPS), slot).envs[0]
+
+    monkeypatch.delenv("UCX_NET_DEVICES", raising=False)
+    assert int(env(0, False)["SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT"]) > 3600
+    assert env(0, True)["UCX_NET_DEVICES"] == "lo"
+    assert "UCX_NET_DEVICES" not in env(0, False) | env(7, True)
+    monkeypatch.setenv("UCX_NET_DEVICES", "mlx5_0:1")
+    assert env(0, True)["UCX_NET_DEVICES"] == "mlx5_0:1"
+
+
 def test_engines_of_groups(tmp_path: Path) -> None:
     made = launcher(tmp_path, on_cpu=False, engine_args=["--dtype=float16"], groups=GROUPS)
     prefill, decode = prepared(made, 0), prepared(made, 2)

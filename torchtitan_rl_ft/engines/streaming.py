@@ -42,4 +42,6 @@ def stream_refusal(message: dict[str, Any]) -> tuple[int, str] | None:
     finish = message["meta_info"]["finish_reason"]
     if finish is None or finish["type"] != ABORTED or finish.get("status_code") is None:
         return None
-    return int(finish["status_code"]), str(finish["message"])
+    text = str(finish["message"])
+    # A request that is aborted between prefill and decode is reported as a failed transfer.
+    return None if "Aborted by " in text else (int(finish["status_code"]), text)
