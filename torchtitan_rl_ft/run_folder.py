@@ -297,6 +297,7 @@ class RunFolder:
 
 
 def state_home() -> Path:
-    """The folder for state that is private to this user and host."""
+    """The folder for state that is private to this user. Other hosts may share it, so a pid in it
+    means nothing without its host."""
     state = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
     return Path(state) / "torchtitan_rl_ft"

@@ -127,7 +127,7 @@ def _session(folder: SessionFolder, record: SessionRecord) -> dict[str, Any]:
         "trainers": [{"name": t.name, **_process(t)} for t in record.trainers],
         "retain_ttl_s": record.retain_ttl_s,
         "ttl_left_s": left_s,
-        "engines": _recorded(folder) if answer is None else answer.get("engines", []),
+        "engines": _recorded(folder, record) if answer is None else answer.get("engines", []),
     }
 
 
@@ -163,11 +163,12 @@ def _ask(folder: SessionFolder, record: SessionRecord) -> dict[str, Any] | None:
         client.close()
 
 
-def _recorded(folder: SessionFolder) -> list[dict[str, Any]]:
+def _recorded(folder: SessionFolder, record: SessionRecord) -> list[dict[str, Any]]:
+    elsewhere = record.serving.alive() is None
     return [
         {
             "slot": r.slot,
-            "state": "unknown" if r.node else "alive" if r.alive else "dead",
+            "state": "unknown" if r.node or elsewhere else "alive" if r.alive else "dead",
             "pid": r.main.pid,
             "start_time": r.main.start_time,
             "url": r.url,

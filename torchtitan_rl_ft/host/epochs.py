@@ -5,13 +5,16 @@ supervisor revokes the epoch before it starts a replacement. A process that retu
 or a partition is then refused, however long it was away.
 
 A valid epoch is a symbolic link on the supervisor's host that names the supervisor, so all epochs
-of a job end with it. Unlike a file, a link appears together with its content.
+of a job end with it. Unlike a file, a link appears together with its content. Hosts may share the
+folder of the links, so an epoch ends in a tag of the host on which its pid has a meaning.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
+import socket
 from pathlib import Path
 
 from torchtitan_rl_ft.run_folder import ProcessId, state_home
@@ -23,10 +26,11 @@ EPOCH_HEADER = "X-Torchtitan-Epoch"
 def grant() -> str:
     """Create an epoch that lasts until `revoke` or the exit of this process. Raises OSError."""
     _folder().mkdir(parents=True, exist_ok=True, mode=0o700)
-    for link in _folder().iterdir():
+    tag = _host_tag()
+    for link in _folder().glob(f"*{tag}"):
         if not is_valid(link.name):  # its supervisor was killed
             revoke(link.name)
-    epoch, me = secrets.token_hex(8), ProcessId.current()
+    epoch, me = secrets.token_hex(8) + tag, ProcessId.current()
     (_folder() / epoch).symlink_to(f"{me.pid} {me.start_time}")
     return epoch
 
@@ -48,6 +52,12 @@ def is_valid(epoch: str) -> bool:
 def own_headers() -> dict[str, str]:
     """The headers with which this process presents its epoch, if it has one."""
     return {EPOCH_HEADER: epoch} if (epoch := os.environ.get(EPOCH_ENV)) else {}
+
+
+def _host_tag() -> str:
+    """Containers can have the same host name and different pids."""
+    host = f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
+    return hashlib.sha256(os.fsencode(host)).hexdigest()[:8]
 
 
 def _folder() -> Path:

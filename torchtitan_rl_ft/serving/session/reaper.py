@@ -63,7 +63,7 @@ def owned(record: SessionRecord) -> bool:
 
 
 def watch(folder: SessionFolder) -> None:
-    """Return once the session is gone."""
+    """Return once the session is gone, or another host has replaced it in a shared home folder."""
     orphaned_boot_s: float | None = None
     said = ""
     while True:
@@ -73,7 +73,7 @@ def watch(folder: SessionFolder) -> None:
             said = say(str(e), said)
             time.sleep(POLL_S)
             continue
-        if record is None:
+        if record is None or record.serving.alive() is None:
             return
         if owned(record):
             orphaned_boot_s = None
