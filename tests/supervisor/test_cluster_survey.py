@@ -1,6 +1,7 @@
 """The checks and the plan before a job starts on a cluster, with actors in the test's process."""
 
 import asyncio
+import fcntl
 import os
 import socket
 from dataclasses import replace
@@ -25,6 +26,7 @@ from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 def quick(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv(node_facts.MEMORY_MONITOR_ENV, "0")
     monkeypatch.setattr(survey, "POLL_S", 0.01)
     monkeypatch.setattr(node_facts, "installed_versions", lambda: {"torch": "2"})
 
@@ -225,6 +227,21 @@ def test_missing_gpus_are_named():
     members = [member("head"), member("a", 8, 8), member("b", 8, 7)]
     assert node_facts.gpu_problem(members[:2]) is None
     assert node_facts.gpu_problem(members).startswith("on node b, Ray offers 8 GPUs but 7 are")
+
+
+async def test_rays_memory_monitor_is_named_on_the_nodes_that_take_roles(monkeypatch):
+    monkeypatch.delenv(node_facts.MEMORY_MONITOR_ENV)
+    async with Cluster({"head": 0, "a": 2, "b": 2}) as ray:
+        (warning,) = (await ray.survey(job())).warnings
+    assert warning.startswith("on nodes a and b, Ray's memory monitor")
+
+
+async def test_locks_that_do_not_exclude_a_node_are_refused_whatever_the_mount_says(monkeypatch):
+    async with Cluster({"head": 0, "a": 4}) as ray:
+        for kind in storage.LOCKS:
+            monkeypatch.setattr(fcntl, kind, lambda *_: None)
+        with pytest.raises(ConfigError, match="a lock that the head holds can be taken there"):
+            (await ray.survey(job())).require()
 
 
 def test_storage_that_a_node_lacks(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +21,11 @@ LOCAL_LOCKS = frozenset(
 )
 """Mount options of NFS, Lustre and SMB with which a lock does not exclude other hosts."""
 
+OBJECT_STORES = frozenset(
+    {"gcsfuse", "s3fs", "mountpoint-s3", "goofys", "geesefs", "rclone", "blobfuse", "blobfuse2"}
+)
+"""FUSE programs that present a bucket as a folder."""
+
 
 @dataclass(frozen=True)
 class Mount:
@@ -29,6 +35,15 @@ class Mount:
     @property
     def on_network(self) -> bool:
         return self.type in NETWORK_TYPES
+
+    @property
+    def is_object_store(self) -> bool:
+        return self.type.removeprefix("fuse.") in OBJECT_STORES
+
+    @property
+    def keeps_lost_locks(self) -> bool:
+        """NFSv3 has no leases: it frees a host's locks only when that host has rebooted."""
+        return self.type == "nfs" and "vers=3" in self.options and not self.local_locks
 
     @property
     def local_locks(self) -> str | None:
@@ -44,7 +59,8 @@ def mount_of(path: Path) -> Mount:
     if not above:
         return Mount()
     found = max(reversed(above), key=lambda m: len(m.mountpoint))  # a later mount hides the others
-    return Mount(found.fstype, frozenset(found.opts.split(",")))
+    kind = f"fuse.{found.device}" if found.fstype == "fuse" else found.fstype
+    return Mount(kind, frozenset(found.opts.split(",")))
 
 
 def refresh(*folders: Path) -> None:
@@ -53,6 +69,32 @@ def refresh(*folders: Path) -> None:
     for folder in folders:
         with contextlib.suppress(OSError):
             os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+
+
+def sharing_problem(folder: Path) -> str | None:
+    """Why a cluster cannot use this run folder, as far as its mount tells."""
+    mount = mount_of(folder)
+    if mount.is_object_store:
+        return _on_object_store(folder, mount)
+    return mount.local_locks and without_locks(folder, f"it is mounted with {mount.local_locks}")
+
+
+def mount_warnings(folder: Path, auto_continue: bool) -> Iterator[str]:
+    mount = mount_of(folder)
+    if mount.is_object_store:
+        yield _on_object_store(folder, mount)
+    if mount.keeps_lost_locks and auto_continue:
+        yield (
+            f"{folder} is on NFSv3, so if this host is lost, its lock prevents a resume until it "
+            "reboots: mount it with vers=4, or see docs/schedulers.md#the-lock-of-a-lost-head"
+        )
+
+
+def _on_object_store(folder: Path, mount: Mount) -> str:
+    return (
+        f"{folder} is on an object store ({mount.type}), which lacks the locks and the durable "
+        "small writes that the journal needs: set job.dump_folder to a folder on a file system"
+    )
 
 
 def without_locks(folder: Path, why: str | None) -> str:

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_of, without_locks
+from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_warnings, sharing_problem, without_locks
 from torchtitan_rl_ft.roles import resuming, transport
 from torchtitan_rl_ft.roles.model_identity import record_model
 from torchtitan_rl_ft.roles.session import SERVING, Session
@@ -38,23 +38,24 @@ from torchtitan_rl_ft.weights.initial import check_tied_head
 
 LOCK_RETRY_S = 0.2
 
+LOST_LOCK_WAIT_S = 600.0
+"""A file server drops the locks of a lost host after a lease, on NFSv4 typically 90 s."""
+
 
 @contextmanager
-def exclusive(folder: RunFolder) -> Generator[None]:
+def exclusive(folder: RunFolder, *, wait: bool = False) -> Generator[None]:
     """Lock the run folder for one supervisor. Raises ConfigError if another one holds it, or if
-    its file system has no locks."""
+    its file system has no locks. With `wait`, a lock of another host gets time to expire."""
     folder.path.mkdir(parents=True, exist_ok=True)
     fd = os.open(folder.path / ".supervisor.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         try:
-            _lock(fd)
-        except BlockingIOError:
-            raise ConfigError(_held_by_another(folder, os.pread(fd, 255, 0))) from None
+            _lock(fd, folder, wait)
         except OSError as e:
             if e.errno not in NO_LOCKS:
                 raise
             raise ConfigError(without_locks(folder.path, e.strerror)) from None
-        with suppress(OSError):  # only for the message above
+        with suppress(OSError):  # only for a job that finds the folder locked
             os.ftruncate(fd, 0)
             os.write(fd, socket.gethostname().encode())
             os.fsync(fd)
@@ -63,23 +64,38 @@ def exclusive(folder: RunFolder) -> Generator[None]:
         os.close(fd)
 
 
-def _lock(fd: int) -> None:
-    """Tries twice, because `torchtitan status` holds the lock for a moment to test it."""
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        time.sleep(LOCK_RETRY_S)
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-def _held_by_another(folder: RunFolder, holder: bytes) -> str:
+def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
+    if _acquire(fd, LOCK_RETRY_S):  # `torchtitan status` holds the lock for a moment to test it
+        return
     problem = (
         f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
         "job.dump_folder to another folder"
     )
-    if (host := holder.decode(errors="replace")) in ("", socket.gethostname()):
-        return problem
-    return f"{problem}. It runs on {host}; if that host is lost, wait until its lock expires"
+    if (host := os.pread(fd, 255, 0).decode(errors="replace")) in ("", socket.gethostname()):
+        raise ConfigError(problem)
+    if wait:
+        _say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
+        if _acquire(fd, LOST_LOCK_WAIT_S):
+            return
+    raise ConfigError(
+        f"{problem}. It runs on {host}; if that host is lost, wait until its lock expires, or see "
+        "docs/schedulers.md#the-lock-of-a-lost-head"
+    )
+
+
+def _acquire(fd: int, limit_s: float) -> bool:
+    end_s = time.monotonic() + limit_s
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        if time.monotonic() >= end_s:
+            return False
+        time.sleep(LOCK_RETRY_S)
+
+
+def _say(line: str) -> None:
+    print(f"torchtitan: {line}", file=sys.stderr, flush=True)
 
 
 def decide_start(resolved: Resolved) -> start_state.Start:
@@ -121,8 +137,9 @@ def prepare(
     Raises ConfigError if the state of the folder or session forbids a start, and OSError.
     """
     folder, warnings = resolved.run_folder, warnings or StartWarnings()
-    if resolved.sections.cluster.on_ray and (option := mount_of(folder.path).local_locks):
-        raise ConfigError(without_locks(folder.path, f"it is mounted with {option}"))
+    if resolved.sections.cluster.on_ray and (problem := sharing_problem(folder.path)):
+        raise ConfigError(problem)
+    warnings.add(*mount_warnings(folder.path, resolved.sections.recovery.auto_continue_train))
     start = decide_start(resolved)
     if start is start_state.Start.REATTACH:
         session.take_over()
@@ -172,7 +189,7 @@ def _record(resolved: Resolved, warnings: StartWarnings) -> None:
     if resumes := start_state.holds_run(resolved):
         resume = resuming.Resume(resolved)
         for change in resume.changes():
-            print(f"torchtitan: resuming with {change}", file=sys.stderr, flush=True)
+            _say(f"resuming with {change}")
         warnings.add(*resume.warnings())
         close_unlisted_series(resume.earlier, resolved)
     with model_errors(resolved):

@@ -71,8 +71,9 @@ def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
     folder, warnings = resolved.run_folder, warnings or StartWarnings()
+    wait = resolved.sections.recovery.auto_continue_train
     try:
-        with job.exclusive(folder), contextlib.ExitStack() as stack:
+        with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
             resolved = ray_job.settle(resolved)
             session = Session(resolved)
             if start_state.holds_run(resolved):

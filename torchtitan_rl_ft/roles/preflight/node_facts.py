@@ -28,6 +28,7 @@ LIBRARIES = {
 }
 """The distributions that can provide each library."""
 
+MEMORY_MONITOR_ENV = "RAY_memory_monitor_refresh_ms"
 MISSING = "not installed"
 SAME_INSTALL = "install the same environment on every node, and start Ray from it"
 
@@ -46,6 +47,7 @@ class Member:
     """Equal where pids mean the same."""
 
     authenticates: bool = True
+    monitors_memory: bool = False
 
     @classmethod
     def here(cls, node: Node) -> Member:
@@ -58,6 +60,7 @@ class Member:
             psutil.virtual_memory().total,
             f"{boot_id} {os.readlink('/proc/self/ns/pid')}",
             os.environ.get("RAY_AUTH_MODE", "").lower() == "token",
+            os.environ.get(MEMORY_MONITOR_ENV) != "0",
         )
 
     @property
@@ -107,6 +110,16 @@ def authentication_problem(members: Sequence[Member]) -> str | None:
         "job's secret: start Ray with RAY_AUTH_MODE=token, or set cluster.allow_unauthenticated"
     )
     return first_problem((m.node.name, problem) for m in members if not m.authenticates)
+
+
+def memory_monitor_warning(members: Sequence[Member]) -> str | None:
+    """Ray kills actors until their own memory covers the excess. Ours are small, because the roles
+    are their children."""
+    warning = (
+        "Ray's memory monitor kills every role of a node whose memory is nearly full: start Ray "
+        f"with {MEMORY_MONITOR_ENV}=0"
+    )
+    return first_problem((m.node.name, warning) for m in members if m.monitors_memory)
 
 
 def name_problem(members: Sequence[Member]) -> str | None:

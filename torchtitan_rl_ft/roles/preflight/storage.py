@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
 import secrets
 import tempfile
@@ -11,12 +13,19 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.loading.file_paths import MODEL_KEYS
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.host.storage import sharing_problem, without_locks
 from torchtitan_rl_ft.roles.preflight.probes import Probe, ask_all
+
+LOCKS = ("flock", "lockf")
+"""The supervisor's kind and the journal's. Either keeps a second job out, and some file systems
+share only one of them between hosts."""
 
 
 async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
     """A folder of the same name proves nothing, so each node must write into a new one."""
     run = resolved.run_folder.path
+    if problem := sharing_problem(run):
+        return problem
     folders = {"job.dump_folder": run}
     if resolved.get("checkpoint.enable"):
         folders["checkpoint.folder"] = run / resolved.get("checkpoint.folder")
@@ -31,7 +40,30 @@ async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str
         with nonce:
             if problem := await ask_all(probes, write_problem, Path(nonce.name), folder, key):
                 return problem
+            if folder == run and (problem := await _try_locks(probes, Path(nonce.name), run)):
+                return problem
     return None
+
+
+async def _try_locks(probes: Sequence[Probe], nonce: Path, run: Path) -> str | None:
+    with contextlib.ExitStack() as held:
+        try:
+            _lock(held, nonce, fcntl.LOCK_EX)
+        except OSError as e:
+            return without_locks(run, e.strerror)
+        return await ask_all(probes, lock_problem, nonce, run)
+
+
+def lock_problem(nonce: Path, run: Path) -> str | None:
+    with contextlib.suppress(OSError), contextlib.ExitStack() as held:
+        _lock(held, nonce, fcntl.LOCK_SH)  # shared, so that only the head can be in the way
+        return without_locks(run, "a lock that the head holds can be taken there")
+    return None
+
+
+def _lock(held: contextlib.ExitStack, nonce: Path, mode: int) -> None:
+    for kind in LOCKS:
+        getattr(fcntl, kind)(held.enter_context((nonce / kind).open("a+b")), mode | fcntl.LOCK_NB)
 
 
 def write_problem(nonce: Path, folder: Path, key: str) -> str | None:

@@ -150,7 +150,11 @@ class Surveyor:
             problems["Ray token"] = node_facts.authentication_problem(layout.members)
         if layout.resolved.sections.job.use_gpus:
             problems["node GPUs"] = node_facts.gpu_problem(layout.members)
-        return Survey(layout, problems, silent if self._resuming else [])
+        warnings = silent if self._resuming else []
+        with_devices = [m for m in layout.members if m.node.total.get(layout.resource)]
+        if warning := node_facts.memory_monitor_warning(with_devices):
+            warnings.append(warning)
+        return Survey(layout, problems, warnings)
 
     async def _try_nodes(self, survey: Survey, layout: Layout) -> None:
         resolved, probes = layout.resolved, [self._probes[m.node.id] for m in layout.members]

@@ -1,0 +1,138 @@
+"""Hosts that share a home folder and a run folder do not judge one another's pids and locks."""
+
+import contextlib
+import json
+import os
+import socket
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.host import epochs, storage
+from torchtitan_rl_ft.roles import job, supervisor
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, state_home
+from torchtitan_rl_ft.serving.session import reaper
+from torchtitan_rl_ft.session_folder import ServingAt, SessionFolder, SessionRecord
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+@pytest.mark.parametrize(
+    ("host", "survives"), [("other", True), (socket.gethostname(), False)], ids=["other", "same"]
+)
+def test_a_grant_removes_only_the_dead_epochs_of_its_own_host(monkeypatch, host, survives):
+    epoch = epochs.grant()
+    with monkeypatch.context() as there:
+        there.setattr(socket, "gethostname", lambda: host)
+        there.setattr(ProcessId, "alive", lambda _: False)
+        epochs.grant()
+    assert epochs.is_valid(epoch) is survives
+
+
+def test_a_kept_serving_role_of_an_earlier_release_can_read_an_epoch():
+    pid, start_time = os.readlink(state_home() / "epochs" / epochs.grant()).split()
+    assert ProcessId(int(pid), float(start_time)) == ProcessId.current()
+
+
+def test_the_session_of_another_host_is_neither_reaped_nor_called_dead(capsys):
+    folder, serving = SessionFolder("s"), ServingAt(1, -1.0, "other", "", "")
+    folder.write(SessionRecord("s", "", serving, unowned_since_boot_s=-1000.0))
+    engine = {
+        "slot": 0, "group": "policy", "duty": "active", "url": "", "fingerprint": "",
+        "processes": [{"pid": 2**22 + 1, "start_time": 1.0, "log": ""}],
+        "members": [], "scratch": None, "shared_memory": [], "bootstrap_port": None,
+    }  # fmt: skip
+    folder.engines.write_text(json.dumps({"0": engine}))
+    reaper.watch(folder)
+    cli.main(["status", "s"])
+    assert "engine-0  unknown" in capsys.readouterr().out
+
+
+# The lock of a lost head ------------------------------------------------------------------
+
+
+@pytest.fixture
+def old_head(tmp_path, monkeypatch):
+    """Holds the lock of `tmp_path` until it is closed."""
+    with contextlib.ExitStack() as held:
+        with monkeypatch.context() as there:
+            there.setattr(socket, "gethostname", lambda: "old-head")
+            held.enter_context(job.exclusive(RunFolder(tmp_path)))
+        yield held
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A sleep takes no time, and calls `tick` with the seconds so far."""
+
+    def sleep(seconds):
+        clock.now_s += seconds
+        clock.tick(clock.now_s)
+
+    clock = SimpleNamespace(now_s=0.0, tick=id, sleep=sleep, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(job, "time", clock)
+    return clock
+
+
+def test_a_resume_goes_on_when_the_lock_expires(tmp_path, old_head, clock, capsys):
+    clock.tick = lambda now_s: now_s > 90 and old_head.close()
+    with job.exclusive(RunFolder(tmp_path), wait=True):
+        assert 90 < clock.now_s < 91
+    assert capsys.readouterr().err.count("waiting up to 600 s for host old-head") == 1
+
+
+@pytest.mark.parametrize(("auto_continue", "waited_s"), [(True, 600), (False, 0)])
+def test_only_a_resume_waits_and_not_forever(tmp_path, old_head, clock, auto_continue, waited_s):
+    keys = [f"--job.dump_folder={tmp_path}", f"--recovery.auto_continue_train={auto_continue}"]
+    with pytest.raises(ConfigError, match="It runs on old-head"):
+        supervisor.main(resolve(keys))
+    assert clock.now_s == pytest.approx(waited_s, abs=1)
+
+
+def test_nobody_waits_for_a_job_on_the_same_host(tmp_path, clock):
+    folder = RunFolder(tmp_path)
+    with job.exclusive(folder), pytest.raises(ConfigError), job.exclusive(folder, wait=True):
+        pass
+    assert clock.now_s < 1
+
+
+# Mounts -----------------------------------------------------------------------------------
+
+
+def mount(monkeypatch, kind, device="", options="rw"):
+    found = SimpleNamespace(mountpoint="/", fstype=kind, device=device, opts=options)
+    monkeypatch.setattr(psutil, "disk_partitions", lambda all: [found])
+
+
+@pytest.mark.parametrize(
+    ("kind", "device"),
+    [("fuse.gcsfuse", "bucket"), ("fuse.s3fs", "s3fs"), ("fuse", "mountpoint-s3")],
+)
+def test_an_object_store_is_refused_on_a_cluster_and_named_on_one_host(
+    tmp_path, monkeypatch, kind, device
+):
+    mount(monkeypatch, kind, device)
+    with pytest.raises(ConfigError, match="is on an object store .* set job.dump_folder") as error:
+        job.prepare(resolve([f"--job.dump_folder={tmp_path}", "--cluster.launcher=ray"]), Mock())
+    assert list(storage.mount_warnings(tmp_path, False)) == [str(error.value)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "warnings"),
+    [("nfs", "rw,vers=3", 1), ("nfs4", "rw,vers=4.2", 0), ("fuse.glusterfs", "rw", 0)],
+)
+def test_a_job_that_resumes_by_itself_is_warned_of_nfs_3(
+    tmp_path, monkeypatch, kind, options, warnings
+):
+    mount(monkeypatch, kind, options=options)
+    assert len(list(storage.mount_warnings(tmp_path, True))) == warnings
+    assert not list(storage.mount_warnings(tmp_path, False))
+    assert storage.sharing_problem(tmp_path) is None
