@@ -6,7 +6,7 @@
 # starts in its place takes the roles that found no room. If the head is lost or the job fails,
 # KubeRay retries on a new cluster, which resumes from the run folder.
 #
-# This has not run on Kubernetes. The tests parse it and plan its job.
+# This has not run on Kubernetes. The tests parse it, plan its job and run its preStop hook.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
@@ -33,6 +33,7 @@ spec:
         disable-usage-stats: "true"
       template:
         spec:
+          terminationGracePeriodSeconds: 960     # a step and a save
           containers:
             - name: ray-head
               # With torchtitan_rl_ft[torchft,sglang,ray,ucx] and the CUDA toolkit.
@@ -41,6 +42,22 @@ spec:
               env: &env
                 - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
                 - {name: RAY_USAGE_STATS_REPORT_URL, value: disabled}
+                # At 95 % of a pod's memory, Ray would kill all its roles.
+                - {name: RAY_memory_monitor_refresh_ms, value: "0"}
+                # The replica groups of an evicted worker get this long to finish their step.
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "900"}
+              lifecycle:
+                preStop:           # Kubernetes signals only Ray, so tell the job to save, and wait
+                  exec:
+                    command:
+                      - bash
+                      - -c
+                      - |
+                        record=/runs/run-1/roles/supervisor.json
+                        grep -qsF "\"$HOSTNAME\"" $record || exit 0
+                        pid=$(grep '"pid"' $record | tr -dc 0-9)
+                        kill -TERM $pid
+                        while kill -0 $pid 2>/dev/null; do sleep 0.2; done
               resources:
                 limits: {cpu: 8, memory: 32Gi}   # serving, rollout and rewards run here
               volumeMounts:
@@ -58,6 +75,7 @@ spec:
           object-store-memory: "1000000000"      # the job does not use it; leave /dev/shm free
         template:
           spec:
+            terminationGracePeriodSeconds: 960   # longer than the drain
             containers:
               - name: ray-worker
                 image: *image

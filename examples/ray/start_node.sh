@@ -20,6 +20,9 @@ fi
 export RAY_AUTH_MODE=token
 export RAY_USAGE_STATS_ENABLED=0
 export RAY_USAGE_STATS_REPORT_URL=disabled  # Ray posts one report even if statistics are off
+export RAY_memory_monitor_refresh_ms=0  # at 95 % of a node's memory, Ray would kill all its roles
+# After SIGTERM, the node's replica groups get this long to finish their step. Ray's default is 30 s.
+export RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=${RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S:-900}
 
 if [ "$1" = head ]; then
     role=(--head --port=6379 --include-dashboard=false)

@@ -37,7 +37,8 @@ trap 'kill -TERM "$job" 2>/dev/null' TERM
 # A signal interrupts `wait`; keep waiting until the job has saved and exited.
 while wait "$job"; code=$?; kill -0 "$job" 2>/dev/null; do :; done
 
-if [ "$code" -eq 75 ]; then
+# scancel also sends SIGTERM, and a requeue would bring the cancelled job back.
+if [ "$code" -eq 75 ] && squeue -h -j "$SLURM_JOB_ID" -o '%T %r' | grep -qE 'RUNNING|TimeLimit'; then
     scontrol requeue "$SLURM_JOB_ID"  # the next start resumes from the same run folder
 fi
 exit "$code"

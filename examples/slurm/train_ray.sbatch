@@ -5,9 +5,9 @@
 #       --fault_tolerance.replica_groups 4 --rollout.engines 12
 #
 # That job takes 24 of the 32 GPUs, so the roles of any lost node have room. Options of sbatch win:
-# --nodes=8, --gres=gpu:4.
+# --gres=gpu:4, or --nodes=3-4, with which a requeued job does not wait for a fourth node.
 #
-# This has not run on Slurm. The tests run it among stand-ins for Slurm and Ray.
+# This has run on Slurm 22.05 with three nodes made of Linux namespaces, without GPUs.
 #SBATCH --job-name=torchtitan-rl-ft
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1
@@ -15,7 +15,7 @@
 #SBATCH --exclusive
 #SBATCH --mem=0
 #SBATCH --time=08:00:00
-# Keep the allocation if a node fails. If that is the first node, Slurm requeues the job.
+# Keep the allocation if a node fails.
 #SBATCH --no-kill
 #SBATCH --requeue
 #SBATCH --signal=B:TERM@900
@@ -32,6 +32,29 @@ fi
 RAY_AUTH_TOKEN=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
 export RAY_AUTH_TOKEN RAY_AUTH_MODE=token
 export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=disabled
+export RAY_memory_monitor_refresh_ms=0  # at 95 % of a node's memory, Ray would kill all its roles
+export RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=900  # time to finish a step after SIGTERM
+
+# If the head fails, this script is gone, and Slurm only takes that node out of the job. So the other
+# nodes ask Slurm, together about every 5 s. A node that merely cannot reach the head does nothing.
+requeue_without() {
+    local head=$1 workers=$2 nodes
+    while sleep $((1 + RANDOM % (10 * workers))); do
+        nodes=$(squeue -h -j "$SLURM_JOB_ID" --states=RUNNING -o %N) && [ -n "$nodes" ] || continue
+        nodes=$(scontrol show hostnames "$nodes")
+        if grep -qxF "$SLURMD_NODENAME" <<<"$nodes" && ! grep -qxF "$head" <<<"$nodes"; then
+            scontrol requeue "$SLURM_JOB_ID"
+        fi
+    done
+}
+
+worker() {
+    local head=$1 workers=$2
+    requeue_without "$head" "$workers" &>/dev/null &  # a step's output goes through the head
+    trap exit TERM  # takes effect when Ray has drained the node
+    ray start --block --disable-usage-stats --address="$head:6379"
+    wait
+}
 
 # `ray start --block` stops its own processes on SIGTERM. `ray stop` would kill by name.
 ray_pids=()
@@ -52,7 +75,7 @@ done
 for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do
     [ "$node" = "$head" ] && continue
     srun --nodes=1 --ntasks=1 --nodelist="$node" --cpu-bind=none \
-        ray start --block --disable-usage-stats --address="$head:6379" &
+        bash -c "$(declare -f requeue_without worker); worker $head $((SLURM_JOB_NUM_NODES - 1))" &
     ray_pids+=($!)
 done
 
@@ -65,7 +88,8 @@ trap 'kill -TERM "$job" 2>/dev/null' TERM
 # A signal interrupts `wait`; keep waiting until the job has saved and exited.
 while wait "$job"; code=$?; kill -0 "$job" 2>/dev/null; do :; done
 
-if [ "$code" -eq 75 ]; then
+# scancel also sends SIGTERM, and a requeue would bring the cancelled job back.
+if [ "$code" -eq 75 ] && squeue -h -j "$SLURM_JOB_ID" -o '%T %r' | grep -qE 'RUNNING|TimeLimit'; then
     scontrol requeue "$SLURM_JOB_ID"  # the next start resumes from the same run folder
 fi
 exit "$code"

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import re
 import shlex
 import shutil
@@ -195,6 +196,8 @@ def test_the_example_script_starts_a_cluster_that_passes_the_checks(tmp_path):
             wrapper = shlex.join([*RAY_NODE, "start", host.address])
             plant(host, "/tmp/bin/ray", f'#!/bin/sh\nshift\nexec {wrapper} "$@"\n')
             env = {"PATH": f"/tmp/bin:{host.env['PATH']}", "RAY_AUTH_MODE": None}
+            # Unless the script turns Ray's memory monitor off, it finds the host full.
+            env |= {"RAY_memory_monitor_refresh_ms": None, "RAY_memory_usage_threshold": "0.001"}
             script, log = CHECKOUT / "examples/ray/start_node.sh", tmp_path / f"{host.name}.log"
             with log.open("wb") as file:
                 host.spawn(str(script), role, *options, env=env, stdout=file, stderr=file)
@@ -207,8 +210,26 @@ def test_the_example_script_starts_a_cluster_that_passes_the_checks(tmp_path):
         assert found["cluster"]["text"] == "2 nodes: node1 and node2"
         assert found["Ray token"]["ok"] and "placement" not in found
         (script,) = second.processes("ray_node.py")
-        second.signal(script.pid, signal.SIGTERM)
+        assert first.call(drain_while_busy, second.name, script.pid) > 600
         wait_until(lambda: not second.processes("raylet/raylet"))
+
+
+def drain_while_busy(name, script_pid):
+    """Runs on the head. The node `name` gets SIGTERM while it has an actor. Returns the seconds
+    that the actor is given."""
+    (node,) = (node.id for node in cluster.connect("auto").nodes() if node.name == name)
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    @ray.remote(num_cpus=1, scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
+    class Busy:
+        def call(self, function, *args):
+            return function(*args)
+
+    actor, deadlines_ms = Busy.remote(), ray._private.state.state.get_draining_nodes
+    ray.get(actor.call.remote(os.kill, script_pid, signal.SIGTERM))
+    wait_until(deadlines_ms)
+    return deadlines_ms()[node] / 1000 - ray.get(actor.call.remote(time.time))
 
 
 def wait_until(condition):

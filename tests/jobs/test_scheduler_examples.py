@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SBATCH = EXAMPLES / "slurm" / "train.sbatch"
@@ -60,7 +61,7 @@ def script(request):
 @pytest.fixture
 def slurm(tmp_path, script):
     """The script among stand-ins for `torchtitan` (its first argument is its exit code; SIGTERM
-    ends it with 75), `scontrol`, `srun` and `ray`."""
+    ends it with 75), `scontrol`, `squeue` (it prints the file `state`), `srun` and `ray`."""
     stand_in = tmp_path / "torchtitan"
     stand_in.write_text(
         "#!/bin/bash\n"
@@ -72,12 +73,17 @@ def slurm(tmp_path, script):
     (tmp_path / "scontrol").write_text(
         f'#!/bin/bash\n[ "$1" = show ] && echo a b c || echo "$@" >> {tmp_path}/requeued\n'
     )
-    for program in ("ray", "srun"):
-        (tmp_path / program).write_text(
-            '#!/bin/bash\n[ "$1" = status ] && exit 0\n'
-            f'echo "$$ ${{#RAY_AUTH_TOKEN}} $RAY_AUTH_MODE $*" >> {tmp_path}/nodes\nexec sleep 30\n'
-        )
-    for program in ("torchtitan", "scontrol", "ray", "srun"):
+    (tmp_path / "state").write_text("RUNNING None")
+    (tmp_path / "squeue").write_text(f"#!/bin/bash\ncat {tmp_path}/state\n")
+    (tmp_path / "srun").write_text(
+        '#!/bin/bash\nexport SLURMD_NODENAME=${3#--nodelist=}\nexec timeout 30 "${@:5}"\n'
+    )  # like srun, timeout hands a signal to the whole step
+    (tmp_path / "ray").write_text(
+        '#!/bin/bash\n[ "$1" = status ] && exit 0\n'
+        'echo "$$ on=$SLURMD_NODENAME ${#RAY_AUTH_TOKEN} $RAY_AUTH_MODE'
+        f' monitor=$RAY_memory_monitor_refresh_ms $*" >> {tmp_path}/nodes\nexec sleep 30\n'
+    )
+    for program in ("torchtitan", "scontrol", "squeue", "ray", "srun"):
         (tmp_path / program).chmod(0o755)
 
     def start(*arguments):
@@ -95,6 +101,13 @@ def test_slurm_requeues_at_one_code_only(slurm, tmp_path, code):
     assert requeued.exists() == (code == ExitCode.REQUEUE)
     if requeued.exists():
         assert requeued.read_text() == "requeue 7\n"
+
+
+@pytest.mark.parametrize(("reason", "requeued"), [("None", False), ("TimeLimit", True)])
+def test_slurm_does_not_bring_a_cancelled_job_back(slurm, tmp_path, reason, requeued):
+    (tmp_path / "state").write_text(f"COMPLETING {reason}")
+    assert slurm("75").wait(timeout=20) == ExitCode.REQUEUE
+    assert (tmp_path / "requeued").exists() == requeued
 
 
 def test_slurm_hands_the_signal_on_and_waits_for_the_save(slurm, tmp_path):
@@ -135,7 +148,8 @@ def test_slurm_runs_ray_on_each_node_with_a_token_and_ends_it(slurm, tmp_path):
     text = nodes.read_text()
     assert text.count(" 64 token ") == text.count("start --block --disable-usage-stats") == 3
     assert text.count("--head") == 1 and text.count("--address=a:6379") == 2
-    assert sorted(re.findall(r"--nodelist=(\w)", text)) == ["b", "c"]
+    assert sorted(re.findall(r" on=(\w)", text)) == ["a", "b", "c"]
+    assert text.count("monitor=0") == 3
     pids = [int(line.split()[0]) for line in text.splitlines()]
     wait_until(lambda: not any(map(is_running, pids)))
 
@@ -227,8 +241,31 @@ def test_the_rayjob_resumes_on_shared_storage_and_has_room_for_its_recipe():
     for pod in (head, worker):
         assert {"name": "runs", "mountPath": "/runs"} in pod["containers"][0]["volumeMounts"]
         assert pod["volumes"][0]["persistentVolumeClaim"] == {"claimName": "runs"}
+        env = {each["name"]: each["value"] for each in pod["containers"][0]["env"]}
+        assert env["RAY_memory_monitor_refresh_ms"] == "0"
+        drain_s = int(env["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])
+        assert 600 < drain_s < pod["terminationGracePeriodSeconds"]
     assert job.run_folder.path.is_relative_to("/runs")
     assert job.sections.cluster.expected_nodes == 1 + group["replicas"]
     assert_survives_any_node(job, [0] + [gpus(worker["containers"][0])] * group["replicas"])
     shm = int(worker["volumes"][1]["emptyDir"]["sizeLimit"].removesuffix("Gi")) << 30
     assert shm > shared_memory_bytes(job, 8.2e9, on_cpu=False)
+
+
+def test_the_rayjobs_hook_signals_the_supervisor_of_its_own_pod_and_waits(tmp_path):
+    spec = yaml.safe_load((EXAMPLES / "kubernetes" / "rayjob.yaml").read_text())["spec"]
+    (head,) = spec["rayClusterSpec"]["headGroupSpec"]["template"]["spec"]["containers"]
+    run = re.search(r"dump_folder=(\S+)", spec["entrypoint"])[1]
+    hook = [w.replace(run, str(tmp_path)) for w in head["lifecycle"]["preStop"]["exec"]["command"]]
+    saves = [
+        "bash",
+        "-c",
+        "trap 'echo saving; read; exit 75' TERM; echo; while ((SECONDS < 20)); do sleep 0.05; done",
+    ]
+    with subprocess.Popen(saves, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor:
+        supervisor.stdout.readline()
+        RunFolder(tmp_path).announce(RoleAddress("supervisor", "", supervisor.pid, 1.0, 1, "pod-1"))
+        subprocess.run(hook, env={**os.environ, "HOSTNAME": "pod"}, check=True, timeout=10)
+        waiting = subprocess.Popen(hook, env={**os.environ, "HOSTNAME": "pod-1"})
+        assert supervisor.stdout.readline() == b"saving\n" and waiting.poll() is None
+    assert (supervisor.returncode, waiting.wait(timeout=20)) == (ExitCode.REQUEUE, 0)

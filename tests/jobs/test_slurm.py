@@ -53,7 +53,6 @@ def test_a_job_is_requeued_at_its_exit_code_and_completes(cluster, tmp_path):
             now = cluster.show(job)
             return now["JobState"] == "RUNNING" and now["Restarts"] == str(restarts)
 
-        # Two minutes: the node takes no job of an id that it has just ended.
         cluster.wait_for(requeued, f"the requeue {restarts}\n{told()}", 240)
 
     wait_step(2)
@@ -62,10 +61,7 @@ def test_a_job_is_requeued_at_its_exit_code_and_completes(cluster, tmp_path):
     wait_step(step() + 2)
     cluster.command("scontrol", "requeue", job)  # to every process of the job
     wait_requeued(2)
-    done = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
-    cluster.wait_for(lambda: cluster.show(job)["JobState"] in done, f"its end\n{told()}", 200)
-    ended = cluster.show(job)
-    assert (ended["JobState"], ended["ExitCode"], ended["Restarts"]) == ("COMPLETED", "0:0", "2")
+    assert cluster.outcome(job, 200) == ("COMPLETED", "0:0", 2), told()
     assert [row["step"] for row in read_jsonl(folder.metrics)] == list(range(1, STEPS + 1))
     events = list(read_events(folder.events))
     stops = [e.step for e in events if e.kind is Kind.STOP]
