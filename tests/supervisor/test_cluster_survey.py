@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.roles import host_check
 from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage, survey
 from torchtitan_rl_ft.roles.preflight.layout import Layout
 from torchtitan_rl_ft.roles.preflight.node_facts import Member
@@ -227,6 +228,15 @@ def test_missing_gpus_are_named():
     members = [member("head"), member("a", 8, 8), member("b", 8, 7)]
     assert node_facts.gpu_problem(members[:2]) is None
     assert node_facts.gpu_problem(members).startswith("on node b, Ray offers 8 GPUs but 7 are")
+
+
+async def test_the_gpus_of_each_node_are_tried(monkeypatch):
+    for module in (node_facts, host_check):
+        monkeypatch.setattr(module, "visible_gpus", lambda: (Gpu("0"), Gpu("1")))
+    monkeypatch.setattr(host_check, "_probe", lambda *_, **__: ("the driver is too old", None))
+    async with Cluster({"head": 0, "a": 2, "b": 2}) as ray:
+        with pytest.raises(ConfigError, match="on nodes a and b, the driver is too old"):
+            (await ray.survey(job("--job.use_gpus"))).require()
 
 
 async def test_rays_memory_monitor_is_named_on_the_nodes_that_take_roles(monkeypatch):

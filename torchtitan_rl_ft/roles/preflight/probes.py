@@ -32,17 +32,15 @@ class Probe:
         setup = PlaceSetup(Identity("preflight", node.name, node.id, node.address), None, {})
         self._actor = cluster.create_actor(f"preflight/{secrets.token_hex(8)}", "CPU", 0, setup)
 
-    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Like `Place.call`. Raises Failed."""
-        self._answers = False
+    async def call(self, function: Callable[..., Any], *args: Any, extra_s: float = 0.0) -> Any:
+        """Like `Place.call`. A slow function gets `extra_s` more. Raises Failed."""
+        self._answers, limit_s = False, self._limit_s + extra_s
         try:
-            result = await asyncio.wait_for(
-                self._actor.call("call", function, *args), self._limit_s
-            )
+            result = await asyncio.wait_for(self._actor.call("call", function, *args), limit_s)
         except TimeoutError:
             raise Silent(
                 f"node {self.node.name} ({self.node.address}) did not answer within "
-                f"{self._limit_s:g} s: check the host and its storage, open Ray's worker ports "
+                f"{limit_s:g} s: check the host and its storage, open Ray's worker ports "
                 "between it and the head, or remove it from the cluster"
             ) from None
         except Exception as e:  # anything can happen in another version of this package

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
+from torchtitan_rl_ft.roles import host_check
 from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage
 from torchtitan_rl_ft.roles.preflight.layout import Layout
 from torchtitan_rl_ft.roles.preflight.node_facts import Member
@@ -163,16 +164,20 @@ class Surveyor:
             survey.problems["model"] = await storage.model_problem(resolved, probes)
             survey.problems["connections"] = await reachability.problem(resolved.sections, probes)
             if not any(survey.problems.values()):
-                survey.problems["node setup"] = await self._role_problem(layout, probes)
+                survey.problems["node setup"] = await self._role_problem(survey, layout, probes)
         except Failed as e:
             survey.problems["nodes"] = str(e)
 
-    async def _role_problem(self, layout: Layout, probes: Sequence[Probe]) -> str | None:
-        """Whether engines and weight servers can run on the nodes that have devices."""
+    async def _role_problem(
+        self, survey: Survey, layout: Layout, probes: Sequence[Probe]
+    ) -> str | None:
+        """Whether trainers, engines and weight servers can run on the nodes that have devices."""
         resolved, rollout = layout.resolved, layout.resolved.sections.rollout
         probes = [probe for probe in probes if probe.node.total.get(layout.resource)]
+        if resolved.sections.job.use_gpus and (problem := await self._try_gpus(survey, probes)):
+            return problem
         has_engines = slot_groups(rollout) and debug_mode(rollout) is not DebugMode.TRAIN_ONLY
-        needs_tools = has_engines and (resolved.sections.job.use_gpus or rollout.engine_python)
+        needs_tools = has_engines and rollout.engine_python
         if needs_tools and (problem := await ask_all(probes, host_problem, rollout.engine_python)):
             return problem
         parameters = stored_parameters(model_folder(resolved))
@@ -180,6 +185,14 @@ class Surveyor:
             return None
         found = await asyncio.gather(*(p.call(node_problem, check, p.node.address) for p in probes))
         return first_problem(zip((probe.node.name for probe in probes), found, strict=True))
+
+    async def _try_gpus(self, survey: Survey, probes: Sequence[Probe]) -> str | None:
+        rollout, extra_s = self._resolved.sections.rollout, host_check.GPU_CHECK_S
+        calls = (probe.call(host_check.gpu_report, rollout, extra_s=extra_s) for probe in probes)
+        found = list(zip(probes, await asyncio.gather(*calls), strict=True))
+        if warning := first_problem((p.node.name, text) for p, r in found for text in r.warnings):
+            survey.warnings.append(warning)
+        return first_problem((p.node.name, text) for p, r in found for text in r.problems)
 
 
 def _head_problem(error: Failed) -> str:
