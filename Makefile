@@ -5,7 +5,7 @@
 # make test-all   the core and the extended tests (over 2 hours); see CONTRIBUTING.md
 # make ci-plan    list the extended tests in the order in which .ci/run would take them
 # make soak       long runs with random faults
-# make slurm      a job that a real Slurm preempts and requeues (7 minutes; needs Slurm's packages)
+# make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
 # make cluster-test  hosts are lost under real jobs on Ray (25 minutes; needs root)
 # make lint       check style, types and import layers; `make format` fixes the style
 # make wheel      build the wheel into dist/
@@ -80,7 +80,7 @@ soak: environment
 	@set -o pipefail; $(BIN)/python -m pytest -m soak -v -rP --durations=0 -p no:warnings $(ARGS) \
 		| sed "s#$(CURDIR)#.#g" | tee benchmarks/results/soak_tests.txt
 
-# The test starts and stops a one-node Slurm from Debian's packages.
+# The tests start and stop Slurm from Debian's packages. Its three nodes are namespaces.
 slurm: environment
 	@for program in munged slurmctld slurmd sbatch; do \
 		PATH="$$PATH:/usr/sbin" command -v $$program >/dev/null || { \

@@ -1,8 +1,8 @@
-# A job on three worker pods, for KubeRay 1.6 or later.
+# A job on four worker pods, for KubeRay 1.6 or later.
 #
 #   kubectl apply -f examples/kubernetes/rayjob.yaml
 #
-# The job takes 8 of the 12 GPUs. If a worker pod is lost, the job goes on, and the pod that KubeRay
+# The job takes 12 of the 16 GPUs. If a worker pod is lost, the job goes on, and the pod that KubeRay
 # starts in its place takes the roles that found no room. If the head is lost or the job fails,
 # KubeRay retries on a new cluster, which resumes from the run folder.
 #
@@ -17,8 +17,11 @@ spec:
   entrypoint: >-
     torchtitan run qwen3_8b_math.toml
     --job.dump_folder=/runs/run-1
+    --fault_tolerance.replica_groups=2
+    --fault_tolerance.ranks_per_group=3
+    --rollout.engines=6
     --cluster.launcher=ray
-    --cluster.expected_nodes=4
+    --cluster.expected_nodes=5
     --cluster.join_timeout_s=600
     --recovery.exit_signal_handler
     --recovery.auto_continue_train
@@ -64,13 +67,13 @@ spec:
                 - {name: runs, mountPath: /runs}
           volumes:
             - &runs
-              name: runs           # ReadWriteMany, with working file locks
+              name: runs           # ReadWriteMany, with working file locks and at least 440 GiB
               persistentVolumeClaim: {claimName: runs}
     workerGroupSpecs:
       - groupName: gpus
-        replicas: 3
-        minReplicas: 3
-        maxReplicas: 3
+        replicas: 4
+        minReplicas: 4
+        maxReplicas: 4
         rayStartParams:
           object-store-memory: "1000000000"      # the job does not use it; leave /dev/shm free
         template:
@@ -82,7 +85,7 @@ spec:
                 workingDir: /runs
                 env: *env
                 resources:
-                  limits:          # `torchtitan check --nodes 3 --gpus 4` estimates the memory
+                  limits:          # `torchtitan check --nodes 4 --gpus 4` estimates the memory
                     nvidia.com/gpu: 4
                     cpu: 32
                     memory: 256Gi  # /dev/shm counts too

@@ -2,7 +2,7 @@
 # A job on several nodes, which outlives the loss of a node and is requeued until it is done.
 #
 #   sbatch examples/slurm/train_ray.sbatch qwen3_8b_math.toml --job.dump_folder /shared/run-1 \
-#       --fault_tolerance.replica_groups 4 --rollout.engines 12
+#       --fault_tolerance.replica_groups 4 --fault_tolerance.ranks_per_group 3 --rollout.engines 12
 #
 # That job takes 24 of the 32 GPUs, so the roles of any lost node have room. Options of sbatch win:
 # --gres=gpu:4, or --nodes=3-4, with which a requeued job does not wait for a fourth node.

@@ -176,7 +176,8 @@ def reserve_planned_places(*arguments):
 
 def test_the_8b_job_is_placed_on_four_hosts_of_eight_gpus(tmp_path):
     with RayHosts(tmp_path, workers=4, gpus=8) as hosts:
-        job = ("--job.config_file=qwen3_8b_math.toml", *ON_RAY)
+        job = ("--job.config_file=qwen3_8b_math.toml", *ON_RAY, "--rollout.engines=2")
+        job += ("--fault_tolerance.replica_groups=2", "--fault_tolerance.ranks_per_group=3")
         said = hosts.head.run(*COMMAND, "check", *job, "--quick").stderr
         assert "the job uses 8 of 32 GPUs on 5 nodes" in said and "losing node" not in said
         shown = {role: [node] for node, role in re.findall(r"(node\d) +(\w+-\d) +\d", said)}
