@@ -48,6 +48,7 @@ class Shutdown:
     def observe(self) -> set[ProcessId]:
         """Record the run's processes and what they hold. Call it periodically."""
         present = {*process.descendants(), *self._session_processes()}
+        self._footprint.processes -= {p for p in self._footprint.processes if not p.alive()}
         self._footprint.observe(present)
         return present
 
