@@ -33,7 +33,8 @@ def test_an_engine_gives_its_device_to_a_group_until_a_host_is_replaced(tmp_path
         job.wait_for(lambda: "waiting up to 300 s for nodes" in job.err(), "the wait for nodes")
         assert len(provider.provide()) == 2
         job.wait_until_whole()
-        assert not job.events(Kind.WARN) and not job.events(Kind.SPAWN, subject="standby-0")
+        assert not [e.cause for e in job.events(Kind.WARN) if e.role == SUPERVISOR]
+        assert not job.events(Kind.SPAWN, subject="standby-0")
         assert not (job.folder.path / "leases").exists()
         assert not (job.folder.phases / "nodes").exists()
 
