@@ -32,9 +32,10 @@ from torchtitan_rl_ft.journal.service import routes
 from torchtitan_rl_ft.journal.snapshot import snapshot, superseded_versions
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.rollout import sealing
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused
+from torchtitan_rl_ft.rpc.client import RoleRefused
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.samples import Sample
+from torchtitan_rl_ft.trainer.process.addresses import _ExitWhenReplaced
 
 KILLED_AFTER_A_FILE = """
 import os, signal, sys
@@ -62,7 +63,7 @@ def files(folder: Path) -> list[Path]:
 @contextlib.asynccontextmanager
 async def client_of(ledger):
     url, runner = await start(make_app("secret", routes(ledger)))
-    yield LedgerClient(RoleClient("rollout", lambda: url, "secret"), member("a"))
+    yield LedgerClient(_ExitWhenReplaced("rollout", lambda: url, "secret"), member("a"))
     await runner.cleanup()
 
 

@@ -48,7 +48,7 @@ class RoleClient:
 
     def download(self, path: str, *, deadline_s: float) -> memoryview:
         """Like `get_bytes`, without a second copy. The deadline ends no transfer that advances."""
-        return self._request("GET", path, deadline_s, _into_buffer)
+        return self._request("GET", path, deadline_s, read=_into_buffer)
 
     def post(self, path: str, body: dict[str, Any], *, deadline_s: float) -> Any:
         return json.loads(self._request("POST", path, deadline_s, json=body))
@@ -58,6 +58,7 @@ class RoleClient:
         method: str,
         path: str,
         deadline_s: float,
+        *,
         read: Callable[[httpx.Response], Any] = httpx.Response.read,
         **kwargs: Any,
     ) -> Any:
