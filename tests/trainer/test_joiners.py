@@ -134,10 +134,10 @@ def test_a_joiner_that_freezes_while_it_heals_holds_nobody_up(alone, joiner):
 
 
 @pytest.mark.parametrize(
-    ("rate_bytes_s", "cut_after_bytes"), [(2000.0, 0), (0.0, 50_000)], ids=["slow", "broken"]
+    ("rate_bytes_s", "cut_after_bytes"), [(200.0, 0), (0.0, 50_000)], ids=["stalled", "broken"]
 )
 def test_a_joiner_that_cannot_heal_ends(alone, joiner, rate_bytes_s, cut_after_bytes):
-    """The donor's answer does not come to an end within manager_timeout_s, or breaks off."""
+    """The donor's answer stalls for manager_timeout_s, or breaks off."""
     run, thread = alone
     thread.link.rate_bytes_s, thread.link.cut_after_bytes = rate_bytes_s, cut_after_bytes
     since_s = joiner()

@@ -196,14 +196,10 @@ def test_a_frozen_joiner_neither_blocks_the_donor_nor_gets_its_later_state(trans
     assert own.max() == 1 and joiner.transfer is None
 
 
-def test_the_time_limit_grows_with_the_bytes_received(transports, make_joiner, monkeypatch):
+def test_a_transfer_that_advances_may_outlast_the_timeout(transports, make_joiner):
     donor, joiner = transports[0], make_joiner(on_progress=lambda: time.sleep(0.15))
     offer(donor, {"w": torch.ones(5 * state_transport.CHUNK_BYTES // 4)})
     limit = timedelta(seconds=0.5)
-    monkeypatch.setattr(state_transport, "MIN_BYTES_PER_S", 1e12)
-    with pytest.raises(TimeoutError):
-        joiner.recv_checkpoint(0, donor.metadata(), 3, limit)
-    monkeypatch.setattr(state_transport, "MIN_BYTES_PER_S", 1e3)
     joiner.recv_checkpoint(0, donor.metadata(), 3, limit)
     assert joiner.transfer.seconds > 0.5
 

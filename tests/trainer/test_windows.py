@@ -15,7 +15,7 @@ from torchtitan.components.optimizer import (
 )
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.records import digest
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
@@ -144,7 +144,6 @@ class Trainer:
             outer=self.outer,
             inner_update=self.update,
             optimizer_tensors=self.state.optimizer_tensors,
-            events=self.events,
         )
 
     def seed_step(self, inner_step=0):
@@ -459,15 +458,6 @@ def test_an_inner_step_whose_tokens_are_all_masked_is_done_without_a_step():
     a.group.join(Meeting(1), 0)
     result = a.window.run(work(a, Quorum(1, 0, 1), batch=masked))
     assert result.committed and a.steps_done == [] and result.outcome.loss == 0.0
-
-
-def test_a_window_that_is_long_for_the_quorum_warns_once():
-    (a,) = (Trainer(),)
-    a.group.config.quorum_timeout_s = 0
-    together(a)
-    together(a, step=1)
-    warnings = [e for e in a.events.events if e["kind"] == Kind.WARN]
-    assert len(warnings) == 1 and "quorum_timeout_s" in warnings[0]["cause"]
 
 
 def test_inner_gradients_are_means_over_the_inner_step():

@@ -9,7 +9,11 @@ import sys
 from pathlib import Path
 
 from torchtitan_rl_ft.config.listing import shown
-from torchtitan_rl_ft.config.loading.data_defaults import DATA_DEFAULTS, ROW_MULTIPLE
+from torchtitan_rl_ft.config.loading.data_defaults import (
+    DATA_DEFAULTS,
+    REAL_SIZE_DEFAULTS,
+    ROW_MULTIPLE,
+)
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import Section, load_schema, section_of
 from torchtitan_rl_ft.config.sections import EngineGroup
@@ -19,16 +23,25 @@ END = "<!-- keys: end -->"
 
 
 def tables() -> str:
-    """One Markdown table for each section of this package, then the defaults with data.path."""
+    """One Markdown table for each section of this package, then the conditional defaults."""
     own = [s for s in load_schema().sections.values() if s.dataclass is not None]
     after_rollout = [s.name for s in own].index("rollout") + 1
     own.insert(after_rollout, section_of("[rollout.groups]", EngineGroup))
-    return "\n\n".join([*map(_table, own), _data_defaults()])
+    return "\n\n".join([*map(_table, own), _data_defaults(), _real_size_defaults()])
+
+
+def _rows(defaults: dict[str, object]) -> list[str]:
+    rows = [f"| `{path}` | `{shown(value)}` |" for path, value in defaults.items()]
+    return ["", "| key | default |", "|---|---|", *rows]
+
+
+def _real_size_defaults() -> str:
+    title = "### Defaults with data.path or a pretrained model"
+    return "\n".join([title, *_rows(REAL_SIZE_DEFAULTS)])
 
 
 def _data_defaults() -> str:
-    rows = ["### Defaults with data.path", "", "| key | default |", "|---|---|"]
-    rows += [f"| `{path}` | `{shown(value)}` |" for path, value in DATA_DEFAULTS.items()]
+    rows = ["### Defaults with data.path", *_rows(DATA_DEFAULTS)]
     seq_len = f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}"
     return "\n".join([*rows, f"| `training.seq_len` | {seq_len} |"])
 

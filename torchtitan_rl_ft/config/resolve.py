@@ -8,6 +8,7 @@ import copy
 import dataclasses
 import functools
 import json
+import os
 import typing
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import (
     CPU_DTYPE,
     PRECISION,
@@ -25,6 +27,8 @@ from torchtitan_rl_ft.config.loading.automatic import (
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
+    NEW_RUN_DEFAULTS,
+    REAL_SIZE_DEFAULTS,
     ROW_MULTIPLE,
     TINY_MODEL_LIMITS,
 )
@@ -37,16 +41,20 @@ from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
 DATA_DEFAULT = "default with data.path"
+MODEL_DEFAULT = "default with a pretrained model"
 COMMAND_LINE = "command line"
 REGISTRY = "registry "
 LOWERED = ", lowered so that the layout can split the batch, from "
 AUTOMATIC = "automatic: "
 CHOSEN = "chosen at the start: "
 """Decided once for the whole job. Unlike an automatic value, it is never derived again."""
+
+_PLAIN = (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}")
 
 
 @dataclass(frozen=True)
@@ -113,7 +121,7 @@ class Resolved:
     def given(self, path: str) -> bool:
         """True when the user set the value, in the TOML or on the command line."""
         origin = self.origins[path]
-        return origin not in (DEFAULT, DATA_DEFAULT) and not origin.startswith(
+        return origin not in (DEFAULT, DATA_DEFAULT, MODEL_DEFAULT) and not origin.startswith(
             (REGISTRY, AUTOMATIC, CHOSEN)
         )
 
@@ -233,6 +241,8 @@ def resolve_overrides(
     anchor_paths(draft.values, Path.cwd())
     if draft.values["data"]["path"]:
         draft.put_data_defaults()
+    else:
+        draft.put_model_defaults()
     if draft.values["cluster"]["launcher"] == "ray":
         anchor_models(draft.values, Path.cwd())
     else:  # on Ray, `Resolved.on_nodes` does this
@@ -271,17 +281,46 @@ class _Draft:
             if same and not earlier.given(path):
                 self.put(path, default, f"{CHOSEN}this registry function has a run there")
 
-    def put_data_defaults(self) -> None:
-        def put_default(path: str, value: Any) -> None:
-            if self.origins[path] in (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}"):
-                self.put(path, value, DATA_DEFAULT)
+    def get(self, path: str) -> Any:
+        section, _, key = path.partition(".")
+        return self.values[section][key]
 
+    def put_defaults(self, defaults: dict[str, Any], origin: str) -> None:
+        for path, value in defaults.items():
+            if self.origins[path] in _PLAIN:
+                self.put(path, value, origin)
+
+    def put_model_defaults(self) -> None:
+        """On a host with neither GPUs nor the model, nothing says that the job is of real size."""
+        model, defaults = self.get("model.hf_assets_path"), dict(REAL_SIZE_DEFAULTS)
+        if not model or not (is_hub_name(model) or os.path.isdir(model) or on_gpus(self.values)):
+            return
+        with contextlib.suppress(ConfigError):  # no run is there
+            earlier = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
+            for path in NEW_RUN_DEFAULTS:
+                if earlier.origins[path] in _PLAIN:
+                    del defaults[path]
+        self.put_defaults(defaults, MODEL_DEFAULT)
+
+    def put_data_defaults(self) -> None:
         limits = {} if self.values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
-        for path, value in (DATA_DEFAULTS | limits).items():
-            put_default(path, value)
+        self.put_defaults(DATA_DEFAULTS | REAL_SIZE_DEFAULTS | limits, DATA_DEFAULT)
         rollout = self.values["rollout"]
         longest = rollout["max_prompt_tokens"] + rollout["max_response_tokens"]
-        put_default("training.seq_len", -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE)
+        seq_len = -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE
+        self.put_defaults({"training.seq_len": seq_len}, DATA_DEFAULT)
+
+    def fit_limits(self) -> None:
+        """Among the timeouts of collectives, TorchTitan's own defaults stay as they are."""
+        sized = {p for p, origin in self.origins.items() if origin in (DATA_DEFAULT, MODEL_DEFAULT)}
+        unset = sized | {p for p, origin in self.origins.items() if origin in _PLAIN}
+        collectives = list(limit_order.collective_orders(self.get))
+        hangs = limit_order.hang_orders(self.get, limit_order.SILENCE not in unset)
+        for order in (*collectives, *hangs):
+            free = sized & {order.first} if order in collectives else unset
+            if fitted := limit_order.fit(order, self.get, free):
+                path, value, why = fitted
+                self.put(path, value, CHOSEN + why)
 
     def put_gpu_defaults(self) -> None:
         path = "activation_checkpoint.mode"
@@ -296,6 +335,7 @@ class _Draft:
                 self.put(path, load_schema().find(path).default, DEFAULT)
         for path, (value, why) in automatic_values(self.values, self.origins).items():
             self.put(path, value, AUTOMATIC + why)
+        self.fit_limits()
         if (groups := splittable_groups(self.values)) is not None:
             path, before = "rl.groups_per_step", self.values["rl"]["groups_per_step"]
             self.put(path, groups, f"{self.origins[path]}{LOWERED}{before}")

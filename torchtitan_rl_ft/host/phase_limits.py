@@ -31,13 +31,15 @@ class Limits:
     waiting_s: Mapping[str, float] = field(default_factory=dict)
     configured_s: Mapping[str, float] = field(default_factory=dict)
     learned_s: Mapping[str, float] = field(default_factory=dict)
+    sum_s: float = 0.0  # the timeout of a sum between replica groups
 
     def of(self, key: str) -> tuple[float, str]:
         """The limit for `key`, and its origin."""
-        for source, name in ((self.configured_s, "configured"), (self.learned_s, "learned")):
-            if key in source:
-                return source[key], name
         phase = key.removeprefix(FIRST)
+        if key in self.configured_s:
+            return self.configured_s[key], "configured"
+        if key in self.learned_s:  # the observed durations include no wait for a hung peer
+            return self.learned_s[key] + (self.sum_s if phase == "reduce" else 0.0), "learned"
         if phase in self.waiting_s:
             return self.waiting_s[phase], "of a wait"
         return self.default_s, "recovery.phase_timeout_s"
@@ -51,6 +53,7 @@ def waiting_limits(
         "waiting_for_batch": batch_wait_timeout_s + WAIT_MARGIN_S,
         # This phase includes healing, which reports progress while its transfer advances.
         "quorum": quorum_timeout_s + 2 * manager_timeout_s + WAIT_MARGIN_S,
+        "report": 2 * WAIT_MARGIN_S,  # the request is repeated for a minute if rollout is down
         "standby": UNLIMITED,
     }
 

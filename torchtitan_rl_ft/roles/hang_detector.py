@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.config.loading.limit_order import SHARE
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host import process
@@ -30,8 +31,8 @@ from torchtitan_rl_ft.host.phase_limits import (
     Overdue,
     calculate,
     judge,
-    parse_phase_timeouts,
 )
+from torchtitan_rl_ft.host.stragglers import Stragglers
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL, limits_of
@@ -46,14 +47,18 @@ DUMP_S = 1.0
 SAVE_INTERVAL_S = 10.0
 """The shortest time between two writes of the learned limits."""
 
+MIN_SILENCE_S = 30.0
+"""A derived limit on silence is at least this long."""
+
 
 def job_limits(resolved: Resolved) -> Limits:
     """The job's limits, without the learned ones."""
     recovery = resolved.sections.recovery
     limits = limits_of(recovery, resolved.sections.fault_tolerance)
-    if recovery.enable_ft_package:
-        configured_s = parse_phase_timeouts(recovery.phase_timeouts)
-        limits = dataclasses.replace(limits, configured_s=configured_s)
+    if not resolved.is_set("recovery.rank_silence_timeout_s"):  # before others stop waiting
+        waits_s = recovery.batch_wait_timeout_s, resolved.sections.fault_tolerance.quorum_timeout_s
+        silence_s = min(limits.silence_s, max(MIN_SILENCE_S, SHARE * min(waits_s)))
+        limits = dataclasses.replace(limits, silence_s=silence_s)
     return limits
 
 
@@ -152,6 +157,7 @@ class HangDetector:
         self._folder, self._events, self._limits = folder, events, limits
         self._learned, self._only, self._interval_s = learned, only, interval_s
         self._seen: dict[tuple[str, ProcessId], Observed] = {}
+        self._stragglers = Stragglers()
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -181,6 +187,7 @@ class HangDetector:
         self._learn([o.record for o in seen.values()])
         limits = self.limits()
         overdue = [(o, late) for o in seen.values() if (late := judge(o, limits)) is not None]
+        overdue = overdue or list(self._stragglers.overdue(seen.values(), limits, passed_s))
         # Concurrently: the ranks of a group wait for each other, so all of them are late.
         await asyncio.gather(*(self._end(o.record, late) for o, late in overdue))
 

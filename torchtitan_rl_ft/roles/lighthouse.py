@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.awake_clock import AwakeClock
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.phase_file import PhaseFile
@@ -99,10 +100,12 @@ def start_at_former_port(section: FaultToleranceSection, port: int) -> tuple[Any
 def _send_heartbeats(url: str, watch: LeaseWatch, phase: PhaseFile, stop: threading.Event) -> None:
     """Run until `stop`. The hang detector kills a lighthouse whose `phase` stands still."""
     client = load_extension().LighthouseClient(url, _CONNECT_TIMEOUT)
+    clock = AwakeClock()  # no group can renew its lease while this process is stalled
     while not stop.is_set():
+        clock.tick()
         phase.enter("running")
         try:
-            for member in watch.poll(time.monotonic()):
+            for member in watch.poll(clock()):
                 client.heartbeat(member)
         except (OSError, RuntimeError) as e:
             print(f"torchtitan: warning: lighthouse: heartbeat not sent: {e}", file=sys.stderr)

@@ -54,9 +54,11 @@ from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
 from torchtitan_rl_ft.trainer.process.fence import Fence
+from torchtitan_rl_ft.trainer.process.long_work import long_work
 from torchtitan_rl_ft.trainer.replica import nccl
 from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
+from torchtitan_rl_ft.trainer.replica.peers import Peers
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.sealed_batches import SealedBatchLoader
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
@@ -79,6 +81,7 @@ from torchtitan_rl_ft.trainer.train_state import TrainState
 
 logger = logging.getLogger(__name__)
 
+PEERS_DEADLINE_S = 1.0
 EXIT_DELAY_S = 2.0  # as in TorchTitan: rank 0 serves the store, so the other ranks finish first
 
 
@@ -168,7 +171,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _build_reference(self) -> ReferencePolicy:
         model = build_reference(self.config, self.model_config, self.parallel_dims, self.device)
         directory = self.config.rl.kl_reference or self.config.hf_assets_path
-        load_hf_weights([model], self._adapter, directory)
+        with long_work(self.link):
+            load_hf_weights([model], self._adapter, directory)
         self.turns.state.add_modules([model])
         return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
 
@@ -197,7 +201,13 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         config, run = self.config, self.run_folder
         member = identity.this_member(self.ft_manager.replica_id)
         self.events = identity.event_sink(run, member.replica_id)
-        self._heartbeat = LiveBeats(LedgerClient(addresses.role_client(run, "rollout"), member))
+        self._quick_client = client = LedgerClient(
+            addresses.role_client(run, "rollout"), member, PEERS_DEADLINE_S
+        )
+        self._heartbeat = LiveBeats(client)
+        self.ft_manager.peers = Peers(
+            member.replica_id, lambda: client.status()["members"], heartbeat.report_progress
+        )
         phases = PhaseClock(
             self.train_state, self.events, heartbeat.begin(run.phases), self._heartbeat
         )
@@ -246,7 +256,6 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 outer=self._outer,
                 inner_update=self.optimizers.step,
                 optimizer_tensors=self.state.optimizer_tensors,
-                events=self.events,
             )
         if (template := config.rollout.save_debug_train_data) and self.link.is_leader:
             dumps = TrainDumps(template, run.path, config.loss.ratio_cap, self.events, self._fence)
@@ -346,6 +355,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         state = self.train_state
         self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
         self.ft_manager.before_overwrite = self.checkpointer.maybe_wait_for_staging
+        self.ft_manager.around_heal = lambda: long_work(self.link)
         if (fence := self._fence) is not None:
             self.ft_manager.any_replaced = lambda members: self.link.ask(
                 lambda: fence.any_revoked(epochs_of(members))
@@ -389,6 +399,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _leave(self, outcome: str) -> None:
         """Leave the quorum, and save the last commit if the run will be resumed."""
         self._copy_counters()
+        if self.checkpointer.is_saving:
+            self.loop.phases.enter("checkpoint")
         self.ft_manager.leave()  # first, or peers would wait for this group's heartbeat to time out
         if outcome == "failed":
             self._save_after_failure()
@@ -406,6 +418,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _take_turn_to_save(self) -> None:
         if self.checkpointer.enable and self.train_state.step > 0:
+            self.loop.phases.enter("checkpoint")
             self.turns.take_for_exit()
 
     def close(self) -> None:
@@ -503,6 +516,16 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         Raises CheckpointDamaged, CheckpointUnusable, FileNotFoundError, or RuntimeError if the
         checkpoint belongs to another history.
         """
+        loading = LiveBeats(self._quick_client)  # the other groups wait for this one while it lives
+        if self.link.is_leader:
+            loading.start(self.train_state.version, "attach")
+        try:
+            with long_work(self.link):
+                self._load(checkpoint)
+        finally:
+            loading.stop()
+
+    def _load(self, checkpoint: CheckpointRef | None) -> None:
         if checkpoint is None:
             # All groups load the same file, even when checkpointing is disabled.
             if self.checkpointer.enable and self.config.checkpoint.initial_load_path:

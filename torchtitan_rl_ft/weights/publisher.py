@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
+from torchtitan_rl_ft.host.progress import SyncingWriter
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import copy_assets, replacing_folder
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
@@ -89,7 +90,7 @@ class _FolderWriter:
                 raw = tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
                 dtype = DTYPES[tensor.dtype]
                 hashing[name] = threads.submit(tensor_entry, dtype, tensor.shape, raw, WEIGHTS_FILE)
-                self._file.write(raw)
+                SyncingWriter(self._file).write(raw)
             self._file.flush()
             os.fsync(self._file.fileno())
         self._entries |= {name: entry.result() for name, entry in hashing.items()}

@@ -4,7 +4,7 @@ them. The cast and the check run on the shards' device, a chunk at a time."""
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 
@@ -30,6 +30,7 @@ def write_shards(
     tensors: Mapping[str, torch.Tensor],
     image: memoryview | None,
     buffer_bytes: int,
+    on_progress: Callable[[], None] = lambda: None,
 ) -> Written:
     """Write this rank's parts into `image`, several chunks at a time.
 
@@ -56,7 +57,11 @@ def write_shards(
         for name, full in gathered({name: tensors[name] for name in parts}, buffer_bytes):
             writes += (pending := write(parts[name], full))
             wait(pending)  # they keep the gathered tensor alive
-    results = [write.result() for write in writes]
+            on_progress()
+        results = []
+        for chunk in writes:
+            results.append(chunk.result())
+            on_progress()
     non_finite = {chunk.tensor for chunk, finite in results if not finite}
     return Written([chunk for chunk, _ in results], sorted(non_finite))
 

@@ -11,16 +11,14 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.loading.automatic import PRECISION
+from torchtitan_rl_ft.config.resolve import MODEL_DEFAULT, Resolved
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
-
-if TYPE_CHECKING:
-    from torchtitan_rl_ft.config.resolve import Resolved
 
 MUTABLE_SECTIONS = frozenset(
     {
@@ -173,6 +171,8 @@ def frozen(job: Resolved) -> dict[str, Any]:
         for key, value in keys.items():
             path = f"{section}.{key}"
             if path == PRECISION and not job.is_set(path):  # the same before and after it is stored
+                value = load_schema().find(path).default
+            if job.origins[path] == MODEL_DEFAULT:  # as in a session of an earlier release
                 value = load_schema().find(path).default
             unused = was_added(path) and value == load_schema().find(path).default
             if path not in MUTABLE_KEYS and not unused:

@@ -1,5 +1,5 @@
-"""Defaults of a job that sets `data.path`. The plain defaults suit the tiny model, and stay as
-they are so that existing files keep their meaning."""
+"""Defaults of a job with a pretrained model or with `data.path`. The plain defaults suit the tiny
+model."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ DATA_DEFAULTS: dict[str, Any] = {
     "rl.eval_interval": 10,
     "rollout.max_prompt_tokens": 1024,
     "rollout.max_response_tokens": 1024,
-    "training.local_batch_size": 1,
-    "checkpoint.keep_latest_k": 3,
+}
+
+NEW_RUN_DEFAULTS = {"training.local_batch_size": 1, "checkpoint.keep_latest_k": 3}
+"""In a run that began without them, they would change its random numbers and remove checkpoints."""
+
+REAL_SIZE_DEFAULTS: dict[str, Any] = {
+    **NEW_RUN_DEFAULTS,
     "rollout.request_timeout_s": 1800.0,
     # A GPU engine's first start compiles kernels and captures CUDA graphs.
     "rollout.engine_start_timeout_s": 1200.0,

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.host.loop_beats import BEAT_S
 from torchtitan_rl_ft.host.ports import has_port
 
 FT = "fault_tolerance"
@@ -71,10 +73,10 @@ def timeouts(job: Job) -> Iterator[str]:
     """Each timeout must expire before the ones that wait for it."""
 
     def seconds(path: str) -> float:
-        return job.resolved.get(path) / (1000 if path.endswith("_ms") else 1)
+        return limit_order.seconds(job.resolved.get, path)
 
-    def shorter(path: str, why: str, *longer: str) -> Iterator[str]:
-        if other := next((p for p in longer if seconds(path) >= seconds(p)), None):
+    def shorter(path: str, why: str, other: str) -> Iterator[str]:
+        if seconds(path) >= seconds(other):
             yield job.broken(f"{path} must be shorter than {other}, {why}", path, other)
 
     yield from job.positive("comm", "init_timeout_seconds", "train_timeout_seconds")
@@ -83,12 +85,15 @@ def timeouts(job: Job) -> Iterator[str]:
     why = "or groups give up while the lighthouse still waits for another"
     join = list(shorter(f"{FT}.join_timeout_ms", why, quorum))
     yield from join or shorter(heartbeat, why, quorum)
-    if job.resolved.sections.fault_tolerance.enable:
-        train, vote = "comm.train_timeout_seconds", f"{FT}.manager_timeout_s"
-        why = "so that a lost group is noticed before the waiting ranks time out"
-        yield from shorter(f"{FT}.process_group_timeout_ms", why, train, vote)
-        why = "because startup takes longer than a step"
-        yield from shorter(train, why, "comm.init_timeout_seconds")
+    get, reported = job.resolved.get, set()
+    hangs = limit_order.hang_orders(get, job.resolved.is_set(limit_order.SILENCE))
+    for first, then, why in (*limit_order.collective_orders(get), *hangs):
+        if first not in reported and 0 < seconds(then) <= seconds(first):
+            reported.add(first)
+            yield from shorter(first, why, then)
+    for path in (limit_order.SILENCE, limit_order.PHASE):
+        if 0 < seconds(path) <= BEAT_S:
+            yield job.broken(f"{path} must exceed the {BEAT_S:g} s between two heartbeats", path)
 
 
 def semi_sync(job: Job) -> Iterator[str]:

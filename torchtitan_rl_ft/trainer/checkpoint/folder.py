@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
+from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.checkpoints import MARKER
@@ -123,3 +124,4 @@ def _remove(folders: Sequence[Path]) -> None:
     for folder in folders:
         # Leftovers have no marker, so they are removed the next time.
         shutil.rmtree(folder, ignore_errors=True)
+        progress.advance()

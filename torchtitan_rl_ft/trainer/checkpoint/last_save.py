@@ -59,6 +59,7 @@ class _LockCoordinator(LedgerCoordinator):
     def claim(self) -> bool:
         deadline_s = time.monotonic() + self.wait_s
         while (granted := self.ledger.link.ask(lambda: self._try_claim(deadline_s))) is None:
+            self.ledger.phases.enter("checkpoint")  # this wait has its own limit
             time.sleep(POLL_S)
         return granted
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import logging
 import secrets
 import shutil
@@ -23,8 +24,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import torch
+import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import CheckpointException, FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
+from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
 from torchtitan_rl_ft.export.dcp import checkpoint_weights
 from torchtitan_rl_ft.export.writer import ExportError, write_export
@@ -44,10 +47,12 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.trainer.checkpoint import storage
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.process.fence import Fence
+from torchtitan_rl_ft.trainer.process.long_work import NO_TIMEOUT, long_work
 from torchtitan_rl_ft.trainer.titan import (
     DATALOADER,
     MODEL,
@@ -127,6 +132,8 @@ class RLCheckpointManager(CheckpointManager):
         if config.last_save_in_hf:  # converted from a full checkpoint, so the run can resume
             config = dataclasses.replace(config, last_save_in_hf=False, last_save_model_only=False)
         super().__init__(config, **kwargs)
+        if self.enable and self.pg is not None:  # `finish` waits for it under the phase limit
+            torch.distributed.set_timeout(NO_TIMEOUT, self.pg)
         self.leave_out(DATALOADER)  # the cursor is the journal's
         self._path: Path | None = None  # of the checkpoint that is being loaded or saved
         self.fence: Fence | None = None
@@ -192,6 +199,17 @@ class RLCheckpointManager(CheckpointManager):
         """Load what `initial_load_path` names; it may be of any layout."""
         self._without_rng = True
         self._load_from(-1, None)
+
+    def dcp_load(
+        self, state_dict: dict[str, Any], checkpoint_id: str, from_hf: bool, from_quantized: bool
+    ) -> None:
+        adapter, reader = self.sd_adapter if from_hf else None, None
+        if adapter is not None:
+            state_dict = adapter.to_hf(state_dict)
+            reader = adapter.get_hf_storage_reader(checkpoint_id, from_quantized)
+        planner = storage.LoadPlanner()
+        dcp.load(state_dict, checkpoint_id=checkpoint_id, storage_reader=reader, planner=planner)
+        self.states[MODEL].load_state_dict(adapter.from_hf(state_dict) if adapter else state_dict)
 
     def _load_from(self, step: int, path: Path | None) -> None:
         with self._at(path):
@@ -289,6 +307,33 @@ class RLCheckpointManager(CheckpointManager):
         if not self._coordinator.may_save(curr_step):
             return False
         self.finish(wait=True)
+        with long_work(self._link):
+            return self._write(curr_step, last_step)
+
+    def dcp_save(
+        self,
+        state_dict: dict[str, Any],
+        checkpoint_id: str,
+        async_mode: AsyncMode,
+        enable_garbage_collection: bool = False,
+        to_hf: bool = False,
+    ) -> Any:
+        assert not to_hf, "`_save_in_hf` converts a finished checkpoint"
+        writer = storage.Writer(checkpoint_id)
+        if async_mode == AsyncMode.DISABLED:
+            dcp.save(state_dict, storage_writer=writer)
+            gc.collect(1)
+            return None
+        kinds = AsyncCheckpointerType
+        return dcp.async_save(
+            state_dict,
+            storage_writer=writer,
+            process_group=self.pg,
+            async_checkpointer_type=kinds.THREAD if self.stager is None else kinds.PROCESS,
+            async_stager=self.stager,
+        )
+
+    def _write(self, curr_step: int, last_step: bool) -> bool:
         marker = self._coordinator.marker()
         path = self._take_folder(Path(self._create_checkpoint_id(curr_step)))
         try:
@@ -353,6 +398,14 @@ class RLCheckpointManager(CheckpointManager):
         if not wait and not all(self._link.gather(save.done.done())):
             return
         self._in_flight = None
+        with long_work(self._link, lambda: storage.save_progress(save.path)):
+            self._complete(save)
+
+    @property
+    def is_saving(self) -> bool:
+        return self._in_flight is not None
+
+    def _complete(self, save: _Save) -> None:
         marks: dict[str, FileMark] = {}
         why = None
         try:

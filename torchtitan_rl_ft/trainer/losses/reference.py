@@ -8,6 +8,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
@@ -29,7 +30,9 @@ def load_hf_weights(
     """Load a Hugging Face directory in place. Raises OSError, CheckpointException."""
     model = ModelWrapper(model_parts)
     weights = adapter.to_hf(model.state_dict())
-    dcp.load(weights, storage_reader=adapter.get_hf_storage_reader(directory))
+    dcp.load(
+        weights, storage_reader=adapter.get_hf_storage_reader(directory), planner=LoadPlanner()
+    )
     model.load_state_dict(adapter.from_hf(weights))
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.phase_file import PhaseFile
-from torchtitan_rl_ft.host.phase_limits import Limits, waiting_limits
+from torchtitan_rl_ft.host.phase_limits import Limits, parse_phase_timeouts, waiting_limits
 from torchtitan_rl_ft.host.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
 
@@ -60,11 +60,21 @@ def begin_early() -> None:
         begin(RunFolder(run).phases)
 
 
+def report_progress() -> None:
+    """Report progress in the current phase, from any thread."""
+    if _heartbeat is not None:
+        _heartbeat.file.progress()
+
+
 def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> Limits:
-    """The default limits, without those configured or learned for single phases."""
+    """The limits without the learned ones."""
     return Limits(
         default_s=recovery.phase_timeout_s,
         silence_s=recovery.rank_silence_timeout_s,
+        configured_s=parse_phase_timeouts(
+            recovery.phase_timeouts if recovery.enable_ft_package else ()
+        ),
+        sum_s=group.process_group_timeout_ms / 1000,
         waiting_s=waiting_limits(
             batch_wait_timeout_s=recovery.batch_wait_timeout_s,
             quorum_timeout_s=group.quorum_timeout_s,

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.trainer.errors import (
     CONFIG_ERRORS,
     JobFailed,
+    NoQuorum,
     NumericStop,
     RunNotUp,
     WrongResult,
@@ -57,7 +58,7 @@ FAULTS: tuple[tuple[tuple[type[BaseException], ...], Fault], ...] = (
     ((WrongResult,), Fault.WRONG_RESULT),
     ((MemoryError, torch.OutOfMemoryError), Fault.MEMORY),
     ((torch.AcceleratorError,), Fault.DEVICE),
-    ((BatchWaitTimeout, RoleUnreachable, RunNotUp, FileNotFoundError), Fault.STARVED),
+    ((BatchWaitTimeout, NoQuorum, RoleUnreachable, RunNotUp, FileNotFoundError), Fault.STARVED),
     ((PeerRankFailed, dist.DistNetworkError), Fault.PEER_RANK),
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any
@@ -11,6 +12,7 @@ import msgspec
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.limits import scaled_s
@@ -81,7 +83,8 @@ class Announcer:
                     return None, None
                 raise
 
-        answer, problem = ask_slowly(self._link, attempt)
+        # The request has its own deadline, so the phase limit must not end the wait.
+        answer, problem = ask_slowly(self._link, attempt, heartbeat.report_progress, time.monotonic)
         if problem is not None:
             raise RoleUnreachable(problem)
         return answer

@@ -131,8 +131,7 @@ class PolicyPublisher:
         on_progress: Callable[[], None],
     ) -> dict[str, Any]:
         def on_writer(call: Callable[[], Any]) -> Any:
-            on_progress()
-            return ask_slowly(self._link, call)
+            return ask_slowly(self._link, call, on_progress)
 
         name = f"step-{version.step}-{version.history_id[:8]}"
         if epoch := os.environ.get(EPOCH_ENV):  # a node that comes back replaces no newer folder

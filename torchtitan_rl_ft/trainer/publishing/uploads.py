@@ -11,6 +11,7 @@ import torch
 
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import Upload
@@ -53,7 +54,7 @@ class Uploader:
             image = self._map(Path(uploads[self._link.rank].file), plan).data
         except OSError as e:
             problem = f"rank {self._link.rank} cannot write to its weight server: {e}"
-        written = write_shards(plan, tensors, image, self._buffer_bytes)
+        written = write_shards(plan, tensors, image, self._buffer_bytes, heartbeat.report_progress)
         by_rank, problems = zip(*self._link.gather((written, problem)), strict=True)
         for rank, written in enumerate(by_rank):
             if written.non_finite:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import TypeVar
 
+from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
 POLL_S = 0.5
@@ -14,9 +15,15 @@ POLL_S = 0.5
 T = TypeVar("T")
 
 
-def ask_slowly(link: GroupLink, call: Callable[[], T]) -> T:
+def ask_slowly(
+    link: GroupLink,
+    call: Callable[[], T],
+    on_progress: Callable[[], None],
+    measure: Callable[[], float] = progress.count,
+) -> T:
     """Like `GroupLink.ask`, for a call that may outlast the timeout of a collective, which would
-    end the group. It runs in a thread, so it must not be collective itself."""
+    end the group. It runs in a thread, so it must not be collective itself. All ranks call
+    `on_progress` while `measure` changes on rank 0."""
     result: Future[T] = Future()
 
     def run() -> None:
@@ -27,6 +34,10 @@ def ask_slowly(link: GroupLink, call: Callable[[], T]) -> T:
 
     if link.is_leader:  # a daemon, so that a file system that hangs cannot keep the process alive
         threading.Thread(target=run, name="publish", daemon=True).start()
-    while not link.ask(lambda: bool(wait([result], POLL_S).done)):
-        pass
+    done, seen = False, None
+    while not done:
+        before = seen
+        done, seen = link.ask(lambda: (bool(wait([result], POLL_S).done), measure()))
+        if seen != before:
+            on_progress()
     return link.ask(result.result)

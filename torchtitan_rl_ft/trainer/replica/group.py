@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import os
@@ -17,6 +18,7 @@ from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.platform import loopback
@@ -27,6 +29,7 @@ from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
 from torchtitan_rl_ft.trainer.replica.manager import Manager
+from torchtitan_rl_ft.trainer.replica.peers import Peers, QuorumDeadline
 from torchtitan_rl_ft.trainer.replica.process_group import InterruptibleGroup
 from torchtitan_rl_ft.trainer.replica.rendezvous import RendezvousClient
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport
@@ -36,6 +39,10 @@ logger = logging.getLogger(__name__)
 
 STATE_KEY = "rl"
 REPLICA_PREFIX = "torchtitan_ft_"
+
+QUORUM_STRETCH = 1000
+"""torchft cannot extend a quorum request, so it gets this many times the timeout and the retries.
+`QuorumDeadline` ends the wait."""
 
 
 def replica_name(replica_id: int) -> str:
@@ -127,6 +134,9 @@ class ReplicaGroup(TorchFTManager):
         )
         self._heal_barrier: HealBarrier | None = None
         self._load_s = 0.0
+        self._healing = contextlib.ExitStack()
+        self.peers = Peers()
+        self._deadline = QuorumDeadline(self.peers, config.quorum_timeout_s)
         self.while_waiting: Callable[[], None] = lambda: None
         """Called periodically during a long wait for a quorum; it raises to give up."""
 
@@ -139,8 +149,8 @@ class ReplicaGroup(TorchFTManager):
         self.collective_failed = False
         """Whether an error was reported in the last attempt, before its vote."""
 
-        self.while_healing: Callable[[], None] = lambda: None
-        """Called periodically while the heal of any member advances."""
+        self.around_heal: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
+        """All ranks are in this context while any member heals."""
 
         self.before_overwrite: Callable[[], None] = lambda: None
         """Called before a heal writes to this group's tensors."""
@@ -183,7 +193,7 @@ class ReplicaGroup(TorchFTManager):
             return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
 
         self._heal_barrier = HealBarrier(
-            self._process_group, state.device, c.process_group_timeout_ms / 1000, self.while_healing
+            self._process_group, state.device, c.process_group_timeout_ms / 1000, progress.advance
         )
         self._transport = StateTransport(
             host,
@@ -201,7 +211,7 @@ class ReplicaGroup(TorchFTManager):
             self._manager = self._build_manager(host, timeout)
         if self._leases is not None and rank == 0:
             self._renewal = self._take_lease(self._leases, self._manager)
-        self._client = RendezvousClient(self._manager._client, self.on_quorum, self.any_replaced)
+        self._client = RendezvousClient(self._manager._client, self._on_quorum, self.any_replaced)
         self._manager._client = self._client  # type: ignore[assignment]
 
         def load(value: Any) -> None:
@@ -223,7 +233,7 @@ class ReplicaGroup(TorchFTManager):
         """TORCHFT_* variables override these limits; a supervised job has none set."""
         c = self.config
         return Manager(
-            while_waiting=self.while_waiting,
+            while_waiting=self._while_waiting,
             check_donor=self._check_donor,
             pg=self._process_group,
             min_replica_size=c.min_replica_size,
@@ -233,10 +243,10 @@ class ReplicaGroup(TorchFTManager):
             # Replica ids sort as strings.
             replica_id=_member_prefix(c.replica_id),
             timeout=timeout,
-            quorum_timeout=timedelta(seconds=c.quorum_timeout_s),
+            quorum_timeout=timedelta(seconds=c.quorum_timeout_s * QUORUM_STRETCH),
             connect_timeout=timedelta(seconds=c.connect_timeout_s),
             heartbeat_interval=timedelta(milliseconds=c.heartbeat_interval_ms),
-            quorum_retries=c.quorum_retries,
+            quorum_retries=c.quorum_retries and (c.quorum_retries + 1) * QUORUM_STRETCH - 1,
             hostname=host,
             checkpoint_transport=self._transport,
             # All groups load the same initial weights from file.
@@ -244,6 +254,21 @@ class ReplicaGroup(TorchFTManager):
             # Retries are counted by the trainer, while the members are unchanged.
             max_retries=None,
         )
+
+    def _while_waiting(self) -> None:
+        self.while_waiting()
+        if self._client is not None and self._client.latest is None:
+            try:
+                self._deadline.check()
+            except TimeoutError:
+                if self._client.latest is None:  # a quorum may form while the ledger is asked
+                    raise
+
+    def _on_quorum(self) -> None:
+        self.on_quorum()
+        latest = self._client.latest if self._client else None
+        if latest is not None and latest.max_world_size < latest.replica_world_size:
+            self._healing.enter_context(self.around_heal())
 
     def _take_lease(self, leases: Leases, manager: torchft.Manager) -> LeaseRenewal:
         member = manager._store.get(REPLICA_ID_KEY).decode()
@@ -286,6 +311,11 @@ class ReplicaGroup(TorchFTManager):
         if self._manager is None:
             alone = [replica_name(self.config.replica_id)]
             return Quorum(participants=1, rank=0, quorum_id=0, members=alone)
+        with self._healing:
+            return self._form_quorum()
+
+    def _form_quorum(self) -> Quorum:
+        assert self._manager is not None
         started_s = time.monotonic()
         self._request_quorum()
         assert self._client is not None and self._client.latest is not None
@@ -322,6 +352,7 @@ class ReplicaGroup(TorchFTManager):
     def _request_quorum(self) -> None:
         assert self._manager is not None and self._client is not None
         self._client.latest = None
+        self._deadline = QuorumDeadline(self.peers, self.config.quorum_timeout_s)
         started_s = time.monotonic()
         try:
             self._manager.start_quorum(allow_heal=True)
@@ -347,6 +378,10 @@ class ReplicaGroup(TorchFTManager):
             load_s=self._load_s,
         )
 
+    def around_sum(self, quorum: Quorum) -> contextlib.AbstractContextManager[None]:
+        timeout_s = self.config.process_group_timeout_ms / 1000
+        return self.peers.around_sum(_replica_ids(quorum.members), timeout_s)
+
     def all_reduce(self, tensor: torch.Tensor) -> Callable[[], None]:
         """Start the sum of `tensor` over the groups, in place; returns its wait.
 
@@ -354,6 +389,7 @@ class ReplicaGroup(TorchFTManager):
         """
         if self._manager is None or self.errored() is not None:
             return lambda: None
+        self.peers.on_progress()
         return self._process_group.start_all_reduce(tensor)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Callable[[], None]:
@@ -362,6 +398,7 @@ class ReplicaGroup(TorchFTManager):
         if self._manager is None or self.errored() is not None:
             received.copy_(sent)
             return lambda: None
+        self.peers.on_progress()
         return self._process_group.start_all_to_all(received, sent)
 
     def report_error(self, error: Exception) -> None:

@@ -37,9 +37,6 @@ CHUNK_BYTES = 1 << 20
 """Of the buffer between a tensor and the socket. It is not pinned: allocating pinned memory can
 wait for a running NCCL kernel, which in turn waits for this transfer."""
 
-MIN_BYTES_PER_S = 20e6
-"""A transfer may take the timeout plus the time that its bytes need at this rate."""
-
 _LENGTH = struct.Struct("<Q")
 
 
@@ -215,7 +212,7 @@ class StateTransport(CheckpointTransport[Any]):
     # The joiner -------------------------------------------------------------------------
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        """Raises OSError (unreachable, refused, too slow) or torch's unpickling error. The own
+        """Raises OSError (unreachable, refused, stalled) or torch's unpickling error. The own
         state may then be partly overwritten."""
         self.transfer = None
         started_s, limit_s = time.monotonic(), timeout.total_seconds()
@@ -225,7 +222,7 @@ class StateTransport(CheckpointTransport[Any]):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         _synchronize()
         with opener.open(request, timeout=min(limit_s, self._stall_s)) as response:
-            body = _Body(response.fp, started_s + limit_s, self._on_progress)
+            body = _Body(response.fp, self._on_progress)
             (length,) = _LENGTH.unpack(body.read(_LENGTH.size))
             structure = torch.load(io.BytesIO(body.read(length)), weights_only=True)
             own = dict(tree_flatten_with_path(self._own_state())[0])
@@ -239,10 +236,10 @@ class StateTransport(CheckpointTransport[Any]):
 
 
 class _Body:
-    """A response that must arrive by `end_s`, which each received byte postpones."""
+    """A response that reports each arrival of bytes."""
 
-    def __init__(self, stream: Any, end_s: float, on_progress: Callable[[], None]) -> None:
-        self._stream, self._end_s, self._on_progress = stream, end_s, on_progress
+    def __init__(self, stream: Any, on_progress: Callable[[], None]) -> None:
+        self._stream, self._on_progress = stream, on_progress
         self._buffer = torch.empty(CHUNK_BYTES, dtype=torch.uint8)
         self.n_bytes = 0
 
@@ -265,9 +262,7 @@ class _Body:
 
     def _fill(self, target: memoryview) -> None:
         while target:
-            if time.monotonic() > self._end_s + self.n_bytes / MIN_BYTES_PER_S:
-                raise TimeoutError(f"the state transfer timed out after {self.n_bytes} bytes")
-            # readinto1 returns what has arrived, so the limit holds within a chunk too.
+            # readinto1 returns what has arrived, so progress shows within a chunk too.
             if not (count := self._stream.readinto1(target)):
                 raise ConnectionError(f"the state transfer broke off after {self.n_bytes} bytes")
             self.n_bytes += count

@@ -17,13 +17,11 @@ import dataclasses
 import functools
 import logging
 import math
-import time
 from collections.abc import Callable
 
 import numpy as np
 import torch
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.rerun import fingerprint
@@ -43,7 +41,6 @@ from torchtitan_rl_ft.version import Version
 
 logger = logging.getLogger(__name__)
 
-SLOW_SHARE = 0.5  # of quorum_timeout_s: a joiner waits for as long as an attempt takes
 PEERS_LOST = "another rank of this group lost its peers"
 
 
@@ -56,21 +53,19 @@ class WindowAttempt:
         outer: OuterOptimizer,
         inner_update: Callable[[], None],
         optimizer_tensors: Callable[[], list[torch.Tensor]],
-        events: EventSink,
     ) -> None:
         """`inner_update` steps the inner optimizer, and `optimizer_tensors` returns its state."""
         self._attempt, self._group, self._config = attempt, attempt.group, attempt.group.config
-        self._link, self._outer, self._events = link, outer, events
+        self._link, self._outer = link, outer
         self._inner_update = inner_update
         self._window = WindowWork(attempt.parameters, optimizer_tensors)
         self._stream = fragment_stream(attempt.parameters, outer, self._config)
         self._started_window: object = None  # the last window in which this group began to train
         self._non_finite_window: object = None  # the last one in which only this group diverged
-        self._heal_requested = self._warned = False
+        self._heal_requested = False
 
     def run(self, work: Work) -> Result:
         """After a commit, the parameters hold this group's own work until `outer_step`."""
-        started_s = time.monotonic()
         if self._heal_requested and work.quorum.heal is None:
             # There was no peer to heal from. At step 0, torchft would prefer an older state.
             self._group.set_step(work.claim.version.step)
@@ -83,7 +78,6 @@ class WindowAttempt:
             raise
         if not result.committed:
             self._window.stash()
-        self._warn_if_slow(time.monotonic() - started_s)
         return result
 
     def outer_step(self) -> None:
@@ -272,16 +266,6 @@ class WindowAttempt:
     def _start_sum(self, work: Work, flat: torch.Tensor) -> PendingSum:
         quantize = self._config.should_quantize
         return start_sum(self._group, flat, work.quorum.participants, quantize=quantize)
-
-    def _warn_if_slow(self, seconds: float) -> None:
-        if seconds > self._config.quorum_timeout_s * SLOW_SHARE and not self._warned:
-            self._warned = True
-            cause = (
-                f"a window took {seconds:.1f} s, and a restarted group waits that long to rejoin: "
-                f"set fault_tolerance.quorum_timeout_s = {self._config.quorum_timeout_s} to more "
-                "than twice that time"
-            )
-            self._events.emit(Kind.WARN, cause=cause)
 
 
 def _key(work: Work) -> tuple[Version, str]:

@@ -131,7 +131,8 @@ class Attempt:
         gradients = local_gradients(self.parameters)
         own = fingerprint(local.loss, gradients, with_total=self.guards.rerun is not None)
         self.phases.enter("reduce")
-        sum_over_groups(gradients, self.group.all_reduce)
+        with self.group.around_sum(work.quorum):
+            sum_over_groups(gradients, self.group.all_reduce)
         vector = coverage.fill(
             work.claim,
             local.samples,

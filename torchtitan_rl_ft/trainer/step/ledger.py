@@ -65,6 +65,7 @@ class GroupLedger:
         died after its commit. `on_publish` is called when the ledger gives this group that task.
         """
         deadline_s = time.monotonic() + self.batch_wait_timeout_s
+        published = False
         self.phases.enter("waiting_for_batch")
         while True:
             match self.link.ask(self._poll):
@@ -78,6 +79,9 @@ class GroupLedger:
                 case Offer(duties=tasks) if PUBLISH in tasks:
                     if self.claim_task(PUBLISH):
                         on_publish()
+                        if not published:  # a slow publish is progress, but its repetition is not
+                            deadline_s = time.monotonic() + self.batch_wait_timeout_s
+                        published = True
                     else:
                         time.sleep(RETRY_DELAY_S)
                     self.phases.enter("waiting_for_batch")

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.trainer.process.addresses import role_client
 from torchtitan_rl_ft.trainer.publishing.publisher import (
     LiveWeights,
@@ -39,10 +40,9 @@ class WeightPublisher:
     def publish(self) -> None:
         """If serving is unreachable, the task expires and the ledger offers it again."""
         version = self.ledger.state.version
-        phases = self.ledger.phases
-        phases.enter("publish")
+        self.ledger.phases.enter("publish")
         try:
-            number = self.transport.publish(version, lambda: phases.enter("publish"))
+            number = self.transport.publish(version, heartbeat.report_progress)
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
             self.ledger.events.emit(Kind.FAULT, cause=cause, step=version.step, subject="serving")

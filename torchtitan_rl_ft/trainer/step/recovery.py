@@ -45,9 +45,9 @@ class Recovery:
     _last_refusal: tuple[int, list[str]] | None = None  # its step and members
     _refusals: int = 0  # in a row, with that step and those members
     _refused_members: list[str] = field(default_factory=list)  # until the next quorum
+    _joined: bool = False  # this process has been in a quorum
 
     def __post_init__(self) -> None:
-        self.group.while_healing = lambda: self.phases.enter("quorum")  # reports progress
         self.group.dead_groups = self._dead_groups
 
     def attach(self) -> None:
@@ -76,6 +76,7 @@ class Recovery:
             raise HealFailed(f"could not fetch the state of a peer: {error}") from error
         if quorum.heal is not None:
             self._report_heal(quorum.heal, from_step)
+        self._joined = True
         present = {trainer_name(m) for m in quorum.members}
         left = [name for m in self._refused_members if (name := trainer_name(m)) not in present]
         extra: dict[str, Any] = {"left": left} if left else {}
@@ -138,6 +139,7 @@ class Recovery:
             )
 
     def _try_restore(self, checkpoint: CheckpointRef | None) -> bool:
+        self.phases.enter("attach")
         try:
             self.restore(checkpoint)
         except CheckpointDamaged as e:
@@ -171,7 +173,15 @@ class Recovery:
             quorum_s=round(heal.quorum_s, 4),
             transfer_s=round(heal.transfer_s, 4),
             load_s=round(heal.load_s, 4),
+            restarted=not self._joined,
         )
+        if self._joined and (missed := self.state.step - from_step) > 0:
+            cause = (
+                f"trainer-{self.group.config.replica_id} missed {missed} step(s) and healed "
+                "without a restart; if that repeats, look for a slow host or raise "
+                "fault_tolerance.join_timeout_ms"
+            )
+            self.events.emit(Kind.WARN, step=self.state.step, cause=cause)
         limit = self.group.config.heal_warn_share
         if heal.transfer_s > SLOW_HEAL_S and heal.transfer_share > limit:
             size_mb = heal.n_bytes / 1e6

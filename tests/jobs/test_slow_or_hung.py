@@ -1,0 +1,134 @@
+"""Slow work is waited for, and hung work is killed. Supervisor, ledger and trainers are real
+(fakes/trainers_job.py), and batches are sealed ahead, as in async mode."""
+
+import contextlib
+import json
+import sys
+import time
+
+import pytest
+from job_run import FAKES, SUPERVISOR, Job
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.phase_file import records
+from torchtitan_rl_ft.run_folder import write_atomic
+
+pytestmark = pytest.mark.timeout(400)
+
+
+@pytest.fixture
+def job(tmp_path):
+    (tmp_path / "run").mkdir()
+    with Job(tmp_path / "run") as job:
+        yield job
+        assert not job.audit().problems
+
+
+def start(job, keys):
+    keys = {"training.steps": 100000, "job.dump_folder": job.folder.path, **keys}
+    words = [word for key, value in keys.items() for word in (f"--{key}", str(value))]
+    job.spawn(SUPERVISOR, sys.executable, str(FAKES / "trainers_job.py"), "--probed", *words)
+
+
+def train(job, groups, steps=2):
+    at = job.step()
+    job.wait_for(
+        lambda: sum(m["step"] > at and m["participants"] == groups for m in job.metrics()) >= steps,
+        f"{steps} steps of {groups} groups",
+    )
+
+
+@contextlib.contextmanager
+def slow(job, work, piece_s, *ranks):
+    paths = [job.folder.path / f"slow-{work}-{rank}" for rank in ranks]
+    for path in paths:
+        write_atomic(path, str(piece_s).encode())
+    yield
+    for path in paths:
+        path.unlink()
+
+
+def outlast(job, phase, seconds):
+    def lasted():
+        found = (r for r in records(job.folder.phases) if r.phase == phase)
+        return any(time.monotonic() - r.since_mono_s > seconds for r in found)
+
+    job.wait_for(lasted, f"{seconds} s of {phase}", 90)
+
+
+def sleep_in(job, rank, phase, seconds):
+    order = {"act": "sleep", "point": phase, "step": 0, "sleep_s": seconds}
+    write_atomic(job.folder.path / f"order-{rank}", json.dumps(order).encode())
+
+
+def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
+    """The healthy group's sum and quorum both time out before the kill."""
+    keys = {
+        "fault_tolerance.process_group_timeout_ms": 4000,
+        "fault_tolerance.quorum_timeout_s": 5,
+        "training.local_batch_size": 1,
+    }
+    start(job, keys)
+    train(job, 2)
+    at = job.step()
+    with slow(job, "compute", 3, "1.0"):
+        job.wait_event(Kind.REFUSE)
+        train(job, 2, steps=1)
+    train(job, 2)
+    assert {m["participants"] for m in job.metrics()[at:]} == {2}
+    assert not job.events(Kind.FAULT), job.story()
+
+    sleep_in(job, "1.0", "forward_backward", 3600)
+    job.wait_event(Kind.SPAWN, 2, subject="trainer-1")
+    train(job, 2)
+    (fault,) = job.events(Kind.FAULT)
+    assert fault.data["limit_of"] == "fault_tolerance.process_group_timeout_ms"
+    assert [e.data["subject"] for e in job.events(Kind.EXIT)] == ["trainer-1"]
+    assert not job.events(Kind.RESTORE)
+    assert all(e.data["restarted"] for e in job.events(Kind.HEAL))
+
+
+def test_a_slow_publish_or_save_costs_none_of_three_groups_a_step(job):
+    start(job, {"fault_tolerance.replica_groups": 3, "rl.groups_per_step": 3})
+    train(job, 3)
+    at, heals, ranks = job.step(), job.events(Kind.HEAL), ("0.0", "1.0", "2.0")
+    with slow(job, "publish", 0.15, *ranks):
+        outlast(job, "publish", 2.5)
+        job.wait_step(job.step() + 3)
+    with slow(job, "save", 0.3, *ranks):
+        outlast(job, "checkpoint", 7)
+    train(job, 3)
+    assert {m["participants"] for m in job.metrics()[at:]} == {3}
+    assert job.events(Kind.HEAL) == heals and not job.events(Kind.FAULT)
+
+    sleep_in(job, "2.0", "quorum", 4)  # late for no reason that the ledger knows
+    job.wait_event(Kind.HEAL, restarted=False)
+    job.wait_for(lambda: "healed without a restart" in job.out() + job.err(), "the warning")
+
+
+def test_saves_and_restores_are_killed_only_once_they_stop(job):
+    """Rank 0 is done at once, and waits for rank 1 beyond the timeout of their collectives."""
+    keys = {
+        "fault_tolerance.replica_groups": 1,
+        "fault_tolerance.ranks_per_group": 2,
+        "comm.train_timeout_seconds": 8,
+        "recovery.phase_timeout_s": 8,
+        "recovery.enable_ft_package": "true",
+        "recovery.phase_timeouts": '["starting=200", "warm_up=200"]',
+    }
+    start(job, keys)
+    train(job, 1)
+    with slow(job, "save", 0.5, "0.1"):
+        outlast(job, "checkpoint", 12)
+        step = job.step()
+    train(job, 1)
+    assert step in {e.step for e in job.events(Kind.CHECKPOINT)}
+    assert not job.events(Kind.FAULT) and job.attempts("trainer-0") == 1
+
+    with slow(job, "restore", 0.5, "0.1"):
+        with slow(job, "save", 3600, "0.1"):
+            job.wait_event(Kind.SPAWN, 2, subject="trainer-0")
+        outlast(job, "attach", 12)
+    train(job, 1)
+    assert {e.data["in_phase"] for e in job.events(Kind.FAULT)} == {"checkpoint"}
+    assert len(job.events(Kind.RESTORE)) == 1 and job.attempts("trainer-0") == 2

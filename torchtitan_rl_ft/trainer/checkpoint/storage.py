@@ -1,0 +1,43 @@
+"""DCP's writer and loader, with reports of their progress (host/progress.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWriter
+
+from torchtitan_rl_ft.host import progress
+
+
+class Writer(_FileSystemWriter):
+    """The public subclass would also replace the stager of an asynchronous save."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.fs = _SyncingFiles()
+
+
+class _SyncingFiles(FileSystem):
+    @contextlib.contextmanager
+    def create_stream(self, path: str | os.PathLike, mode: str) -> Generator[Any]:
+        with super().create_stream(path, mode) as file, progress.SyncingWriter(file) as stream:
+            yield stream
+
+
+class LoadPlanner(dcp.DefaultLoadPlanner):
+    def commit_tensor(self, read_item: dcp.ReadItem, tensor: torch.Tensor) -> None:
+        progress.advance()
+
+
+def save_progress(folder: Path) -> int:
+    """Includes the size of the files, because with pinned memory another process writes them."""
+    total = progress.count()
+    with contextlib.suppress(OSError):  # the save reports it
+        total += sum(file.stat().st_size for file in folder.glob("*.distcp"))
+    return total
