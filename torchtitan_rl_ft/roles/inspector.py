@@ -15,13 +15,13 @@ import os
 import signal
 import sys
 import time
-from collections import deque
 from typing import Any
 
 from aiohttp import web
 
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.events.log import EventLog, Kind, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.rank_stacks import (
@@ -102,7 +102,7 @@ def routes(resolved: Resolved, nodes: NodeCalls | None = None) -> list[web.Route
             n = 0
         if not 1 <= n <= MAX_EVENTS:
             raise RequestError(400, f"last must be a number from 1 to {MAX_EVENTS}")
-        found = await asyncio.to_thread(lambda: deque(read_events(folder.events), n))
+        found = await asyncio.to_thread(JsonlTail(folder.events, parse=parse_event).last, n)
         return web.json_response({"events": [json.loads(event.to_line()) for event in found]})
 
     return [

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from torchtitan_rl_ft.config.derived.debug_mode import DEFAULT_DUMPS, DebugMode
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
-from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.host.gpus import expects_gpus
 
 PRECISION = "training.mixed_precision_param"
 CPU_DTYPE: Final = "float32"
@@ -43,7 +43,7 @@ def automatic_values(
 def on_gpus(values: Mapping[str, Mapping[str, Any]]) -> bool:
     """On Ray this host's GPUs say nothing: `Resolved.on_nodes` puts the answer into the job."""
     on_ray = values["cluster"]["launcher"] == "ray"
-    return values["job"]["use_gpus"] and (on_ray or bool(visible_gpus()))
+    return values["job"]["use_gpus"] and (on_ray or expects_gpus())
 
 
 def splittable_groups(values: Mapping[str, Mapping[str, Any]]) -> int | None:

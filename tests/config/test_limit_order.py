@@ -1,0 +1,98 @@
+"""The limits of a real model, and the order in which limits expire."""
+
+from pathlib import Path
+
+import pytest
+
+from torchtitan_rl_ft.config import resolve as resolving
+from torchtitan_rl_ft.config.derived.session_identity import frozen
+from torchtitan_rl_ft.config.loading.data_defaults import REAL_SIZE_DEFAULTS
+from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
+from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.replica_groups import timeouts
+from torchtitan_rl_ft.roles.hang_detector import job_limits
+
+ROOT = Path(__file__).parents[2]
+RECIPES = [*ROOT.glob("configs/*.toml"), *ROOT.glob("tests/compat/release*/configs/*.toml")]
+MODEL = "--model.hf_assets_path Qwen/Qwen3-8B --fault_tolerance.enable"
+QUORUM = "fault_tolerance.quorum_timeout_s"
+PER_PHASE = f"--recovery.enable_ft_package --{PHASES}"
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def job(words=""):
+    return resolving.resolve(f"{MODEL} {words}".split())
+
+
+def problems(resolved):
+    return list(timeouts(Job(resolved, Machine())))
+
+
+@pytest.mark.parametrize("words", ["", "--data.path rows.jsonl", "--model.hf_assets_path ."])
+def test_a_pretrained_model_gets_real_size_defaults(words):
+    resolved = job(words)
+    assert {key: resolved.get(key) for key in REAL_SIZE_DEFAULTS} == REAL_SIZE_DEFAULTS
+    assert not any(map(resolved.given, REAL_SIZE_DEFAULTS)) and not problems(resolved)
+    rollout = resolved.sections.rollout
+    assert rollout.health_check_interval + rollout.health_check_timeout == 180
+
+
+def test_an_older_run_keeps_its_checkpoints_micro_batches_and_session(monkeypatch):
+    with monkeypatch.context() as older:
+        older.setattr(resolving._Draft, "put_model_defaults", lambda self: None)
+        (first := job()).write()
+    for _ in range(2):
+        (resumed := job()).write()
+        assert resumed.get("checkpoint.keep_latest_k") == 10
+        assert resumed.get("training.local_batch_size") == 8
+        assert resumed.get(SUM) == 240_000 and frozen(resumed) == frozen(first)
+
+
+def test_the_recipes_of_all_releases_are_in_order(monkeypatch):
+    monkeypatch.setattr(resolving, "on_gpus", lambda values: True)
+    assert len(RECIPES) > 15
+    for recipe in RECIPES:
+        resolved = resolving.resolve(["--job.config_file", str(recipe)])
+        assert not problems(resolved), recipe
+        assert job_limits(resolved).silence_s < resolved.get(QUORUM)
+
+
+@pytest.mark.parametrize(
+    ("words", "key", "value"),
+    [
+        (f"--{PHASE} 100", SUM, 80_000),
+        (f'{PER_PHASE} ["reduce=20"]', SUM, 16_000),
+        ("--comm.init_timeout_seconds 200", SUM, 128_000),
+        ("--fault_tolerance.manager_timeout_s 30", SUM, 24_000),
+        (f"--{SILENCE} 400", QUORUM, 500),
+        (
+            f"--{SUM} 800000 --fault_tolerance.manager_timeout_s 900 "
+            "--comm.train_timeout_seconds 900 --comm.init_timeout_seconds 999",
+            PHASE,
+            1000,
+        ),
+    ],
+)
+def test_an_unset_limit_follows_a_set_one(words, key, value):
+    resolved = job(words)
+    assert resolved.get(key) == value and not problems(resolved)
+    assert any(note.startswith(key) for note in resolved.notes)
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (f"--{SUM} 100000 --{PHASE} 100", "a healthy group is killed"),
+        (f'--{SUM} 30000 {PER_PHASE} ["first_reduce=20"]', "a healthy group is killed"),
+        (f"--{SILENCE} 90 --{QUORUM} 60", "healthy trainers give up"),
+        (f"--{SILENCE} 90 --recovery.batch_wait_timeout_s 60", "healthy trainers give up"),
+        (f"--{SILENCE} 0.5", "between two heartbeats"),
+    ],
+)
+def test_an_order_that_would_end_a_healthy_role_is_refused(words, text):
+    (problem,) = problems(job(words))
+    assert text in problem
