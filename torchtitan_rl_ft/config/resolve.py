@@ -27,6 +27,7 @@ from torchtitan_rl_ft.config.loading.automatic import (
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
+    MODEL_DEFAULT,
     NEW_RUN_DEFAULTS,
     REAL_SIZE_DEFAULTS,
     ROW_MULTIPLE,
@@ -46,7 +47,6 @@ from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
 DATA_DEFAULT = "default with data.path"
-MODEL_DEFAULT = "default with a pretrained model"
 COMMAND_LINE = "command line"
 REGISTRY = "registry "
 LOWERED = ", lowered so that the layout can split the batch, from "

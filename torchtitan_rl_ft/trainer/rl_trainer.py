@@ -399,9 +399,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _leave(self, outcome: str) -> None:
         """Leave the quorum, and save the last commit if the run will be resumed."""
         self._copy_counters()
-        if self.checkpointer.is_saving:
-            self.loop.phases.enter("checkpoint")
-        self.ft_manager.leave()  # first, or peers would wait for this group's heartbeat to time out
+        self._leave_quorum()
         if outcome == "failed":
             self._save_after_failure()
         self.checkpointer.finish(wait=True)
@@ -410,15 +408,19 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self._take_turn_to_save()
             self.checkpointer.save_for_exit(self.step)
 
+    def _leave_quorum(self) -> None:
+        self.ft_manager.leave()  # first, or peers would wait for this group's heartbeat to time out
+        if self.checkpointer.is_saving:  # the job's end waits for this phase
+            self.loop.phases.enter("checkpoint")
+
     def _save_after_failure(self) -> None:
-        self.ft_manager.leave()
+        self._leave_quorum()
         self._take_turn_to_save()
         wait_s = self.config.recovery.batch_wait_timeout_s
         save_after_failure(self.checkpointer, self._coordinator, self.ft_manager.replica_id, wait_s)
 
     def _take_turn_to_save(self) -> None:
         if self.checkpointer.enable and self.train_state.step > 0:
-            self.loop.phases.enter("checkpoint")
             self.turns.take_for_exit()
 
     def close(self) -> None:

@@ -11,14 +11,17 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.loading.automatic import PRECISION
-from torchtitan_rl_ft.config.resolve import MODEL_DEFAULT, Resolved
+from torchtitan_rl_ft.config.loading.data_defaults import MODEL_DEFAULT
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 MUTABLE_SECTIONS = frozenset(
     {
