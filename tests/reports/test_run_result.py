@@ -169,3 +169,4 @@ def test_drops_overload_and_heals_are_named(run):
     run.steps(2)
     assert run.row("dropped").endswith(": 2 generation_failed, 1 too_long")
     assert run.row("overload").startswith("engines refused at least 12 requests")
+    assert run.row("faults") == "1 heal without a restart"

@@ -196,6 +196,7 @@ class Segment:
                 if event.phase == "fault" and event.lost_node is None:
                     self._crashes.append(event)
             case ev.Heal():
+                self.heals_without_restart += not event.restarted
                 quorum_s = self._quorum_s.get(event.writer, at_s)
                 fault_s, exit_s = self._exit_s.pop(event.name, (quorum_s, quorum_s))
                 self._healing.setdefault(event.writer, []).append(

@@ -275,6 +275,7 @@ class Heal(TypedEvent, frozen=True):
     quorum_s: float = 0.0
     transfer_s: float = 0.0
     load_s: float = 0.0
+    restarted: bool = True  # False if the process had been in a quorum, and fell behind
 
 
 class Begin(TypedEvent, frozen=True):
