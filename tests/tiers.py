@@ -44,6 +44,7 @@ EXTENDED = {
     "test_host_check.py::test_the_real_torch_notices_gpus_that_are_only_listed": 5,
     "test_three_ranks_job.py": 80,
     "test_trainer_outage.py": 90,
+    "test_slow_or_hung.py": 180,
     "test_wedged_groups.py": 80,
     "test_supervisor_by_hand.py": 60,
     "test_supervisor_stop.py": 40,

@@ -30,7 +30,7 @@ class FaultToleranceSection:
 
     process_group_timeout_ms: PositiveInt = 10000
     """Timeout of a collective between replica groups, and of a stall in a heal, in milliseconds.
-    After a timeout the step is retried."""
+    After a timeout the step is retried, and a group that has hung meanwhile is killed."""
 
     replica_id: int = 0
     """This replica group's id, from 0. Set it only for a trainer that you start with --role
@@ -90,7 +90,7 @@ class FaultToleranceSection:
     lighthouse_min_replicas: int = 0  # see schema/no_effect.py
 
     quorum_timeout_s: PositiveInt = 300
-    """Seconds that a group waits for a quorum before it fails."""
+    """Seconds without a quorum, and without another group at work, after which a group fails."""
 
     quorum_retries: NonNegativeInt = 299
     """Retries of a quorum request within quorum_timeout_s, for example while the lighthouse
@@ -100,8 +100,7 @@ class FaultToleranceSection:
     """Timeout for connecting to a torchft manager or the lighthouse, in seconds."""
 
     manager_timeout_s: PositiveInt = 60
-    """Timeout for a commit vote, in seconds. The state transfer that heals a group may take this
-    long, plus a second for every 20 MB of a rank's state."""
+    """Timeout for a commit vote, and for a stall in the state transfer of a heal, in seconds."""
 
     max_commit_retries: PositiveInt = 20
     """Times that a group retries a refused step with the same quorum members before it fails."""

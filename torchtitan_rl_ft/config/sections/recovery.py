@@ -116,7 +116,8 @@ class RecoverySection:
 
     rank_silence_timeout_s: PositiveFloat = 60.0
     """Seconds without a heartbeat after which a rank or role is killed, in any phase. This catches
-    a process that is stopped, or blocked in a native call that holds the GIL."""
+    a process that is stopped, or blocked in a native call that holds the GIL. If you do not set it,
+    it is lowered to 0.8 of a shorter wait for a quorum or a batch, but not below 30."""
 
     run_workload_inspector_server: bool = False
     """Serve every rank's phase and stack traces, and the latest events, over HTTP. Requests need
