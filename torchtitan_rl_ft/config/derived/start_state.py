@@ -10,13 +10,15 @@ from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionUnreadable
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
 
 # Copies of the journal's constants, which this layer cannot import. A test keeps them equal.
 CHECKPOINT_MARKER = "commit.json"
