@@ -16,6 +16,8 @@ from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 LOCAL_DATA = ["--data.path", "gsm8k"]
+TWO_GROUPS = ["qwen3_8b_math.toml", "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]
+COLOCATED = ["--rollout.placement=colocated", "--rl.mode=sync", "--rl.max_policy_age=0"]
 
 
 @pytest.fixture(autouse=True)
@@ -52,27 +54,43 @@ def check(capsys, *argv, code=0):
     [
         (["qwen3_gsm8k_1gpu.toml", *LOCAL_DATA], 1, 24, ["0"], ["0"]),
         (["qwen3_gsm8k_4gpu.toml", *LOCAL_DATA], 4, 24, ["0", "1"], ["3", "2"]),
-        (["qwen3_8b_math.toml"], 8, 80, ["0", "1"], ["5,6,7", "2,3,4"]),
+        (["qwen3_8b_math.toml"], 8, 80, list("0123"), ["4,5,6,7"]),
+        ([*TWO_GROUPS, *COLOCATED], 8, 80, list("01234567"), ["0,1,2,3", "4,5,6,7"]),
+        (TWO_GROUPS, 16, 80, list("01234567"), ["12,13,14,15", "8,9,10,11"]),
     ],
 )
 def test_the_recipes_fit_their_machines(capsys, argv, gpus, gb, engines, trainers):
     said = check(capsys, *argv, "--gpus", str(gpus), "--gpu-memory-gb", str(gb))
-    assert f"uses {gpus} of {gpus} GPUs" in said and "not fit" not in said
+    assert f"uses {gpus} of {gpus} GPUs" in said and not re.search("not fit|idle", said)
     for role, wanted in (("engine", engines), ("trainer", trainers)):
         assert re.findall(rf"{role}-\d +(\S+) +[\d.]+ GiB +[\d.]+ GiB", said) == wanted
     assert "gets reward 1" in said
 
 
+@pytest.mark.parametrize(
+    ("keys", "idle"),
+    [
+        (["--rollout.engines=2"], "trainers"),
+        (["--rollout.engines=32", "--fault_tolerance.replica_groups=1"], "engines"),
+    ],
+)
+def test_a_layout_that_leaves_gpus_idle_gets_a_warning(capsys, keys, idle):
+    keys = [*keys, "--fault_tolerance.ranks_per_group=3"]
+    said = check(capsys, *TWO_GROUPS, *keys, "--gpus=36", "--gpu-memory-gb=80")
+    assert f"warning: the {idle}' GPUs would be idle" in said
+    assert "checkpoints 366.2 GiB, export 30.5 GiB" in said
+
+
 def test_what_does_not_fit_is_named_with_a_remedy(capsys):
     said = check(capsys, "qwen3_8b_math.toml", "--gpus", "8", "--gpu-memory-gb", "16")
-    assert re.search(r"trainer-0 does not fit: .*optimizer 20\.3.* has 16\.0 GiB; lower", said)
+    assert re.search(r"trainer-0 does not fit: .*optimizer 15\.3.* has 16\.0 GiB; lower", said)
     assert re.search(r"engine-1 does not fit: .*weights 15\.3.*--tp-size", said)
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--gpus 7", "needs 8 GPUs (2 for engines, 2 x 3 for replica groups"),
+        ("--gpus 7", "needs 8 GPUs (4 for engines, 1 x 4 for replica groups"),
         ("--gpus -1", "--gpus must be from 0"),
         ("--gpus 8 --gpu-memory-gb nan", "must be a size"),
         ("--gpus 0 --gpu-memory-gb 80", "add --gpus N"),

@@ -34,14 +34,13 @@ def error(capsys, *argv):
 
 
 def test_check_shows_the_8b_job_on_each_of_four_hosts(capsys):
-    text = said(
-        capsys, "check", "qwen3_8b_math.toml", "--nodes=4", "--gpus=8", "--gpu-memory-gb=80"
-    )
-    assert "the job uses 8 of 32 GPUs on 4 nodes" in text
+    job = ["qwen3_8b_math.toml", "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]
+    text = said(capsys, "check", *job, "--nodes=4", "--gpus=8", "--gpu-memory-gb=80")
+    assert "the job uses 16 of 32 GPUs on 4 nodes" in text
     assert not re.search("losing node|does not fit", text)
-    groups = re.findall(r"(\w+) +trainer-\d +3 +7\d\.\d GiB", text)
+    groups = re.findall(r"(\w+) +trainer-\d +4 +6\d\.\d GiB", text)
     engines = re.findall(r"(\w+) +engine-\d +1 +19\.\d GiB", text)
-    assert len(set(groups)) == len(set(engines)) == 2 and "head" not in groups + engines
+    assert (len(set(groups)), len(set(engines))) == (2, 3) and "head" not in groups + engines
     assert re.search(r"head +other roles", text) and re.search(r"node1 +weight server", text)
 
 
@@ -56,7 +55,7 @@ def test_check_names_the_node_that_the_job_cannot_lose(capsys):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (["--nodes=2", "--gpus=2"], "needs 8 GPUs (2 x 3, 2 x 1), and the cluster has 4 free"),
+        (["--nodes=2", "--gpus=2"], "needs 8 GPUs (1 x 4, 4 x 1), and the cluster has 4 free"),
         (["--nodes=2", "--gpus=0"], "add --gpus N"),
         (["--nodes=0"], "--nodes must be from 1"),
         (["--cluster.launcher=ray"], "To plan without a cluster, add --nodes"),

@@ -109,11 +109,14 @@ def test_no_assignment_on_a_small_cluster_is_better():
 
 
 def test_the_8b_job_survives_any_of_four_hosts_and_leaves_the_head_alone():
-    sections = resolve(["--job.config_file", "qwen3_8b_math.toml"]).sections
+    recipe = ["--job.config_file", "qwen3_8b_math.toml"]
+    sections = resolve(
+        [*recipe, "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]
+    ).sections
     found = spread(sections, hosts(8, 8, 8, 8), {})
     assert (found.nodes_per_group, found.left_out, warnings(sections, found)) == (1, [], [])
     assert {node for (node,) in found.nodes.values()} == {"n1", "n2", "n3"}
-    assert spread(sections, hosts(8), {}).left_out == []
+    assert spread(resolve(recipe).sections, hosts(8), {}).left_out == []
 
 
 def test_small_roles_leave_room_for_large_ones():
