@@ -42,6 +42,7 @@ EXTENDED = {
     "test_resubmit_job.py": 90,
     "test_placed_job.py": 40,
     "test_host_check.py::test_the_real_torch_notices_gpus_that_are_only_listed": 5,
+    "test_host_check.py::test_a_trainer_whose_gpu_has_vanished_exits_to_be_restarted": 20,
     "test_three_ranks_job.py": 80,
     "test_trainer_outage.py": 90,
     "test_slow_or_hung.py": 180,

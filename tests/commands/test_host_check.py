@@ -9,6 +9,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from engine_commands import prepared
 from fake_gpus import with_gpus
 
 from torchtitan_rl_ft import cli
@@ -16,11 +17,14 @@ from torchtitan_rl_ft.commands import check, doctor
 from torchtitan_rl_ft.config.derived.disk import disk_uses
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.engines.environment import prepare_host
+from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.roles import host_check
+from torchtitan_rl_ft.roles.job import role_env, trainer_spec
+from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
 MIB = 1 << 20
@@ -48,6 +52,7 @@ def job(*keys):
 @pytest.fixture(autouse=True)
 def in_own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 @pytest.fixture
@@ -116,14 +121,15 @@ def test_colocated_engines_need_no_cuda_runtime_of_the_system(gpu_host, tmp_path
     (library,) = Path(sysconfig.get_path("platlib")).glob("torch_memory_saver*preload_cu13*.so")
     loader = re.search(r"/\S*/ld-linux\S*", Path("/proc/self/maps").read_text())[0]
 
-    def preloaded(colocated):
-        host = prepare_host("127.0.0.1", None, "", colocated)
-        host.scratch.rmdir()
+    def preloaded(*keys):
+        rollout, folder = job(*keys).sections.rollout, job().run_folder
+        engine = prepared(SGLangCommands(rollout, tmp_path, folder, on_cpu=False), 0)
+        engine.scratch[""].rmdir()
         command = [loader, "--inhibit-cache", "--preload", library, shutil.which("true")]
-        return subprocess.run(command, env=os.environ | host.variables, capture_output=True)
+        return subprocess.run(command, env=engine.envs[0], capture_output=True)
 
-    assert b"libcudart.so.13" in preloaded(False).stderr
-    assert preloaded(True).returncode == 0
+    assert b"libcudart.so.13" in preloaded().stderr
+    assert preloaded("--rollout.placement=colocated").returncode == 0
 
 
 def test_a_memory_saver_that_does_not_load_is_refused(gpu_host):
@@ -144,10 +150,27 @@ def test_the_real_torch_notices_gpus_that_are_only_listed(tmp_path):
     assert done.returncode == 2 and re.search(r"torch 2\S+ cannot use the GPUs", done.stderr)
 
 
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_a_trainer_whose_gpu_has_vanished_exits_to_be_restarted(monkeypatch, backend):
+    monkeypatch.setattr(os, "environ", os.environ | {"CUDA_VISIBLE_DEVICES": "GPU-gone"})
+    with assume_gpus([Gpu("0")]):
+        resolved = job(f"--fault_tolerance.process_group={backend}")
+        host_check.admit(resolved, StartWarnings())
+    resolved.write()
+    folder = resolved.run_folder
+    folder.register("lighthouse", "unused")
+    env = role_env(folder, {**os.environ, ATTEMPT_ENV: "2"})
+    command = trainer_spec(resolved.sections, folder, 0).argv
+    done = subprocess.run(command, env=env, capture_output=True, text=True)
+    assert done.returncode == 1, done.stderr
+    assert "error: torch cannot use GPU 0 of CUDA_VISIBLE_DEVICES=GPU-gone" in done.stderr
+
+
 def test_a_job_on_gpus_never_gets_the_cpu_patches(monkeypatch):
     torchtitan_cpu.refuse_fallback()
     monkeypatch.setenv(ON_GPUS_ENV, "1")
-    assert not torchtitan_cpu.needed()
+    assert has_accelerator() and not torchtitan_cpu.needed()
     with pytest.raises(torchtitan_cpu.GpuUnusable, match="cannot use GPU 0"):
         torchtitan_cpu.refuse_fallback()
 
@@ -157,7 +180,7 @@ def disk(monkeypatch):
     """The report on a job of 100 steps that keeps two checkpoints, with so many bytes free."""
 
     def report(free, *keys, total=1 << 40):
-        monkeypatch.setattr(shutil, "disk_usage", lambda folder: (total, total - free, free))
+        monkeypatch.setattr(host_check, "disk_usage", lambda folder: (total, total - free, free))
         return host_check.capacity_report(job("--training.steps=100", *keys), MODEL)
 
     return report
@@ -185,6 +208,13 @@ def test_only_checkpoints_that_cannot_fit_are_refused(disk):
 )
 def test_the_least_room_follows_the_job(disk, keys, least):
     assert disk(least - 1, *keys.split()).problems and not disk(least, *keys.split()).problems
+
+
+def test_run_refuses_a_full_disk_before_any_role_starts(disk, capsys):
+    disk(1000)
+    assert cli.main(["run", "rl_ft_debug.toml", "--job.dump_folder=run"]) == 2
+    assert "error: the disk must hold at least" in capsys.readouterr().err
+    assert not Path("run/logs").exists()
 
 
 def test_a_resume_counts_the_checkpoints_that_it_has(disk):

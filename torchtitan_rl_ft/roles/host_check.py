@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections import defaultdict
 from pathlib import Path
+from shutil import disk_usage
 
 from torchtitan_rl_ft.config.checks import Report
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
@@ -99,7 +99,7 @@ def capacity_report(job: Resolved, model: ModelSize | None) -> Report:
         volumes[_existing(use.folder).stat().st_dev].append(use)
     for uses in volumes.values():
         folder = _existing(uses[0].folder)
-        total, _, free = shutil.disk_usage(folder)
+        total, _, free = disk_usage(folder)
         if not total:  # some network file systems report no size
             continue
         held = sum(map(_stored_bytes, {use.folder for use in uses}))
