@@ -18,7 +18,11 @@ from policies import tiny_model
 from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.serving_client import ServingClient, ServingUnavailable
+from torchtitan_rl_ft.rollout.serving_client import (
+    GenerationFailed,
+    ServingClient,
+    ServingUnavailable,
+)
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.routes import Routes
