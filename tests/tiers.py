@@ -95,6 +95,8 @@ EXTENDED = {
     "test_detection_real.py": 60,
     "test_replaced_engine.py": 60,
     "test_engine_groups_real.py": 60,
+    "test_disaggregated_real.py": 60,
+    "test_disaggregated_job.py": 100,
     "test_gateway_real.py": 60,
     "test_engine_keys_real.py::test_every_route_needs_a_key": 30,
     "test_engine_keys_real.py::test_a_server_that_would_bypass_the_key_does_not_start": 30,
