@@ -284,7 +284,14 @@ class World:
         self.restart_dead()
         self.kill_services()
         self.restart_services()
-        ready = [group for group in self.present() if self.poll(group)]
+        ready, held_back = [], []
+        for group in self.present():
+            if self.poll(group):
+                ready.append(group)
+            elif self.ledger.trainers_busy:
+                held_back.append(group)
+        if not self.ledger.trainers_busy:  # the busy group's return wakes their long polls
+            ready += [g for g in held_back if g.member.pid in self.pids and self.poll(g)]
         self.rng.shuffle(ready)
         if self.lighthouse_down:
             return self.check()
