@@ -99,3 +99,14 @@ async def test_engines_make_room_for_a_group_and_return_on_a_new_node(tmp_path):
 
             await asyncio.gather(*(lender.ask_for(another, 1) for _ in range(2)))
             assert len(serving()) == 3, "a repeated request stops no further engine"
+
+
+async def test_an_engine_that_is_scaled_away_frees_its_devices(tmp_path):
+    async with (
+        PretendRay({"a": 2}) as ray,
+        open_pool(tmp_path, tiny_model(tmp_path / "model"), launcher=ray.launcher()) as pool,
+    ):
+        await pool.publish(0)
+        await pool.service.scale(1)
+        await pool.until(lambda: pool.seen("scale", phase="removed"))
+        await until(lambda: len(ray.living("a")) == 1)

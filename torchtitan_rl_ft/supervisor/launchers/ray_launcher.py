@@ -116,11 +116,14 @@ class RayLauncher:
         return list(self._places.values())
 
     async def release(self, places: Iterable[Place]) -> None:
-        released = [_remote(place) for place in places]
-        for place in released:
-            self._places.pop(place.id, None)
+        """Continues if the caller is cancelled, because nobody else would free the devices."""
+
+        async def close(place: RemotePlace) -> None:
             self._holding.pop(place.id, None)
-        await asyncio.gather(*(place.close() for place in released))
+            await place.close()
+            self._places.pop(place.id, None)
+
+        await asyncio.shield(asyncio.gather(*(in_background(close(_remote(p))) for p in places)))
 
     async def start(self, place: Place, spec: ProcessSpec) -> Process:
         return await _remote(place).start(spec)
