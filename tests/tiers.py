@@ -151,6 +151,7 @@ ALONE = {
     "test_trainer_groups.py",
     "test_exactly_once.py",
     "test_transcript_real.py",
+    "test_real_size.py",
     # Short time limits.
     "test_chaos_faults.py::test_slow_takes_its_share_of_the_time",
     "test_cli.py::test_a_bad_file_is_one_line_in_seconds_without_torch",
