@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import aiohttp
-import msgspec
 
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
-from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, stream_refusal
+from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, decode_event, stream_refusal
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.json_body import JsonBody
 
@@ -122,7 +121,11 @@ class EngineClient:
         self._check_fence("/generate")
         try:
             async with self._http.post(
-                self.url + "/generate", data=payload, headers=self.stream_headers, timeout=limit
+                self.url + "/generate",
+                data=payload,
+                headers=self.stream_headers,
+                timeout=limit,
+                read_bufsize=READ_BYTES,
             ) as response:
                 await self._check_headers(response)
                 if response.status != 200:
@@ -148,7 +151,7 @@ class EngineClient:
     def _parse_event(self, event: bytes) -> dict[str, Any]:
         """Raises EngineRefused if the event is an error, AnswerInvalid if it is malformed."""
         try:
-            message = msgspec.json.decode(event)
+            message = decode_event(event)
             refusal = stream_refusal(message)
         except (ValueError, TypeError, KeyError, AttributeError) as e:
             raise AnswerInvalid(f"{self.name} /generate: not understood: {event[:100]!r}") from e

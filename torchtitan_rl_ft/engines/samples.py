@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import struct
 from array import array
 from typing import Any
 
@@ -12,6 +13,7 @@ from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.samples import FROZEN_VERSION, Sample
 
 ABORTED = "abort"
+_MALFORMED = LookupError, TypeError, ValueError, AttributeError, OverflowError, struct.error
 
 
 class AnswerInvalid(Exception):
@@ -73,7 +75,7 @@ class Leg:
         nothing and raises AnswerInvalid."""
         try:
             return self._take(message)
-        except (KeyError, TypeError, ValueError, AttributeError, IndexError, OverflowError) as e:
+        except _MALFORMED as e:
             cause = f"answer not understood: {type(e).__name__}: {e}"
             raise AnswerInvalid(f"{self.engine}: {cause}") from e
 
@@ -123,15 +125,16 @@ class Leg:
             raise AnswerInvalid(
                 f"{self.engine}: tokens {held} to {total} have {len(triples)} log-probs"
             )
-        triples = triples[len(triples) - new :]
-        ids = [t[1] for t in triples]
+        logprobs, tokens, _ = zip(*triples[-new:], strict=True) if new else ((), (), ())
+        ids = list(tokens)
         whole = len(given) == total and given == [*self.draft.output_ids[self._start :], *ids]
         if not (given == ids or whole or (aborted and given[:new] == ids)):
             raise AnswerInvalid(f"{self.engine}: the log-probs do not match the output tokens")
-        logprobs = array("f", [t[0] for t in triples])
         if not math.isfinite(sum(logprobs)):
             raise AnswerInvalid(f"{self.engine}: a log-prob is not finite")
-        return array("i", ids), logprobs
+        # `struct` converts numbers faster than `array` does.
+        packed_ids, packed = struct.pack(f"{new}i", *ids), struct.pack(f"={new}f", *logprobs)
+        return array("i", packed_ids), array("f", packed)
 
     def _spanned(self, spans: list[dict[str, Any]], total: int) -> array[int]:
         """Policy version of each of the leg's `total` tokens."""

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, TypedDict
+
+import msgspec
 
 from torchtitan_rl_ft.engines.samples import ABORTED
 
 DONE = b"[DONE]"
 _FIELD = b"data: "
-_END = b"\n\n"
 
 
 class EventSplitter:
@@ -20,17 +21,36 @@ class EventSplitter:
         self._rest = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        if self._rest:
-            seen = len(self._rest) - 1
-            self._rest += data
-            if self._rest.find(_END, seen) < 0:
-                return
-            data = bytes(self._rest)
-        *whole, rest = data.split(_END)
-        self._rest[:] = rest
-        for event in whole:
-            if event.startswith(_FIELD):
-                yield event[len(_FIELD) :]
+        start = 0
+        while (end := data.find(b"\n", start)) >= 0:  # SGLang sends an event as one line
+            line, start = data[start:end], end + 1
+            if self._rest:
+                line = b"".join((self._rest, line))
+                self._rest.clear()
+            if line.startswith(_FIELD):
+                yield line[len(_FIELD) :]
+        self._rest += data[start:]
+
+
+class _Meta(TypedDict, total=False):
+    finish_reason: Any
+    completion_tokens: Any
+    output_token_logprobs: list[tuple[Any, Any, Any]] | None
+    weight_version: Any
+    weight_versions: Any
+    queue_time: Any
+    first_token_latency: Any
+
+
+class _Message(TypedDict, total=False):
+    index: Any
+    output_ids: Any
+    meta_info: _Meta
+    error: Any
+
+
+decode_event: Callable[[bytes], Any] = msgspec.json.Decoder(_Message).decode
+"""Decodes only the fields that serving reads. Raises ValueError."""
 
 
 def stream_refusal(message: dict[str, Any]) -> tuple[int, str] | None:

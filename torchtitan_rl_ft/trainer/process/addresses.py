@@ -7,8 +7,6 @@ import sys
 from http import HTTPStatus
 from typing import Any
 
-import httpx
-
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -64,7 +62,7 @@ class _ExitWhenReplaced(RoleClient):
     """Ends the process, from any thread, once its epoch is revoked. Nothing is saved or cleaned up:
     what this process held now belongs to others."""
 
-    def _request(self, method: str, path: str, deadline_s: float, **kwargs: Any) -> httpx.Response:
+    def _request(self, method: str, path: str, deadline_s: float, **kwargs: Any) -> Any:
         try:
             return super()._request(method, path, deadline_s, **kwargs)
         except RoleRefused as e:
