@@ -22,6 +22,8 @@ from torchtitan_rl_ft.reports.status_page import page_of
 def run(tmp_path, monkeypatch):
     """A job that has just committed step 11, after a trainer and an engine were killed."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    # The page reuses a measurement that was slow, as one with a garbage collection in it is.
+    monkeypatch.setattr("torchtitan_rl_ft.reports.status_page.CHEAP_S", float("inf"))
     run = unpack("chaos", tmp_path)
     lines = read_lines(run)
     start = [i for i, line in enumerate(lines) if line["kind"] == "run"][2]
