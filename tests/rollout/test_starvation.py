@@ -100,9 +100,12 @@ async def test_failing_requests_warn_and_end_the_role(tmp_path: Path) -> None:
         host.publish()
         with pytest.raises(RolloutStalled, match="6 prompt groups in a row.*out of memory"):
             await asyncio.wait_for(ended, 10)
-    [warning] = host.kinds("warn")
-    assert warning["cause"].startswith("3 prompt groups in a row were dropped")
-    assert "out of memory" in warning["cause"]
+    causes = [warning["cause"] for warning in host.kinds("warn")]
+    named = {cause for cause in causes if cause.startswith("dropped ")}
+    [summary] = [cause for cause in causes if cause not in named]
+    assert summary.startswith("3 prompt groups in a row were dropped")
+    assert len(named) == len(causes) - 1 > 0  # each prompt is named once
+    assert all("out of memory" in cause for cause in causes)
 
 
 async def test_calls_that_never_end_cause_a_warning(tmp_path: Path) -> None:
