@@ -328,7 +328,7 @@ def test_a_group_that_is_started_by_hand_keeps_its_name(folder, monkeypatch):
     sections.job.dump_folder = str(folder.path)
     sections.fault_tolerance.replica_id = 1
     sections.fault_tolerance.ranks_per_group = 2
-    assert trainer.main(SimpleNamespace(sections=sections)) == 0
+    assert trainer.main(SimpleNamespace(sections=sections, is_set=lambda key: False)) == 0
     assert named == ["trainer-1"]
 
 
