@@ -1,5 +1,6 @@
 """Attempts at windows on real tensors: groups are threads, and their sums are made by hand."""
 
+import contextlib
 import copy
 import threading
 from types import SimpleNamespace
@@ -62,6 +63,9 @@ class FakeGroup:
         self.config = config
         self.meeting = self.rank = self.error = None
         self.steps_set = []
+
+    def around_sum(self, quorum):
+        return contextlib.nullcontext()
 
     def join(self, meeting, rank):
         self.meeting, self.rank, self.error = meeting, rank, None
