@@ -55,7 +55,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         training.memory_estimate,
         weights.publish_latency,
         weights.heal_speed,
-        scale.control_plane,
+        scale.real_size,
         scale.partials,
         scale.data_loading,
         scale.run_trace,

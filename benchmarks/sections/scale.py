@@ -6,29 +6,31 @@ from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table, span
 
 
-def control_plane(r: Result) -> list[str]:
-    roles = ("serving", "rollout", "supervisor", "total")
-    head = ["engines", "samples per step", *(f"{role}, ms" for role in roles), "per engine, ms"]
+def real_size(r: Result) -> list[str]:
+    load = r.figures["rows"][0]
+    head = ["batch", "role", "longest stall, s", "CPU, µs per token", "bytes per token", "idle, MB"]
+    keys = "stall_s", "cpu_us", "bytes", "idle_mb"
     rows = [
-        [
-            row["engines"],
-            f"{row['samples']:,}",
-            *(f"{row['cpu_ms'][role]:,.0f}" for role in roles),
-            f"{row['cpu_ms']['total'] / row['engines']:.1f}",
-        ]
+        [f"{row['samples']:,} x {row['length']:,}", role, *(f"{row[k][role]:g}" for k in keys)]
         for row in r.figures["rows"]
+        for role in row["stall_s"]
     ]
     return [
-        f"""The CPU time of the head's roles for one step, as the mean of {r.figures["steps"]} steps
-        of {span((row["step_s"] for row in r.figures["rows"]), ".0f")} s. Every engine installs a
-        version, is probed and streams its share of the samples. Every 8 engines have a weight
-        server. The aim is that the time per engine does not grow.""",
+        f"""A job with {load["engines"]} engines and {load["replica_groups"]} replica groups of
+        {load["ranks_per_group"]} ranks resumes a journal of {load["finished_steps"]:,} steps of 8
+        prompt groups, and trains one batch. The engines offer {load["tokens_per_s"]:,.0f} tokens
+        per second. All samples are in flight together, and rollout is killed after three quarters
+        of the tokens. Each size runs once.""",
         "\n".join(markdown_table(head, rows)),
-        """The roles are the real ones, including the polling of every place. Engines, weight
-        servers and the trainer are scripted, and Ray is replaced by calls over a socket. Ray's own
-        CPU time and the lighthouse's are therefore not included. The supervisor's time includes
-        watching a local process for each engine, which a cluster's head does not have. A mean of 3
-        steps comes from `--quick`.""",
+        f"""A stall is the slowest answer to a request that is sent ten times a second. Bytes are
+        the peak memory above that of the idle role, and their aim applies to the sum of the roles.
+        Roles falsely declared dead: {r.value("false_deaths")}. Problems in the ledger:
+        {r.value("ledger_problems")}.""",
+        """The head's roles are real. Engines, weight servers and ranks are scripted and share its
+        cores. Two cores cannot keep up with this load, which lengthens the stalls. Ray is replaced
+        by calls over a socket, so its CPU time is not included.
+        `python -m benchmarks.control_plane` runs the same job with short samples, and compares the
+        CPU time of a step at 8, 64 and 256 engines.""",
     ]
 
 
