@@ -118,3 +118,21 @@ async def test_calls_that_never_end_cause_a_warning(tmp_path: Path) -> None:
         with pytest.raises(RolloutStalled, match="no request has finished"):
             await asyncio.wait_for(ended, 10)
     assert "while 3 are running" in host.kinds("warn")[0]["cause"]
+
+
+async def test_growing_samples_are_no_silence_unless_attempts_fail(tmp_path):
+    host = Host(tmp_path, ScriptedServing(), limits={"warn_silent_s": 2, "max_silent_s": 5})
+    now, events = [0], EventList()
+    starvation = Starvation(host.context.config, events, lambda: now[0])
+
+    def stream():
+        for _ in range(10):
+            now[0] += 1
+            starvation.advanced()
+            starvation.check(3)
+
+    stream()
+    assert events.events == []
+    starvation.failed("the reward raised")
+    with pytest.raises(RolloutStalled, match="the reward raised"):
+        stream()

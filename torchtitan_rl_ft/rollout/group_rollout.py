@@ -101,7 +101,7 @@ class GroupRollout:
                 partial.add(chunks)
             if not chunks or any(chunk.output_ids for chunk in chunks):
                 context.ledger.note_progress()
-                context.starvation.available()
+                context.starvation.advanced()
 
         while True:
             oldest = partial.oldest_version

@@ -84,6 +84,12 @@ class Starvation:
     def available(self) -> None:
         self._unavailable_since_s = None
 
+    def advanced(self) -> None:
+        """Samples have grown. A long answer is no silence, unless attempts fail meanwhile."""
+        self.available()
+        if not self._failure and not self._drops:
+            self._silent_since_s = None
+
     def dropped(self, reason: str) -> None:
         if reason == FLAT_GROUP:
             return

@@ -131,11 +131,13 @@ class RLSection:
 
     warn_silent_s: PositiveFloat = 60.0
     """Warn, with the reason, when prompts are in flight but no prompt group is accepted for this
-    many seconds. The warning repeats at growing intervals."""
+    many seconds. The warning repeats at growing intervals.
+    Time in which samples grow and no attempt fails does not count."""
 
     max_silent_s: NonNegativeFloat = 0.0
     """Fail the rollout role when prompts are in flight but no prompt group is accepted for this
-    many seconds. 0: never."""
+    many seconds. 0: never.
+    Time in which samples grow and no attempt fails does not count."""
 
     max_dropped_batches: PositiveInt = 10
     """Stop the job when this many batches' worth of prompt groups are dropped in a row. If
