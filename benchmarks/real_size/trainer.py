@@ -29,7 +29,6 @@ from torchtitan_rl_ft.roles.trainer import wait_for_role
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
-from torchtitan_rl_ft.trainer.process.addresses import role_client
 from torchtitan_rl_ft.trainer.process.identity import event_sink, this_member
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
@@ -41,6 +40,11 @@ GO, DONE = "go", "done"
 
 TENSORS, CHUNKS_PER_TENSOR = 400, 10  # 16 GB, as for 8 billion parameters in bfloat16
 DEADLINE_S = 300.0
+
+
+def role_client(run: RunFolder, role: str) -> RoleClient:
+    """The real trainer's client would import torch."""
+    return RoleClient(role, lambda: run.role_url(role), run.token())
 
 
 def publish(serving: RoleClient, version: Version, node: str) -> int:
