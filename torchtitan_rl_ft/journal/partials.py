@@ -12,6 +12,9 @@ from torchtitan_rl_ft.samples import SampleChunk
 
 _TOKENS, _LOGPROBS = np.dtype("<i4"), np.dtype("<f4")
 
+ROWS_PER_STATEMENT = 128
+"""After each statement, the thread waits for the GIL behind a busy event loop."""
+
 
 class Partials(Tables):
     """The chunks of a group are deleted when the group is accepted or dropped."""
@@ -27,18 +30,20 @@ class Partials(Tables):
                 np.asarray(p.logprobs, _LOGPROBS).tobytes(),
                 np.asarray(p.versions, _TOKENS).tobytes(),
                 p.finish_reason,
-                group_id,
             )
             for group_id, of_group in chunks.items()
             for p in of_group
         ]
         with self._db.write() as db:
-            db.executemany(
-                "INSERT INTO partials (group_id, sample, start, output_ids, logprobs, versions,"
-                " finish_reason) SELECT ?, ?, ?, ?, ?, ?, ? FROM groups"
-                " WHERE id = ? AND state = 'pending'",
-                rows,
-            )
+            for start in range(0, len(rows), ROWS_PER_STATEMENT):
+                some = rows[start : start + ROWS_PER_STATEMENT]
+                marks = ",".join(["(?,?,?,?,?,?,?)"] * len(some))
+                db.execute(
+                    "INSERT INTO partials (group_id, sample, start, output_ids, logprobs, versions,"
+                    f" finish_reason) SELECT * FROM (VALUES {marks})"
+                    " WHERE (SELECT state FROM groups WHERE id = column1) = 'pending'",
+                    [value for row in some for value in row],
+                )
 
     def partial_count(self, group_id: int) -> int:
         """The number of a group's chunks."""
