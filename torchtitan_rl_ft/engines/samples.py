@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import struct
 from array import array
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -13,6 +15,7 @@ from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.samples import FROZEN_VERSION, Sample
 
 ABORTED = "abort"
+_INT32 = struct.Struct("i").pack
 _MALFORMED = LookupError, TypeError, ValueError, AttributeError, OverflowError, struct.error
 
 
@@ -61,6 +64,7 @@ class Leg:
         self.draft, self.engine = draft, engine
         self._start = len(draft.output_ids)
         self._oldest = self._newest = version
+        self._newest_text: object = object()
         self.ended = False
         """The engine has sent its last message, for a finished or an aborted sample."""
         self.times: LegTimes | None = None
@@ -89,20 +93,21 @@ class Leg:
             raise AnswerInvalid(f"{self.engine}: a sample continues after its end")
         finish = meta["finish_reason"]
         reason = None if finish is None else str(finish["type"])
-        ids, logprobs = self._new_tokens(message, aborted=reason == ABORTED)
-        newest = self._version(meta.get("weight_version"))
+        new, ids, logprobs = self._new_tokens(message, aborted=reason == ABORTED)
+        text, oldest = meta.get("weight_version"), self._newest
+        newest = oldest if text == self._newest_text else self._version(text)
         spans: list[dict[str, Any]] | None = meta.get("weight_versions")
         if spans is None:
-            draft.versions += array("i", [min(newest, self._newest)]) * len(ids)
+            draft.versions.frombytes(_INT32(min(newest, oldest)) * new)
         else:
-            self._correct(self._spanned(spans, self.tokens + len(ids)))
-        draft.output_ids += ids
-        draft.logprobs += logprobs
-        draft.max_version = self._newest = newest
+            self._correct(self._spanned(spans, self.tokens + new))
+        draft.output_ids.frombytes(ids)
+        draft.logprobs.frombytes(logprobs)
+        draft.max_version, self._newest, self._newest_text = newest, newest, text
         draft.engine = self.engine
         draft.finish_reason = reason if reason != ABORTED else None
         self.ended = reason is not None
-        return len(ids)
+        return new
 
     def _correct(self, versions: array[int]) -> None:
         """Replace the estimated versions with those in SGLang's last message."""
@@ -112,11 +117,10 @@ class Leg:
             draft.revised.append(start + int(wrong[0]))
         draft.versions[start:] = versions
 
-    def _new_tokens(
-        self, message: dict[str, Any], *, aborted: bool
-    ) -> tuple[array[int], array[float]]:
-        """The new tokens and their log-probs. A message holds either the new tokens or all of the
-        leg. After an abort in SGLang's queue, it holds all log-probs and repeats a token."""
+    def _new_tokens(self, message: dict[str, Any], *, aborted: bool) -> tuple[int, bytes, bytes]:
+        """The number of new tokens, their ids and their log-probs. A message holds either the new
+        tokens or all of the leg. After an abort in SGLang's queue, it holds all log-probs and
+        repeats a token."""
         meta = message["meta_info"]
         held, total = self.tokens, int(meta["completion_tokens"])
         new = total - held
@@ -125,16 +129,19 @@ class Leg:
             raise AnswerInvalid(
                 f"{self.engine}: tokens {held} to {total} have {len(triples)} log-probs"
             )
-        logprobs, tokens, _ = zip(*triples[-new:], strict=True) if new else ((), (), ())
-        ids = list(tokens)
-        whole = len(given) == total and given == [*self.draft.output_ids[self._start :], *ids]
-        if not (given == ids or whole or (aborted and given[:new] == ids)):
+        if len(triples) > new:
+            triples = triples[len(triples) - new :]
+        logprobs, ids = [triple[0] for triple in triples], [triple[1] for triple in triples]
+        if not (
+            given == ids
+            or (aborted and given[:new] == ids)
+            or given == [*self.draft.output_ids[self._start :], *ids]
+        ):
             raise AnswerInvalid(f"{self.engine}: the log-probs do not match the output tokens")
         if not math.isfinite(sum(logprobs)):
             raise AnswerInvalid(f"{self.engine}: a log-prob is not finite")
-        # `struct` converts numbers faster than `array` does.
-        packed_ids, packed = struct.pack(f"{new}i", *ids), struct.pack(f"={new}f", *logprobs)
-        return array("i", packed_ids), array("f", packed)
+        pack_ids, pack_logprobs = _packers(new)
+        return new, pack_ids(*ids), pack_logprobs(*logprobs)
 
     def _spanned(self, spans: list[dict[str, Any]], total: int) -> array[int]:
         """Policy version of each of the leg's `total` tokens."""
@@ -161,3 +168,9 @@ class Leg:
                 f"{self.engine}: weight version {text} is older than {self._oldest}"
             )
         return int(text)
+
+
+@functools.lru_cache
+def _packers(n: int) -> tuple[Callable[..., bytes], Callable[..., bytes]]:
+    """For `n` ids and for `n` log-probs. `struct` converts numbers faster than `array` does."""
+    return struct.Struct(f"{n}i").pack, struct.Struct(f"={n}f").pack

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import io
+from collections.abc import Callable
 from typing import Any, TypedDict
 
 import msgspec
@@ -10,7 +11,6 @@ import msgspec
 from torchtitan_rl_ft.engines.samples import ABORTED
 
 DONE = b"[DONE]"
-_FIELD = b"data: "
 
 
 class EventSplitter:
@@ -20,16 +20,13 @@ class EventSplitter:
     def __init__(self) -> None:
         self._rest = bytearray()
 
-    def feed(self, data: bytes) -> Iterator[bytes]:
-        start = 0
-        while (end := data.find(b"\n", start)) >= 0:  # SGLang sends an event as one line
-            line, start = data[start:end], end + 1
-            if self._rest:
-                line = b"".join((self._rest, line))
-                self._rest.clear()
-            if line.startswith(_FIELD):
-                yield line[len(_FIELD) :]
-        self._rest += data[start:]
+    def feed(self, data: bytes) -> list[bytes]:
+        self._rest += data
+        if b"\n" not in data:
+            return []
+        lines = io.BytesIO(self._rest).readlines()  # SGLang sends an event as one line
+        self._rest[:] = b"" if data.endswith(b"\n") else lines.pop()
+        return [line[6:-1] for line in lines if line[:6] == b"data: "]
 
 
 class _Meta(TypedDict, total=False):

@@ -27,7 +27,7 @@ class Changes:
     def notify(self) -> None:
         for changes in (*self._outer, self, *self._awaited_inner):
             changes._event.set()
-            changes._event = asyncio.Event()
+            changes._event.clear()  # those that were waiting still wake
         self._awaited_inner.clear()
 
     async def next(self, timeout_s: float) -> None:
