@@ -24,6 +24,9 @@ MAX_SAMPLES = 4096
 NDJSON = "application/x-ndjson"
 """Content type of a response that streams chunks."""
 
+MANY_HELD_TOKENS = 4096
+"""Serving acknowledges a packed request with more held tokens as soon as it has read it."""
+
 FROZEN_VERSION = 0
 """The version of a frozen engine group's weights. Policy versions count from 1."""
 

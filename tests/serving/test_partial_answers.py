@@ -19,6 +19,7 @@ from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import (
+    LARGE_BODIES,
     GenerationFailed,
     ServingClient,
     ServingUnavailable,
@@ -221,3 +222,32 @@ async def test_finished_answers_are_kept_up_to_a_number_of_tokens(tmp_path, mode
             await client.generate(request(name))
             generated.append(pool.service.status()["drawn_tokens"] // (2 * TOKENS))
         assert generated == [1, 1, 2, 2, 3]
+
+
+async def test_large_requests_are_sent_a_few_at_a_time_and_run_together(
+    tmp_path, model, monkeypatch
+):
+    for module in ("rollout.serving_client", "serving.sampling.generation"):
+        monkeypatch.setattr(f"torchtitan_rl_ft.{module}.MANY_HELD_TOKENS", 1)
+    resumed = {"held": [Sample([5], [-0.5], [1])] * 2, "packed": True, "partial_interval_tokens": 0}
+    async with (
+        open_pool(tmp_path, model, faults={0: SLOW, 1: SLOW}) as pool,
+        client_of(pool) as client,
+    ):
+        await pool.publish(0)
+        send, history = client._send, []
+
+        async def recorded(*args):
+            history.append("sent")
+            response = await send(*args)
+            history.append("read")
+            return response
+
+        async def generate(name):
+            samples = await client.generate(request(name, **resumed))
+            history.append(len(samples[0].output_ids))
+
+        client._send = recorded
+        await asyncio.gather(*map(generate, "abcdefg"))
+    assert history.index("read") == LARGE_BODIES
+    assert history[-7:] == [TOKENS] * 7

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import uuid
 from collections import Counter
@@ -10,11 +9,13 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import aiohttp
+import msgspec
 
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.streaming import DONE, EventSplitter, decode_event, stream_refusal
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.json_body import JsonBody
+from torchtitan_rl_ft.samples import encode
 
 Take = Callable[[dict[str, Any]], None]
 """Receives the messages of a response, in order."""
@@ -29,7 +30,9 @@ PROBE_PREFIX = "probe-"
 """Starts the request id of every health probe."""
 
 READ_BYTES = 32 * 1024
-"""The most of one stream that is parsed in one iteration of the event loop."""
+"""The most of one stream that is parsed in one turn."""
+
+BYTES_PER_TOKEN = 64  # about, in a stream
 
 
 class EngineUnreachable(Exception):
@@ -132,13 +135,12 @@ class EngineClient:
                     raise EngineRefused(response.status, await _message(response))
                 events = EventSplitter()
                 async for data in response.content.iter_chunked(READ_BYTES):
+                    await turn(len(data) // BYTES_PER_TOKEN)
                     self._check_fence("/generate")
                     for event in events.feed(data):
                         if event == DONE:
                             return
                         take(self._parse_event(event))
-                    if len(data) == READ_BYTES:
-                        await asyncio.sleep(0)
         except TimeoutError:
             raise EngineTimeout(f"{self.name} /generate: not done in {timeout_s:.3g} s") from None
         except (aiohttp.ClientError, OSError) as e:
@@ -324,8 +326,14 @@ class EngineClient:
 
 async def _payload(body: dict[str, Any]) -> JsonBody:
     rows = body.get("input_ids", ())
-    async with turn(sum(len(row) for row in rows if not isinstance(row, int))):
-        return JsonBody(json.dumps(body, default=list).encode())
+    await turn(sum(len(row) for row in rows if not isinstance(row, int)))
+    return JsonBody(_encode(body))
+
+
+def _encode(body: dict[str, Any]) -> bytes:
+    """msgspec is faster on tokens, but would turn a parameter that is not finite into null."""
+    raw = {k: msgspec.Raw(json.dumps(v)) for k, v in body.items() if k != "input_ids"}
+    return encode(body | raw)
 
 
 def _bearer(key: str) -> dict[str, str]:

@@ -7,25 +7,29 @@ and after a fault. A thread would not help, because this work holds the GIL.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
-from collections.abc import AsyncGenerator
 
-FEW_TOKENS = 256
+FEW_TOKENS = 32
+TOKENS_PER_ITERATION = 4096
 
 
-@contextlib.asynccontextmanager
-async def turn(tokens: int) -> AsyncGenerator[None]:
-    """Run the block after earlier ones, and let the loop do its I/O in between. The block must not
-    wait for another process, or for another turn."""
+class _Line(asyncio.Lock):
+    tokens = 0
+    """Let through since the loop was last made to run."""
+
+
+async def turn(tokens: int) -> None:
+    """Call before the work on `tokens`. Once this iteration has had its share, waits behind earlier
+    callers while the loop does its I/O."""
     if tokens <= FEW_TOKENS:
-        yield
         return
-    async with _line(asyncio.get_running_loop()):
-        await asyncio.sleep(0)
-        yield
+    async with (line := _line(asyncio.get_running_loop())):
+        line.tokens += tokens
+        if line.tokens > TOKENS_PER_ITERATION:
+            line.tokens = tokens
+            await asyncio.sleep(0)
 
 
 @functools.lru_cache(maxsize=4)
-def _line(loop: asyncio.AbstractEventLoop) -> asyncio.Lock:
-    return asyncio.Lock()
+def _line(loop: asyncio.AbstractEventLoop) -> _Line:
+    return _Line()

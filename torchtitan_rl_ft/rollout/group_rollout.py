@@ -33,14 +33,11 @@ from torchtitan_rl_ft.rollout.serving_client import (
     sample_seed,
 )
 from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
-from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk, count_tokens
+from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
 GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
 
 MAX_NAMED_PROMPTS = 10
-
-LONG_SAMPLE_TOKENS = 4096
-"""The event loop runs after a longer sample is decoded. The tokenizer holds the GIL."""
 
 
 class GroupDropped(Exception):
@@ -63,6 +60,7 @@ class GroupRollout:
     def __init__(self, context: RolloutContext, judge: Judge) -> None:
         self._context, self._judge = context, judge
         self._named: set[str] = set()
+        self._decoding = asyncio.Lock()
         rollout = context.config.rollout
         self._sampling = {
             "temperature": rollout.temperature,
@@ -174,11 +172,10 @@ class GroupRollout:
         self, prompt: Prompt, prompt_ids: list[int], samples: list[Sample], held_out: bool
     ) -> ScoredGroup:
         texts = []
-        async with turn(count_tokens(samples)):
+        async with self._decoding:  # or all groups would get their last turn together
             for sample in samples:
+                await turn(len(sample.output_ids))
                 texts.append(self._context.codec.response_text(sample.output_ids))
-                if len(sample.output_ids) > LONG_SAMPLE_TOKENS:
-                    await asyncio.sleep(0)
         responses = [
             Response(text, sample.output_ids, str(sample.finish_reason))
             for text, sample in zip(texts, samples, strict=True)

@@ -87,8 +87,8 @@ class PartialWriter:
 
         group = PartialGroup(n, write_later)
         if self._interval_tokens and (chunks := self._journal.partial_count(group_id)):
-            async with turn(chunks * self._interval_tokens):
-                group.load(self._journal.partial(group_id))
+            await turn(chunks * self._interval_tokens)
+            group.load(self._journal.partial(group_id))
         if group.tokens:
             self._events.emit(Kind.PARTIAL, phase="resume", group=group_id, tokens=group.tokens)
         return group

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from torchtitan_rl_ft.host.stall_limit import stall_limit
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.json_body import JsonBody
 from torchtitan_rl_ft.samples import (
+    MANY_HELD_TOKENS,
     NDJSON,
     GenerateRequest,
     Sample,
@@ -36,6 +38,9 @@ PROFILE_TIMEOUT_S = 180.0
 
 UNAVAILABLE_RETRY_S = 0.5
 """The longest pause between retries. A killed serving role is back in 1 to 2 s."""
+
+LARGE_BODIES = 3
+"""The most that serving has not acknowledged. After a fault, all groups resume at once."""
 
 SEED_BITS = 31
 
@@ -82,6 +87,7 @@ class ServingClient:
     ) -> None:
         self._session, self._find_url, self._on_awaited = session, find_url, on_awaited
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        self._large_bodies = asyncio.Semaphore(LARGE_BODIES)
 
     async def generate(
         self, request: GenerateRequest, on_chunks: OnChunks = ignore_chunks
@@ -128,25 +134,16 @@ class ServingClient:
         self, path: str, body: object, timeout_s: float, on_chunks: OnChunks = ignore_chunks
     ) -> Any:
         """POST `body`, or GET if it is None. `timeout_s` limits serving's silence."""
-        url = self._find_url()
-        if url is None:
-            raise ServingUnavailable("the serving role has not come up")
-        async with turn(count_tokens(getattr(body, "held", None))):
-            payload = None if body is None else JsonBody(encode(body, packed=True))
         answer: Any
         response: aiohttp.ClientResponse | None = None
         limit = stall_limit(timeout_s, lambda: response and response.content.total_bytes)
         try:
-            async with (
-                limit,
-                self._session.request(
-                    "GET" if body is None else "POST",
-                    url + path,
-                    data=payload,
-                    headers=self._headers,
-                    timeout=aiohttp.ClientTimeout(),
-                ) as response,
-            ):
+            async with contextlib.AsyncExitStack() as stack:
+                large = (held := count_tokens(getattr(body, "held", None))) > MANY_HELD_TOKENS
+                async with self._large_bodies if large else contextlib.nullcontext():
+                    await turn(held)
+                    await stack.enter_async_context(limit)
+                    response = await stack.enter_async_context(await self._send(path, body))
                 if response.content_type == NDJSON:
                     answer = await _read_stream(response, on_chunks)
                 elif response.ok:
@@ -165,6 +162,17 @@ class ServingClient:
         if answer["status"] == 503:
             raise ServingUnavailable(f"{path}: {answer['error'][:200]}")
         raise GenerationFailed(f"{path}: status {answer['status']}: {answer['error'][:200]}")
+
+    async def _send(self, path: str, body: object) -> aiohttp.ClientResponse:
+        if (url := self._find_url()) is None:
+            raise ServingUnavailable("the serving role has not come up")
+        return await self._session.request(
+            "GET" if body is None else "POST",
+            url + path,
+            data=None if body is None else JsonBody(encode(body, packed=True)),
+            headers=self._headers,
+            timeout=aiohttp.ClientTimeout(),
+        )
 
 
 async def _read_stream(response: aiohttp.ClientResponse, on_chunks: OnChunks) -> Any:

@@ -49,9 +49,9 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
         data += part
         if len(data) > MAX_BODY_BYTES:
             raise web.HTTPRequestEntityTooLarge(MAX_BODY_BYTES, len(data))
-    async with turn(len(data) // 256):  # about as much work as one token
-        require_epoch(request)  # again: the sender may have frozen between its headers and its body
-        return _decode(data or b"{}", body_type)
+    await turn(len(data) // 2048)  # the small requests of the ledger never wait
+    require_epoch(request)  # again: the sender may have frozen between its headers and its body
+    return _decode(data or b"{}", body_type)
 
 
 def _decode(data: bytes | bytearray, body_type: type[T]) -> T:

@@ -11,6 +11,7 @@ from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.samples import (
     FROZEN_VERSION,
+    MANY_HELD_TOKENS,
     NDJSON,
     RequestFailed,
     RequestRejected,
@@ -95,6 +96,8 @@ class Responder:
         generation.callers += 1
         beat_s, tokens = time.monotonic(), count_tokens(generation.progress.drafts)
         try:
+            if self._packed and tokens > MANY_HELD_TOKENS:
+                await self._send_line(encode({"partial": None}))
             while not task.done():
                 if view is None:
                     await asyncio.wait({task}, timeout=DISCONNECT_POLL_S)
@@ -117,9 +120,9 @@ class Responder:
     async def _encode(self, samples: list[Sample]) -> bytes:
         view = self._view if self._packed else None
         omit = [view.valid_tokens(i) if view else 0 for i in range(len(samples))]
-        async with turn(count_tokens(samples) - sum(omit)):
-            fields = [sample.to_json(n) for sample, n in zip(samples, omit, strict=True)]
-            return encode({"samples": fields}, packed=self._packed)
+        await turn(count_tokens(samples) - sum(omit))
+        fields = [sample.to_json(n) for sample, n in zip(samples, omit, strict=True)]
+        return encode({"samples": fields}, packed=self._packed)
 
     async def _send_chunks(self, view: CallerView) -> None:
         await self._send_line(encode({"partial": view.catch_up()}, packed=self._packed))

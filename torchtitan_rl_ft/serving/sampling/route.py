@@ -38,11 +38,11 @@ class GenerateRoute:
         When the last caller disconnects, the request is cancelled, in the engine too.
         """
         request = await read_body(http_request, GenerateRequest)
+        await turn(count_tokens(request.held))
         admission = self._admission
         if not await admission.opened(request.timeout_s):
             raise RequestError(503, f"serving accepts no requests: {admission.closed}")
-        async with turn(count_tokens(request.held)):
-            generation, view = self._join(request), None
+        generation, view = self._join(request), None
         if request.partial_interval_tokens:
             view = CallerView(generation.progress, request, self._sampler.stream_interval_tokens)
         responder = Responder(http_request, generation, view, request.packed)
@@ -64,6 +64,9 @@ class GenerateRoute:
 
     def _cache(self, request_id: str, generation: Generation) -> None:
         """Keep a finished generation in place of the oldest ones."""
+        if generation.task.cancelled():  # its traceback keeps the drafts until a full collection
+            for draft in generation.progress.drafts:
+                draft.cut(0)
         tokens = count_tokens(generation.progress.drafts)
         self._finished.append((request_id, generation, tokens))
         self._cached_tokens += tokens
