@@ -76,3 +76,16 @@ def test_a_restarted_ledger_learns_of_a_save_from_the_heartbeat():
     assert not members.any_busy()
     members.heartbeat(A, INITIAL, "checkpoint")
     assert members.any_busy()
+
+
+def test_a_waiting_group_does_not_check_on_all_others(tmp_path, clock):
+    events, checked = EventList(), []
+    with contextlib.closing(Journal.open(tmp_path / "journal", events=events)) as journal:
+        ledger = make_ledger(journal, tmp_path, events, mono_s=clock.monotonic, gone=checked.append)
+        seal(journal)
+        done = record(journal, 1)
+        for i in range(16):
+            ledger.committed(member(str(i), i), done, {})
+        checked.clear()
+        assert ledger.next_now(1, "15") is None
+    assert {m.uuid for m in checked} == {"0"}  # it holds the tip and publishes it

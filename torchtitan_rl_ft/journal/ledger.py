@@ -253,11 +253,13 @@ class Ledger:
             return plan
         return plan.through(max(self._last_step, self.journal.tip.step))
 
-    def view(self) -> LedgerView:
+    def view(self, *, lazy: bool = False) -> LedgerView:
+        """A `lazy` view checks only the members that a decision reaches. Otherwise N waiting groups
+        would cause N * N checks every RECHECK_S."""
         return LedgerView(
             history_ids=self.journal.tokens,
             plan=self._plan(),
-            members=self._members.views(),
+            members=self._members if lazy else self._members.views(),
             checkpoints=self.journal.checkpoints,
             why_incomplete=self._checkpoints.why_incomplete,
             freed_through=self.journal.freed_through,
@@ -301,7 +303,7 @@ class Ledger:
             return Stop(self._outcome.kind, self._outcome.reason)
         if (reason := self._exits.leaves(uuid)) is not None:
             return Stop(LEFT, reason)
-        view = self.view()
+        view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None:
             if self._members.any_busy():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.host import epochs
@@ -104,7 +104,11 @@ class Members:
         return self._entries[uuid].member.replica_id
 
     def views(self) -> list[MemberView]:
-        return [MemberView(u, self.alive(u), e.state) for u, e in self._entries.items()]
+        return list(self)
+
+    def __iter__(self) -> Iterator[MemberView]:
+        """Each view reads files to find out whether its member is alive."""
+        return (MemberView(u, self.alive(u), e.state) for u, e in self._entries.items())
 
     def forget_stale(self, newcomer: Member) -> list[str]:
         """Remove dead members, and those that `newcomer` replaces by a restart within the same

@@ -41,7 +41,7 @@ provide it, because they start over when the lighthouse restarts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -92,7 +92,7 @@ class LedgerView:
 
     history_ids: Sequence[str] = (GENESIS,)  # of the chain, by step
     plan: Mapping[int, BatchRef] = field(default_factory=dict)  # by step, also after the tip
-    members: Sequence[MemberView] = ()
+    members: Iterable[MemberView] = ()
     checkpoints: Sequence[CheckpointRef] = ()  # newest first
     why_incomplete: Callable[[CheckpointRef], str | None] = lambda checkpoint: None  # reads files
     freed_through: int = 0  # the batches up to this step are freed
