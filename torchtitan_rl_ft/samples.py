@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from operator import methodcaller
 from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import msgspec
@@ -93,7 +94,7 @@ else:
 
 def encode(message: object, *, packed: bool = False) -> bytes:
     """JSON, with each Column as a list, or in base64 if `packed`."""
-    return msgspec.json.encode(message, enc_hook=array.tobytes if packed else array.tolist)
+    return msgspec.json.encode(message, enc_hook=methodcaller("tobytes" if packed else "tolist"))
 
 
 class SampleChunk(Struct):

@@ -160,7 +160,11 @@ async def test_only_deadly_prompts_fail(
 ) -> None:
     async def script(engine: ScriptedEngine, body: Body, take: Take) -> None:
         def before(at: int) -> None:
-            if body["input_ids"][0][1] in deadly and at == position and not engine.gone.is_set():
+            if (
+                body["input_ids"][0].tolist()[1] in deadly
+                and at == position
+                and not engine.gone.is_set()
+            ):
                 kill(bench, engine)
 
         await token_by_token(engine, body, take, before)
@@ -179,7 +183,7 @@ async def test_a_request_that_fails_its_whole_batch_fails_alone(error: Exception
     batch: list[list[int]] = []  # for each running request, the prompts that it has met
 
     async def script(engine: ScriptedEngine, body: Body, take: Take) -> None:
-        met = [body["input_ids"][0][1], *(other[0] for other in batch)]
+        met = [body["input_ids"][0].tolist()[1], *(other[0] for other in batch)]
         for other in batch:
             other.append(met[0])
         batch.append(met)

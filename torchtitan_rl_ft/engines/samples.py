@@ -93,12 +93,12 @@ class Leg:
             raise AnswerInvalid(f"{self.engine}: a sample continues after its end")
         finish = meta["finish_reason"]
         reason = None if finish is None else str(finish["type"])
-        new, ids, logprobs = self._new_tokens(message, aborted=reason == ABORTED)
+        new, ids, logprobs = self._new_tokens(message, reason == ABORTED)
         text, oldest = meta.get("weight_version"), self._newest
         newest = oldest if text == self._newest_text else self._version(text)
         spans: list[dict[str, Any]] | None = meta.get("weight_versions")
         if spans is None:
-            draft.versions.frombytes(_INT32(min(newest, oldest)) * new)
+            draft.versions.frombytes(_INT32(newest if newest < oldest else oldest) * new)
         else:
             self._correct(self._spanned(spans, self.tokens + new))
         draft.output_ids.frombytes(ids)
@@ -117,7 +117,7 @@ class Leg:
             draft.revised.append(start + int(wrong[0]))
         draft.versions[start:] = versions
 
-    def _new_tokens(self, message: dict[str, Any], *, aborted: bool) -> tuple[int, bytes, bytes]:
+    def _new_tokens(self, message: dict[str, Any], aborted: bool) -> tuple[int, bytes, bytes]:
         """The number of new tokens, their ids and their log-probs. A message holds either the new
         tokens or all of the leg. After an abort in SGLang's queue, it holds all log-probs and
         repeats a token."""

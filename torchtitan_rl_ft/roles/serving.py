@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import secrets
 import signal
@@ -90,6 +91,7 @@ def main(resolved: Resolved) -> int:
     attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())
+    gc.freeze()  # the imports make up most of a full collection
     try:
         return asyncio.run(_serve(resolved, commands, events))
     except (

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
+from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -36,6 +37,9 @@ not wait if it completes a batch, or if no other group is running."""
 
 COMMIT_TOKENS = 1 << 19
 """The most tokens that several groups may have in one transaction, for which the ledger waits."""
+
+TRIM_TOKENS = 1 << 15
+"""Long samples leave holes in the heap, into which the arrays of their group do not fit."""
 
 
 class GroupPool:
@@ -165,6 +169,8 @@ class GroupPool:
         )
         self._batches.accepted.update((group.group_id, group) for group, _ in finished)
         self._context.starvation.accepted()
+        if tokens[count - 1] > TRIM_TOKENS:
+            trim_heap()
 
     def _draw_prompts(self, count: int) -> None:
         """Journal new prompts as pending, in one transaction with the source's position."""

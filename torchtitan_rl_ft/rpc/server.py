@@ -56,8 +56,10 @@ async def read_body(request: web.Request, body_type: type[T]) -> T:
 
 def _decode(data: bytes | bytearray, body_type: type[T]) -> T:
     try:
-        # Not msgspec.json.decode: it rejects the NaN and Infinity that Python clients send.
-        body = json.loads(data)
+        try:
+            body = msgspec.json.decode(data)
+        except ValueError:  # such as the NaN and Infinity that Python clients send
+            body = json.loads(data)
     except (ValueError, RecursionError) as e:  # RecursionError: nested too deeply
         raise RequestError(400, f"body is not JSON: {e}") from e
     if not isinstance(body, dict):

@@ -177,10 +177,10 @@ class Transfers:
         for manifest in wanted:
             held = own.chunks if (own := receiver.copy_of(manifest.digest)) else set()
             offers = [
-                Transfer(manifest, sender, source.id, source.chunks - held)
+                Transfer(manifest, sender, source.id, missing)
                 for sender in free
                 for source in sender.copies_of(manifest.digest)
-                if source.chunks - held
+                if (missing := source.chunks - held)
             ]
             if offers:
                 return max(offers, key=lambda offer: len(offer.chunks))

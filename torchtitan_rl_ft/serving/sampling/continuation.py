@@ -54,6 +54,23 @@ def finish_if_complete(sample: Sample, request: GenerateRequest, stops: Collecti
         sample.finish_reason = "length"
 
 
+class _Input:
+    """A prompt and the tokens that a sample has now. It is no copy, because a body lives as long as
+    its request."""
+
+    def __init__(self, prompt: list[int], output: Column) -> None:
+        self._prompt, self._output, self._done = prompt, output, len(output)
+
+    def tolist(self) -> list[int]:
+        return self._prompt + self._output[: self._done].tolist()
+
+    def __len__(self) -> int:
+        return len(self._prompt) + self._done
+
+    def __eq__(self, other: object) -> bool:
+        return self.tolist() == other
+
+
 def request_body(
     request: GenerateRequest, samples: Sequence[Sample], missing: Sequence[int], interval: int
 ) -> dict[str, Any]:
@@ -84,8 +101,7 @@ def request_body(
         ids: Any = request.input_ids
         parameters: Any = {**sampling, "n": len(missing)}
     else:
-        prompt = Column("i", request.input_ids)
-        ids = [Column("i", prompt + samples[i].output_ids) for i in missing]
+        ids = [_Input(request.input_ids, samples[i].output_ids) for i in missing]
         parameters = [parameters_of(i) for i in missing]
     return {
         "input_ids": ids,

@@ -8,11 +8,12 @@ from collections.abc import Callable
 
 import xxhash
 from aiohttp import web
+from msgspec import json
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
-from torchtitan_rl_ft.samples import GenerateRequest, count_tokens, encode
+from torchtitan_rl_ft.samples import GenerateRequest, count_tokens
 from torchtitan_rl_ft.serving.sampling.generation import Generation, Responder
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
@@ -52,7 +53,7 @@ class GenerateRoute:
     def _join(self, request: GenerateRequest) -> Generation:
         """The generation of an equal request, or a new one."""
         request_id = request.request_id
-        digest = xxhash.xxh3_128_intdigest(encode(request, packed=True))
+        digest = xxhash.xxh3_128_intdigest(json.encode(request, enc_hook=xxhash.xxh3_128_digest))
         generation = self._generations.get(request_id)
         if generation is None or not generation.answers(digest, self._version()):
             progress = Progress(request)
