@@ -5,9 +5,12 @@ from __future__ import annotations
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 import psutil
 import pytest
 from serving_role import serving_role, tree_of
+
+from torchtitan_rl_ft.engines.pair import with_rooms
 
 pytest.importorskip("nixl_cu13", reason="the KV transfer needs the extra ucx")
 pytestmark = pytest.mark.timeout(300)
@@ -48,6 +51,24 @@ def test_every_port_is_on_loopback(role):
     sockets = [s for pid in pids for s in psutil.Process(pid).net_connections("inet")]
     assert prefill["bootstrap_port"] in {s.laddr.port for s in sockets}
     assert {s.laddr.ip.removeprefix("::ffff:") for s in sockets} == {"127.0.0.1"}
+
+
+@pytest.mark.parametrize("slot", [0, 1], ids=["prefill", "decode"])
+def test_an_engine_frees_a_request_that_the_other_refused(role, slot):
+    """Serving only closes the connection."""
+    engines = role.engines()
+    url = engines[slot]["url"]
+
+    def waiting():
+        queues = httpx.get(f"{url}/v1/loads").json()["loads"][0]["disaggregation"]
+        return sum(n for name, n in queues.items() if name.endswith("_queue_reqs"))
+
+    body = {"input_ids": PROMPT, "sampling_params": {"n": 2, "max_new_tokens": 4}, "stream": True}
+    body = with_rooms(body, "127.0.0.1", engines[0]["bootstrap_port"])
+    with httpx.stream("POST", f"{url}/generate", json=body):
+        role.until(lambda: waiting() == 2, 30)
+    role.until(lambda: waiting() == 0, 30)
+    assert answers(role, "decode", 5, 4) == answers(role, "regular", 5, 4)
 
 
 @pytest.mark.parametrize(("step", "tokens"), [(100, 8), (200, 40)])

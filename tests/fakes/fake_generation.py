@@ -85,8 +85,11 @@ class Generation(EngineState):
             )
             for i, (prompt, p, output) in enumerate(zip(prompts, parameters, outputs, strict=True))
         ]
+        answers = asyncio.gather(*tasks)
+        if rooms:  # a half that waits for the other one writes nothing that could fail
+            tasks.append(asyncio.create_task(_cancel_on_disconnect(request, answers)))
         try:
-            samples = await asyncio.gather(*tasks)
+            samples = await answers
         except TransferFailed as e:
             if stream is not None:
                 return await stream.refuse(str(e), 500)
@@ -288,6 +291,12 @@ def _to(stream: EventStream | None, index: int, single: bool) -> Tell | None:
         await stream.send(message if single else {**message, "index": index})
 
     return tell
+
+
+async def _cancel_on_disconnect(request: web.Request, work: asyncio.Future[Any]) -> None:
+    while request.transport is not None:
+        await asyncio.sleep(0.02)
+    work.cancel()
 
 
 async def _either(*events: asyncio.Event) -> None:
