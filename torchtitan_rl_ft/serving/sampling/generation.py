@@ -21,7 +21,9 @@ from torchtitan_rl_ft.samples import (
 )
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 
-DISCONNECT_POLL_S = 0.25
+DISCONNECT_POLL_S, LONGEST_POLL_S = 0.25, 1.0
+"""How often a caller's connection is checked: less often as its request grows old."""
+
 DISCONNECTED = 499
 HEARTBEAT_S = 5.0
 
@@ -95,15 +97,18 @@ class Responder:
         generation, task, view = self._generation, self._generation.task, self._view
         generation.callers += 1
         beat_s, tokens = time.monotonic(), count_tokens(generation.progress.drafts)
+        began_s = beat_s
         try:
             if self._packed and tokens > MANY_HELD_TOKENS:
                 await self._send_line(encode({"partial": None}))
             while not task.done():
+                age_s = time.monotonic() - began_s
+                poll_s = min(max(DISCONNECT_POLL_S, age_s / 4), LONGEST_POLL_S)
                 if view is None:
-                    await asyncio.wait({task}, timeout=DISCONNECT_POLL_S)
+                    await asyncio.wait({task}, timeout=poll_s)
                 else:
                     changes = generation.progress.changes
-                    await changes.wait_until(lambda: task.done() or view.due, DISCONNECT_POLL_S)
+                    await changes.wait_until(lambda: task.done() or view.due, poll_s)
                 if self._http.transport is None or self._http.transport.is_closing():
                     raise RequestError(DISCONNECTED, "the caller disconnected")
                 if view is not None and view.due and not task.done():
