@@ -27,8 +27,8 @@ def real_size(r: Result) -> list[str]:
         Roles falsely declared dead: {r.value("false_deaths")}. Problems in the ledger:
         {r.value("ledger_problems")}.""",
         """The head's roles are real. Engines, weight servers and ranks are scripted and share its
-        cores. Two cores cannot keep up with this load, which lengthens the stalls. Ray is replaced
-        by calls over a socket, so its CPU time is not included.
+        cores. CPU times differ between runs by a tenth or more, which exceeds the margin of
+        serving's aim. Ray is replaced by calls over a socket, so its CPU time is not included.
         `python -m benchmarks.control_plane` runs the same job with short samples, and compares the
         CPU time of a step at 8, 64 and 256 engines.""",
     ]
