@@ -103,6 +103,8 @@ def model(tmp_path_factory):
 def run(model, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shutil.copy(Path(__file__).parents[1] / "fakes" / "poison_plugins.py", tmp_path)
+    # Another test may have imported it without the plug-in loader, which wraps os._exit first.
+    monkeypatch.delitem(sys.modules, "poison_plugins", raising=False)
 
     def run(*keys, kills=0, **poison):
         monkeypatch.setenv("POISON", json.dumps(poison))
