@@ -52,7 +52,9 @@ class Meeting:
         self.parts[rank] = tensor.clone()
         self.barrier.wait(WAIT_S)
         parts = torch.stack(self.parts)
-        self.barrier.wait(WAIT_S)
+        # A peer can leave and be killed before this thread wakes. The sum is complete by then.
+        with contextlib.suppress(threading.BrokenBarrierError):
+            self.barrier.wait(WAIT_S)
         return parts
 
 
