@@ -86,12 +86,28 @@ def slurm(tmp_path, script):
     for program in ("torchtitan", "scontrol", "squeue", "ray", "srun"):
         (tmp_path / program).chmod(0o755)
 
+    jobs = []
+
     def start(*arguments):
         env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
         env |= {"SLURMD_NODENAME": "a", "SLURM_JOB_NODELIST": "[a-c]", "SLURM_JOB_NUM_NODES": "3"}
-        return subprocess.Popen([str(script), *arguments], env=env)
+        jobs.append(subprocess.Popen([str(script), *arguments], env=env, start_new_session=True))
+        return jobs[-1]
 
-    return start
+    yield start
+    # Slurm kills what is left of a job, such as a step that was still starting at the SIGTERM.
+    wait_until(lambda: not any(kill_session(job.pid) for job in jobs))
+
+
+def kill_session(leader):
+    """Returns the number of processes that were running."""
+    killed = 0
+    for pid in psutil.pids():
+        with contextlib.suppress(ProcessLookupError):
+            if os.getsid(pid) == leader and is_running(pid):
+                os.kill(pid, signal.SIGKILL)
+                killed += 1
+    return killed
 
 
 @pytest.mark.parametrize("code", [0, 1, 2, 3, 75, 130])
