@@ -49,7 +49,7 @@ def assert_first_step_is_that_of_padded_rows(run, path, tolerance=1e-5, kind="gr
     model.init_states()
     load_hf_weights([model], spec.state_dict_adapter(spec.model, None), str(path))
     batch = made_up_batch(1, 0, [0], samples=3, longest=500)
-    loss = PolicyLoss.Config(kind=kind, temperature=0.6, record=True).build()
+    loss = PolicyLoss.Config(kind=kind, temperature=0.6, on_policy=True, record=True).build()
     logprobs = np.zeros(batch.n_tokens)
     (rows,) = micro_batches(batch, np.arange(3), rows=3, length=row_length(batch), count=1)
     logits, labels = model(rows.input_BS), rows.labels_BSC
