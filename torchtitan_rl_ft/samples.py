@@ -218,6 +218,9 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     """Answer with columns in base64, do not repeat streamed tokens (`Sample.omitted`), and send
     heartbeats."""
 
+    affinity: str = ""
+    """Requests with the same key share a prefix, so they prefer the engine that has it."""
+
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:
             raise ValueError("timeout_s must be a positive number")

@@ -65,13 +65,19 @@ class Response:
 
     text: str
     """Decoded without end, padding, start and unknown tokens. Other special tokens, such as tags,
-    stay."""
+    stay. In an episode with an environment, this is the last reply."""
 
     token_ids: Sequence[int]
-    """As sampled, the end token included."""
+    """As sampled, the end token included. Observations stand between the replies."""
 
     finish_reason: str
     """Either "stop" (an end token) or "length" (cut at rollout.max_response_tokens)."""
+
+    messages: Sequence[dict[str, Any]] = field(default=(), hash=False)
+    """With an environment, all chat messages after the prompt."""
+
+    transcript: str = ""
+    """With an environment, the text of all of `token_ids`."""
 
 
 @dataclass(frozen=True)

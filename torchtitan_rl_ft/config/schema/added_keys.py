@@ -3,7 +3,7 @@ stored configuration without one means the default. List every new key here."""
 
 from __future__ import annotations
 
-_SECTIONS = frozenset({"cluster", "data", "export"})
+_SECTIONS = frozenset({"cluster", "data", "environment", "export"})
 _KEYS = frozenset(
     {
         "job.use_gpus",

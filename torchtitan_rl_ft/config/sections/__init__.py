@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.config.sections.chaos import ChaosSection
 from torchtitan_rl_ft.config.sections.cluster import ClusterSection
 from torchtitan_rl_ft.config.sections.data import DataSection
+from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.job import ExportSection, JobSection, ModelSection
 from torchtitan_rl_ft.config.sections.observability import ObservabilitySection, OtelSection
@@ -28,6 +29,7 @@ class Sections:
     job: JobSection = field(default_factory=JobSection)
     model: ModelSection = field(default_factory=ModelSection)
     data: DataSection = field(default_factory=DataSection)
+    environment: EnvironmentSection = field(default_factory=EnvironmentSection)
     export: ExportSection = field(default_factory=ExportSection)
     fault_tolerance: FaultToleranceSection = field(default_factory=FaultToleranceSection)
     rl: RLSection = field(default_factory=RLSection)

@@ -1,0 +1,63 @@
+"""`[environment]`: multi-turn episodes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
+
+
+@dataclass(kw_only=True, slots=True)
+class EnvironmentSection:
+    tools: str | list[str] = ""
+    """Functions that the model can call, as file.py:name or module:name, or a list of these
+    (docs/environments.md)."""
+
+    factory: str = ""
+    """An environment with state: a class as file.py:name or module:name, textarena:ID, skyrl:ID,
+    verifiers:ID, or the URL of an OpenEnv server."""
+
+    agent: str = ""
+    """A function that plays an episode through an OpenAI-compatible endpoint, as file.py:name or
+    module:name."""
+
+    options: dict[str, Any] = field(default_factory=dict)
+    """Keyword arguments for the factory or the agent."""
+
+    python: str = ""
+    """The Python interpreter that runs the environment. Empty: the job's own."""
+
+    workers: PositiveInt = 256
+    """Maximum number of episodes that run at the same time. Each has a process."""
+
+    max_turns: PositiveInt = 16
+    """Maximum number of replies in an episode."""
+
+    max_reply_tokens: NonNegativeInt = 0
+    """Maximum length of one reply. 0: what is left of rollout.max_response_tokens, which covers all
+    replies and observations of an episode."""
+
+    max_observation_tokens: PositiveInt = 2048
+    """Maximum length of one message from the environment. A longer one loses its middle."""
+
+    max_calls: PositiveInt = 16
+    """Maximum number of tool calls in one reply. Further calls are answered with an error."""
+
+    timeout_s: PositiveFloat = 300.0
+    """Seconds after which a call of the environment is killed, which ends its episode."""
+
+    timeout_reward: float | None = None
+    """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or left
+    unjudged if a reward needs the environment."""
+
+    recovery: Literal["auto", "replay", "resume", "abandon"] = "auto"
+    """What happens to an episode that loses its worker. replay: repeat its actions on a new
+    instance. resume: continue from the journaled results. abandon: leave it unjudged. auto: resume
+    for functions, otherwise replay."""
+
+    @property
+    def key(self) -> str:
+        """The key that names the environment. Empty if the job has none."""
+        names = ("agent", "factory", "tools")
+        return next((f"environment.{name}" for name in names if getattr(self, name)), "")
