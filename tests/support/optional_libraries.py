@@ -1,0 +1,35 @@
+"""Interpreters with optional libraries, for `environment.python`. Each is a virtual environment in
+the user's cache that sees none of the tests' own packages."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "torchtitan_rl_ft"
+INSTALL_S = 600
+"""Allow for this in the timeout of a test that may be the first to ask for an interpreter."""
+
+
+def interpreter(name: str, *requirements: str) -> Path:
+    """The Python of the environment `name`. It is built again when the requirements change."""
+    venv = CACHE / f"libraries-{name}"
+    python, stamp = venv / "bin" / "python", venv / "installed.txt"
+    wanted = "\n".join([sys.version, *requirements])
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with open(f"{venv}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (python.exists() and stamp.exists() and stamp.read_text() == wanted):
+            _run("venv", "--clear", "--without-pip", str(venv))
+            _run("pip", "--python", str(python), "install", "--no-compile", *requirements)
+            stamp.write_text(wanted)
+    return python
+
+
+def _run(*arguments: str) -> None:
+    command = [sys.executable, "-m", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_S)
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr
