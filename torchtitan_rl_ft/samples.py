@@ -31,6 +31,9 @@ MANY_HELD_TOKENS = 4096
 FROZEN_VERSION = 0
 """The version of a frozen engine group's weights. Policy versions count from 1."""
 
+NOT_SAMPLED = -1
+"""The version of the tokens of prompts and observations."""
+
 Count = Annotated[int, Meta(ge=0)]
 
 LegTrace = tuple[str, float, float | None, float, int, float | None]
@@ -142,6 +145,10 @@ class Sample(Struct):
     def copy_of(cls, other: Sample) -> Self:
         """A copy of the tokens and the finish reason of `other`."""
         return cls(other.output_ids, other.logprobs, other.versions, other.finish_reason)
+
+    @property
+    def sampled_tokens(self) -> int:
+        return int(np.count_nonzero(np.asarray(self.versions) != NOT_SAMPLED))
 
     def share_tokens(self, other: Sample) -> None:
         """Use the columns of `other` without copying them."""

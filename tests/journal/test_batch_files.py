@@ -148,7 +148,7 @@ def test_freed_files_stay_for_a_reader_and_go_later(tmp_path):
 
 async def test_sealing_and_downloading_need_no_further_copy(tmp_path):
     sample = Sample([7] * 4096, [-0.5] * 4096, [1] * 4096, "stop")
-    arrays = sealing.group_arrays([5], [sample] * 4, [0.0, 1.0] * 2)
+    arrays = sealing.group_arrays([[5]] * 4, [sample] * 4, [0.0, 1.0] * 2)
     with Journal.open(tmp_path, events=EventList(), durable=False) as journal:
         accept(journal, ids := issue(journal, 64))
         groups = [sealing.AcceptedGroup(i, arrays, 1, 1) for i in ids]

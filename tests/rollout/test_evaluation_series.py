@@ -12,12 +12,12 @@ from torchtitan_rl_ft.export.writer import RECORD_FILE, read_record
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.rewards.scores import Score, reward_log, weighted_sum
+from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series, series_of
-from torchtitan_rl_ft.rollout.group_rollout import GroupDropped
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.run_folder import RunFolder

@@ -66,7 +66,8 @@ def test_advantages_are_always_finite(rewards, norm):
 def group(group_id: int, rewarded: list[tuple[Sample, float]], prompt=(5, 6, 7)) -> AcceptedGroup:
     samples, rewards = zip(*rewarded, strict=True)
     seen = [v for s in samples for v in s.versions]
-    return AcceptedGroup(group_id, group_arrays(prompt, samples, rewards), min(seen), max(seen))
+    arrays = group_arrays([prompt] * len(samples), samples, rewards)
+    return AcceptedGroup(group_id, arrays, min(seen), max(seen))
 
 
 def sample(n: int, reward: float, version: int = 3) -> tuple[Sample, float]:

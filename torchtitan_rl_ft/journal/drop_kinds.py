@@ -11,6 +11,7 @@ TOO_LONG = "prompt too long"
 FILTER = "filter"
 GENERATION = "generation"
 REWARD = "reward"
+ENVIRONMENT = "environment"
 CRASHED = "crashed"
 
 _KIND_BY_START = {
@@ -19,6 +20,7 @@ _KIND_BY_START = {
     f"{FILTER}:": "filtered",
     f"{GENERATION} failed": "generation_failed",
     f"{REWARD} failed": "reward_failed",
+    f"{ENVIRONMENT} failed": "environment_failed",
     f"{CRASHED} ": "crashed",
 }
 

@@ -66,3 +66,4 @@ class Partials(Tables):
 
 def forget(db: sqlite3.Connection, group_id: int) -> None:
     db.execute("DELETE FROM partials WHERE group_id = ?", (group_id,))
+    db.execute("DELETE FROM turns WHERE group_id = ?", (group_id,))

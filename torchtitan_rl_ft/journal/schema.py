@@ -101,20 +101,30 @@ CREATE TABLE members (
 ) WITHOUT ROWID;
 """
 
-# Early journals of format 2 lack this table, so it is created on every open.
-PARTIALS = """
+# A stored journal may lack these tables, so they are created on every open.
+UNFINISHED = """
 CREATE TABLE IF NOT EXISTS partials (
     id INTEGER PRIMARY KEY,
     group_id INTEGER NOT NULL REFERENCES groups (id),
     sample INTEGER NOT NULL,
-    start INTEGER NOT NULL,           -- position of the first of these tokens in the sample
+    start INTEGER NOT NULL,           -- position of the first of these tokens in the open reply
     output_ids BLOB NOT NULL,         -- int32
     logprobs BLOB NOT NULL,           -- float32
     versions BLOB NOT NULL,           -- int32
     finish_reason TEXT                -- set if the sample ends with these tokens
-)
+);
+CREATE INDEX IF NOT EXISTS partials_group ON partials (group_id);
+
+CREATE TABLE IF NOT EXISTS turns (
+    id INTEGER PRIMARY KEY,
+    group_id INTEGER NOT NULL REFERENCES groups (id),
+    sample INTEGER NOT NULL,
+    policy_step INTEGER NOT NULL,     -- at which the group started
+    record BLOB NOT NULL,             -- JSON
+    snapshot TEXT                     -- of the environment, in a sample's last observation
+);
+CREATE INDEX IF NOT EXISTS turns_episode ON turns (group_id, sample, policy_step)
 """
-PARTIALS_INDEX = "CREATE INDEX IF NOT EXISTS partials_group ON partials (group_id)"
 
 GROUP_ROWS = (
     "SELECT id, key, state, batch_id, reason, length(samples) > 0 AS has_samples FROM groups"
@@ -165,8 +175,8 @@ def create(db: sqlite3.Connection) -> None:
 
 def upgrade(db: sqlite3.Connection) -> None:
     """Bring the tables to the newest format, in the open transaction."""
-    db.execute(PARTIALS)
-    db.execute(PARTIALS_INDEX)
+    for statement in UNFINISHED.split(";"):
+        db.execute(statement)
     if format_of(db) == 2:
         for statement in (*FORMAT_3.split(";"), COUNT_ISSUED):
             db.execute(statement)

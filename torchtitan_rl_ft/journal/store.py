@@ -37,6 +37,7 @@ from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.snapshot import Rows
 from torchtitan_rl_ft.journal.sweeper import Sweeper
+from torchtitan_rl_ft.journal.turns import Turns
 
 T = TypeVar("T")
 
@@ -106,7 +107,7 @@ class WrittenBatch:
     drops: Counter[str]  # by kind, those that `meta` counts
 
 
-class Journal(History, Partials):
+class Journal(History, Partials, Turns):
     """The only writer of a journal; create it with `Journal.open`.
 
     Each change is one durable transaction, and its event is emitted after the transaction. Methods

@@ -1,4 +1,4 @@
-"""Stops the job when a reward or the filter fails on every prompt."""
+"""Stops the job when a reward, the filter or the environment fails on every prompt."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ POLL_S = 0.05
 
 
 class RewardBroken(ConfigError):
-    """A reward or the filter fails on every prompt; a restart would not help."""
+    """The user's code fails on every prompt; a restart would not help."""
 
 
 @dataclass(frozen=True)
@@ -66,8 +66,10 @@ class FailureLimit:
         *,
         error_of: Callable[[T], str | None] = lambda result: None,
         held_out: bool = False,
+        slow: bool = False,
     ) -> T:
-        """Make the call and count its outcome. A failure on a held-out prompt does not count.
+        """Make the call and count its outcome. Neither an empty error nor a failure on a held-out
+        prompt counts. `slow` calls in progress get as long as they need to succeed.
         Raises RewardBroken, or what `call` raises."""
         if self._verdict:
             raise RewardBroken(self._verdict)
@@ -80,8 +82,8 @@ class FailureLimit:
             raise
         if (error := error_of(result)) is None:
             self._succeeded(function)
-        elif not held_out:
-            await self._failed(function, prompt, error)
+        elif error and not held_out:
+            await self._failed(function, prompt, error, slow)
         return result
 
     def is_initial(self, function: str) -> bool:
@@ -115,11 +117,11 @@ class FailureLimit:
         self._streaks[function].prompts = 0
         self._history.add_success(function)
 
-    async def _failed(self, function: str, prompt: Prompt, error: str) -> None:
+    async def _failed(self, function: str, prompt: Prompt, error: str, slow: bool = False) -> None:
         streak = self._streaks[function]
         streak.prompts += 1
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._limits.grace_s):
+            async with asyncio.timeout(None if slow else self._limits.grace_s):
                 while streak.running and streak.prompts >= self._limit(function):
                     await asyncio.sleep(POLL_S)
         if streak.prompts >= self._limit(function):

@@ -9,7 +9,7 @@ import inspect
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -43,6 +43,26 @@ logger = logging.getLogger(__name__)
 WARN_FIRST_FAILURES = 4
 """Prompts per function whose failure is a warning; after them, the 8th, the 16th and so on."""
 
+ENVIRONMENT = "environment"
+"""The name and the spec of the environment's own reward."""
+
+Given = Sequence[Mapping[str, Score]]
+"""For each response, the scores that its environment's worker computed, by spec."""
+
+
+@dataclass
+class GivenReward:
+    """A reward that has already run, because it needs the episode's environment."""
+
+    given: Sequence[Score] = ()
+    convention: str = ENVIRONMENT
+
+    async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
+        return list(self.given) or [Score()] * len(responses)
+
+    async def close(self) -> None:
+        pass
+
 
 @dataclass(frozen=True)
 class Term:
@@ -74,41 +94,56 @@ class WeightedRewards:
         self._failures: Counter[str] = Counter()
 
     async def judge(
-        self, prompt: Prompt, responses: Sequence[Response], *, held_out: bool = False
+        self,
+        prompt: Prompt,
+        responses: Sequence[Response],
+        given: Given = (),
+        *,
+        held_out: bool = False,
     ) -> Judged:
         """Raises RewardFailed, Quarantined, RewardBroken."""
-        call = functools.partial(self._judge, prompt, responses, held_out)
+        call = functools.partial(self._judge, prompt, responses, given, held_out)
         # One function may return None for most prompts, but their sum must yield a number.
         name = f"the reward ({', '.join(term.spec for term in self.terms)})"
         if self._limit is None or not self._limit.is_initial(name):
             return await call()
         return await self._limit.watch(name, prompt, call, error_of=_no_number, held_out=held_out)
 
-    async def _judge(self, prompt: Prompt, responses: Sequence[Response], held_out: bool) -> Judged:
+    async def _judge(
+        self, prompt: Prompt, responses: Sequence[Response], given: Given, held_out: bool
+    ) -> Judged:
         results = await asyncio.gather(
-            *(self._scores(t, prompt, responses, held_out) for t in self.terms)
+            *(self._scores(t, prompt, responses, given, held_out) for t in self.terms)
         )
         scores = {term.name: found for term, found in zip(self.terms, results, strict=True)}
         for term in self.terms:
             if errors := [score.error for score in scores[term.name] if score.error]:
-                self._report(term, prompt, errors[0])
+                self.report(f"reward {term.spec}", prompt, errors[0])
         weights = [term.weight for term in self.terms]
         return Judged([weighted_sum(each, weights) for each in zip(*results, strict=True)], scores)
 
     async def _scores(
-        self, term: Term, prompt: Prompt, responses: Sequence[Response], held_out: bool
+        self,
+        term: Term,
+        prompt: Prompt,
+        responses: Sequence[Response],
+        given: Given,
+        held_out: bool,
     ) -> list[Score]:
-        call = functools.partial(term.function.scores, prompt, responses)
+        if isinstance(function := term.function, GivenReward):
+            function = GivenReward([scores.get(term.spec, Score()) for scores in given])
+        call = functools.partial(function.scores, prompt, responses)
         if self._limit is None:
             return await call()
         return await self._limit.watch(
             _label(term.spec), prompt, call, error_of=_group_error, held_out=held_out
         )
 
-    def _report(self, term: Term, prompt: Prompt, error: str) -> None:
-        self._failures[term.name] += 1
-        count = self._failures[term.name]
-        message = f"reward {term.spec} failed on {describe_prompt(prompt)}: {error}"
+    def report(self, what: str, prompt: Prompt, error: str) -> None:
+        """Log a failure of the user's code, and warn at growing intervals."""
+        self._failures[what] += 1
+        count = self._failures[what]
+        message = f"{what} failed on {describe_prompt(prompt)}: {error}"
         logger.info("%s", message)
         if count <= WARN_FIRST_FAILURES or count.bit_count() == 1:
             self._warn(message + (f" ({count} prompts so far)" if count > 1 else ""))
@@ -142,17 +177,23 @@ async def open_rewards(
     *,
     guard: CallGuard | None = None,
     limit: FailureLimit | None = None,
+    given: Collection[str] = (),
 ) -> WeightedRewards:
-    """Load `rl.reward`. `warn` gets the failures of calls. Raises ConfigError."""
+    """Load `rl.reward`, except the specs whose scores are `given` by the environment's workers.
+    `warn` gets the failures of calls. Raises ConfigError."""
     rl, rollout = resolved.sections.rl, resolved.sections.rollout
     specs = reward_specs(rl.reward)
     weights = rl.reward_weights or [1.0] * len(specs)
+    if ENVIRONMENT in given:
+        specs, weights = [*specs, ENVIRONMENT], [*weights, 1.0]
     args = _slime_args(resolved, context)
     settings = WorkerSettings(rl.reward_timeout_s, rl.reward_workers, args, step)
     rewards = WeightedRewards([], warn, limit)
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
-            if not rl.isolate_rewards and runs_in_process(spec):
+            if spec in given:
+                function = GivenReward()
+            elif not rl.isolate_rewards and runs_in_process(spec):
                 start = functools.partial(guard.start, _label(spec)) if guard else unguarded
                 function = InProcessReward(
                     load_reward(spec, context), rollout.request_timeout_s, start

@@ -50,7 +50,7 @@ from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
-from torchtitan_rl_ft.rollout.judging import Judge, open_judge
+from torchtitan_rl_ft.rollout.judging import Judge, open_environment, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
@@ -236,14 +236,17 @@ async def _load_plugins(
     stack: contextlib.AsyncExitStack,
     step: Callable[[], int],
 ) -> _Plugins:
-    """Load the user's data source, rewards and filter; `stack` closes them. Raises ConfigError."""
+    """Load the user's code; `stack` closes it. Raises ConfigError."""
 
     def warn(cause: str) -> None:
         events.emit(Kind.WARN, cause=cause)
 
     context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, model_folder(resolved))
     source = plugins.open_source(resolved.sections, context)
-    judge = await stack.enter_async_context(open_judge(resolved, context, warn, step))
+    environment = await stack.enter_async_context(
+        open_environment(resolved, context, codec, warn, step)
+    )
+    judge = await stack.enter_async_context(open_judge(resolved, context, warn, step, environment))
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))
     return _Plugins(source, judge)

@@ -67,7 +67,7 @@ class BatchBuilder:
 
     def reserve(self, group_id: int) -> None:
         """Keep a place in a batch for a group that starts now, however long it takes."""
-        self.reserved[group_id] = self._policy().step
+        self.reserved.setdefault(group_id, self._policy().step)
 
     def why_too_old(self, version: int) -> str | None:
         """Why tokens sampled by `version` cannot go into the next batch, or None if they can."""

@@ -20,8 +20,9 @@ from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
-from torchtitan_rl_ft.rollout.group_rollout import GroupDropped, GroupRollout
-from torchtitan_rl_ft.rollout.partials import PartialWriter
+from torchtitan_rl_ft.rollout.episode import GroupDropped
+from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
+from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
@@ -64,7 +65,14 @@ class GroupPool:
         self._commit_due_s = 0.0
         self._crashes: Counter[int] = Counter()
         self._source_ended = False
-        self._warned_too_long = bool(self._config.data.path)  # a file is measured at the start
+        # A file is measured at the start, but without what an environment adds.
+        self._warned_too_long = bool(self._config.data.path) and not rollout.environment
+        self._playing: dict[int, PartialGroup] = {}
+        for group_id, policy_step in self._journal.started_groups().items():
+            if rollout.environment:
+                batches.reserved[group_id] = policy_step
+            else:
+                self._journal.forget_turns(group_id)
         self._rewinds = self._journal.rewinds
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
@@ -92,17 +100,20 @@ class GroupPool:
             group = self.queue.popleft()
             prompt = Prompt.from_json(group.prompt)
             if (length := len(self._rollout.encode(prompt))) > max_tokens:
-                reason = f"{TOO_LONG}: {length} tokens, at most {max_tokens}"
-                self._context.drop_group(group.group_id, reason)
-                if not self._warned_too_long:
-                    self._warned_too_long = True
-                    cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
-                    self._context.events.emit(Kind.WARN, cause=cause)
+                self._drop(group.group_id, f"{TOO_LONG}: {length} tokens, at most {max_tokens}")
             else:
                 task = self._context.background.start(self._roll_out(group.group_id, prompt))
                 self._tasks[task] = group
-                if group.reissued:  # or a slow prompt could be too late each time
+                # Or a slow prompt could be too late each time, and calls would be repeated.
+                if group.reissued or self._rollout.environment:
                     self._batches.reserve(group.group_id)
+
+    def _drop(self, group_id: int, reason: str) -> None:
+        self._context.drop_group(group_id, reason)
+        if reason.startswith(TOO_LONG) and not self._warned_too_long:
+            self._warned_too_long = True
+            cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
+            self._context.events.emit(Kind.WARN, cause=cause)
 
     def reissue(self, reasons: Mapping[int, str]) -> None:
         """Drop these groups for their age, and queue their prompts again."""
@@ -117,6 +128,8 @@ class GroupPool:
         other errors affect only their group."""
         for task in [task for task in self._tasks if task.done()]:
             group, error = self._tasks.pop(task), task.exception()
+            if partial := self._playing.pop(group.group_id, None):
+                partial.close()
             if isinstance(error, FATAL_ERRORS):
                 raise error
             if error is not None:
@@ -128,14 +141,19 @@ class GroupPool:
             self._suspend()
         if self._finished and self._commit_is_due():
             self._accept_finished()
+        if (environment := self._rollout.environment) and environment.calls:
+            self._context.ledger.note_progress()  # each call has its own time limit
+            self._context.starvation.working()
         if reserved := self._batches.reserved:
             running = [*self._tasks.values(), *(group for group, _ in self._finished)]
+            running += self.queue if environment else ()
             for group_id in reserved.keys() - {group.group_id for group in running}:
                 del reserved[group_id]
 
     def _suspend(self) -> None:
         """After a rewind the engines go back to older policies, which must not continue the running
-        groups. These wait in the queue, with their journaled tokens, until the replay is over."""
+        groups. These wait in the queue, with their tokens and their environments, until the
+        replay is over."""
         for task, group in reversed(self._tasks.items()):
             task.cancel()
             self.queue.appendleft(group)
@@ -192,17 +210,23 @@ class GroupPool:
 
     async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
         started_s = time.monotonic()
-        partial = await self.partials.restore(group_id, self._config.rl.samples_per_prompt)
+        if (partial := self._playing.get(group_id)) is None:
+            step = self._batches.reserved[group_id] if self._rollout.environment else None
+            partial = await self.partials.restore(
+                group_id, self._config.rl.samples_per_prompt, step
+            )
+            if self._rollout.environment:
+                self._playing[group_id] = partial
         try:
             scored = await self._rollout.run(
                 f"group-{group_id}", prompt, partial, self._batches.why_too_old
             )
         except GroupDropped as e:
-            return self._context.drop_group(group_id, str(e))
+            return self._drop(group_id, str(e))
         group = AcceptedGroup(
             group_id,
-            group_arrays(scored.prompt_ids, scored.samples, scored.rewards),
-            min(sample.min_version for sample in scored.samples),
+            group_arrays(scored.prompts, scored.samples, scored.rewards),
+            min(sample.min_version for sample in scored.samples if sample.min_version),
             max(sample.max_version for sample in scored.samples),
             scored.reward_log,
             started_s,

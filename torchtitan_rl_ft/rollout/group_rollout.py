@@ -1,19 +1,27 @@
-"""Rolls out one prompt group: generates its samples, scores them and applies the filters."""
+"""Rolls out one prompt group: plays its episodes, scores them and applies the filters.
+
+    prompt --> reply --> observation --> reply --> ... --> reward
+               serving   environment     serving
+
+Episodes with the same prompt share the request for their first reply. Without an environment, that
+reply ends them.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import functools
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.turns import turn
-from torchtitan_rl_ft.journal.drop_kinds import FILTER, GENERATION, REWARD
+from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.plugins.guard import Quarantined
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rewards.functions import RewardFailed
@@ -21,36 +29,37 @@ from torchtitan_rl_ft.rewards.overlong import overlong_penalty
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_log
 from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
+from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.judging import Judge
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.rollout.replies import Replies
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
-from torchtitan_rl_ft.rollout.serving_client import (
-    UNAVAILABLE_RETRY_S,
-    GenerationFailed,
-    ServingUnavailable,
-    pause,
-    sample_seed,
-)
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
-from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
-
-GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
+from torchtitan_rl_ft.rollout.transcript import Transcript
+from torchtitan_rl_ft.samples import Sample
 
 MAX_NAMED_PROMPTS = 10
 
-
-class GroupDropped(Exception):
-    """The group is not retried. The message is the reason that the journal stores."""
+RESET_WAIT_S = 0.5
+"""How long an episode waits for the others of its group, to share their first request. They may
+need its worker."""
 
 
 @dataclass
 class ScoredGroup:
-    prompt_ids: list[int]
+    prompts: list[list[int]]
+    """One per sample. They differ if the environment ignores its seed."""
+
     samples: list[Sample]
     texts: list[str]
     rewards: list[float]
     reward_log: RewardLog
+    transcripts: list[Transcript]
+    """Empty without an environment."""
+
     trace: dict[str, Any] | None = None  # see sample_times.py
 
 
@@ -58,17 +67,9 @@ class GroupRollout:
     """Many tasks may use one instance at the same time."""
 
     def __init__(self, context: RolloutContext, judge: Judge) -> None:
-        self._context, self._judge = context, judge
+        self._context, self._judge, self.environment = context, judge, judge.environment
         self._named: set[str] = set()
         self._decoding = asyncio.Lock()
-        rollout = context.config.rollout
-        self._sampling = {
-            "temperature": rollout.temperature,
-            "top_p": rollout.top_p,
-            "top_k": rollout.top_k,
-            "max_new_tokens": rollout.max_response_tokens,
-            "stop_token_ids": list(context.codec.end_ids),
-        }
 
     def encode(self, prompt: Prompt) -> list[int]:
         return self._context.codec.encode(prompt.text)
@@ -82,69 +83,54 @@ class GroupRollout:
         *,
         eval_version: int | None = None,
     ) -> ScoredGroup:
-        """Generate and score the group, in at most `rl.max_prompt_failures` attempts. An attempt
-        that finds serving unavailable does not count.
+        """Play and score the group. Raises GroupDropped, RewardBroken.
 
-        Each attempt resumes from `partial`, unless `why_too_old` objects to its oldest version.
-        With `eval_version`, the group is one greedy sample from exactly that version, without
-        filters or a length penalty. Raises GroupDropped, RewardBroken.
+        It resumes from `partial`, but discards open replies if `why_too_old` objects to their
+        oldest version. With `eval_version`, the group is one greedy sample from exactly that
+        version, without filters or a length penalty. The caller closes `partial`; until then,
+        a cancelled group can be run again with its environments.
         """
-        context, held_out = self._context, eval_version is not None
-        template = self._request(prompt, greedy=held_out)
-        failures = outages = 0
+        config, held_out = self._context.config, eval_version is not None
         started_s = time.monotonic()
+        replies = Replies(self._context, name, prompt, partial, why_too_old, eval_version)
+        episodes = partial.episodes or self._start(name, prompt, partial, held_out)
+        partial.episodes = episodes
 
-        def on_chunks(chunks: Sequence[SampleChunk]) -> None:
-            if chunks:
-                partial.add(chunks)
-            if not chunks or any(chunk.output_ids for chunk in chunks):
-                context.ledger.note_progress()
-                context.starvation.advanced()
+        async def play() -> None:
+            await _play_all(await _sharing_requests(episodes), replies)
 
-        while True:
-            oldest = partial.oldest_version
-            if oldest is not None and (cause := why_too_old(oldest)) is not None:
-                context.events.emit(
-                    Kind.PARTIAL, phase="discard", cause=cause, subject=name, tokens=partial.clear()
-                )
-            partial.grew = False
-            request = replace(template, request_id=f"{name}.{failures}", held=partial.held())
-            asked_s = time.monotonic()
-            try:
-                samples = await context.serving.generate(request, on_chunks)
-                partial.complete(samples)
-                context.ledger.note_progress()
-                context.starvation.available()
-                _require_version(samples, eval_version)
-                generated_s = time.monotonic()
-                group = await self._score(prompt, request.input_ids, samples, held_out)
-            except ServingUnavailable as e:
-                context.starvation.unavailable(str(e))
-                await pause(outages, longest_s=UNAVAILABLE_RETRY_S)
-                outages += 1
-            except Quarantined as e:
-                raise GroupDropped(f"{REWARD} failed: {e}") from e
-            except (GenerationFailed, RewardFailed) as e:
-                failures += 1
-                if not held_out:
-                    context.metrics.failures += 1
-                context.starvation.available()
-                context.starvation.failed(str(e))
-                if not partial.grew:  # the partial samples may be the cause
-                    partial.clear()
-                if failures >= context.config.rl.max_prompt_failures:
-                    raise GroupDropped(self._failure_reason(e, failures, prompt)) from e
-                await pause(failures - 1)
-            else:
-                if request.trace:
-                    at_s = started_s, asked_s, generated_s, time.monotonic()
-                    times = GroupTimes(*at_s, failures + outages, [s.legs for s in samples])
-                    group.trace = times.to_json(group.rewards)
-                return group
+        try:
+            await self._judge.watch_environment(prompt, episodes, play, held_out=held_out)
+            played_s = time.monotonic()
+            group = await self._score_with_retries(prompt, episodes, replies, held_out)
+        except Quarantined as e:
+            raise GroupDropped(f"{REWARD} failed: {e}") from e
+        except (GenerationFailed, RewardFailed) as e:
+            raise GroupDropped(self._failure_reason(e, prompt)) from e
+        if config.observability.trace_samples and not held_out:
+            at_s = started_s, replies.asked_s, played_s, time.monotonic()
+            times = GroupTimes(*at_s, replies.retries, [s.legs for s in group.samples])
+            group.trace = times.to_json(group.rewards)
+        return group
 
-    def _failure_reason(self, error: Exception, failures: int, prompt: Prompt) -> str:
+    def _start(
+        self, name: str, prompt: Prompt, partial: PartialGroup, held_out: bool
+    ) -> list[Episode]:
+        context, indices = self._context, range(len(partial.samples))
+        if self.environment is None:
+            ids, limit = self.encode(prompt), context.config.rollout.max_response_tokens
+            return [Episode(i, ids, limit, context.codec) for i in indices]
+        emit = functools.partial(context.events.emit, Kind.PARTIAL, phase="recover", subject=name)
+        return [
+            EnvironmentEpisode(
+                self.environment, prompt, partial, i, held_out=held_out, on_recovery=emit
+            )
+            for i in indices
+        ]
+
+    def _failure_reason(self, error: Exception, prompt: Prompt) -> str:
         """Also warns about the first prompts that cannot be generated."""
-        name = describe_prompt(prompt)
+        name, failures = describe_prompt(prompt), self._context.config.rl.max_prompt_failures
         failed = f"failed {failures} times, the last one: {error}, on {name}"
         if not isinstance(error, GenerationFailed):
             return f"{REWARD} {failed}"
@@ -153,35 +139,35 @@ class GroupRollout:
             self._context.events.emit(Kind.WARN, cause=f"dropped {name}: {error}")
         return f"{GENERATION} {failed}"
 
-    def _request(self, prompt: Prompt, *, greedy: bool) -> GenerateRequest:
-        config = self._context.config
-        n = 1 if greedy else config.rl.samples_per_prompt
-        return GenerateRequest(
-            request_id="",
-            input_ids=self.encode(prompt),
-            n=n,
-            sampling=self._sampling | GREEDY if greedy else self._sampling,
-            seeds=[sample_seed(config.rl.seed, prompt.epoch, prompt.index, i) for i in range(n)],
-            timeout_s=config.rollout.request_timeout_s,
-            partial_interval_tokens=0 if greedy else config.recovery.partial_interval_tokens,
-            trace=config.observability.trace_samples and not greedy,
-            packed=True,
-        )
-
-    async def _score(
-        self, prompt: Prompt, prompt_ids: list[int], samples: list[Sample], held_out: bool
+    async def _score_with_retries(
+        self, prompt: Prompt, episodes: list[Episode], replies: Replies, held_out: bool
     ) -> ScoredGroup:
-        texts = []
+        failures = 0
+        while True:
+            try:
+                return await self._score(prompt, episodes, held_out)
+            except RewardFailed as e:
+                await replies.back_off(e, failures := failures + 1)
+
+    async def _score(self, prompt: Prompt, episodes: list[Episode], held_out: bool) -> ScoredGroup:
+        transcripts = [e.transcript for e in episodes if e.transcript]
+        if all(math.isnan(e.fixed_reward or 0) for e in episodes):
+            raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
+        responses = []
         async with self._decoding:  # or all groups would get their last turn together
-            for sample in samples:
-                await turn(len(sample.output_ids))
-                texts.append(self._context.codec.response_text(sample.output_ids))
-        responses = [
-            Response(text, sample.output_ids, str(sample.finish_reason))
-            for text, sample in zip(texts, samples, strict=True)
-        ]
-        judged = await self._judge.rewards.judge(prompt, responses, held_out=held_out)
-        group = ScoredGroup(prompt_ids, samples, texts, judged.rewards, reward_log(judged.scores))
+            for episode in episodes:
+                await turn(len(episode.sample.output_ids))
+                responses.append(episode.response())
+        judged = await self._judge.score(prompt, episodes, responses, held_out=held_out)
+        any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
+        group = ScoredGroup(
+            [e.prompt_ids or any_prompt for e in episodes],  # a failed reset leaves none
+            [e.sample for e in episodes],
+            [response.text for response in responses],
+            judged.rewards,
+            reward_log(judged.scores),
+            transcripts,
+        )
         if held_out:
             return group
         if (reason := await self._judge.filter(prompt, group.rewards)) is not None:
@@ -211,7 +197,7 @@ class GroupRollout:
         rl, limit = self._context.config.rl, self._context.config.rollout.max_response_tokens
         penalties = [
             rl.overlong_penalty
-            * overlong_penalty(len(s.output_ids), limit, rl.overlong_buffer_tokens)
+            * overlong_penalty(s.sampled_tokens, limit, rl.overlong_buffer_tokens)
             for s in group.samples
         ]
         group.rewards = [r + p for r, p in zip(group.rewards, penalties, strict=True)]
@@ -219,7 +205,34 @@ class GroupRollout:
         group.reward_log["overlong/fraction"] = [float(p < 0) for p in penalties]
 
 
-def _require_version(samples: Sequence[Sample], version: int | None) -> None:
-    found = {v for sample in samples for v in (sample.min_version, sample.max_version)}
-    if version is not None and found != {version}:
-        raise GenerationFailed(f"answered by policy versions {sorted(found)}, not by {version}")
+async def _play(episodes: Sequence[Episode], replies: Replies) -> None:
+    """The episode loop. Several episodes share one request, and then go on separately."""
+    while await episodes[0].wants_reply():
+        for episode, reply in zip(episodes, await replies.generate(episodes), strict=True):
+            episode.add_reply(reply)
+        if len(episodes) > 1:
+            return await _play_all([[e] for e in episodes if not e.over], replies)
+
+
+async def _play_all(parts: Sequence[Sequence[Episode]], replies: Replies) -> None:
+    """The first error cancels the other parts."""
+    if len(parts) == 1:
+        return await _play(parts[0], replies)
+    tasks = [asyncio.create_task(_play(part, replies)) for part in parts]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:
+    """Split a group into the episodes that are ready for a first reply to the same prompt, and
+    each other one."""
+    if acting := [e.acting for e in episodes if e.acting]:
+        await asyncio.wait(acting, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(acting, timeout=RESET_WAIT_S)
+    ready = [e for e in episodes if e.acting is None or e.acting.done()]
+    ready = [e for e in ready if await e.wants_reply() and not e.replies]
+    shared = [e for e in ready if e.prompt_ids == ready[0].prompt_ids]
+    return [part for part in (shared, *([e] for e in episodes if e not in shared)) if part]

@@ -1,4 +1,4 @@
-"""Loads a job's rewards and filter, with crash tracing and failure limits."""
+"""Loads a job's environment, rewards and filter, with crash tracing and failure limits."""
 
 from __future__ import annotations
 
@@ -11,6 +11,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
@@ -18,9 +22,11 @@ from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.plugins.stacks import summarize
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, Limits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
-from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards
+from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards, open_rewards
+from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED, JobEnvironment
+from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.plugins import load_filter
-from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -46,10 +52,95 @@ class Judge:
     filter: AsyncFilter = keep_all
     """Returns the reason to drop the group, or None."""
 
+    environment: JobEnvironment | None = None
+    limit: FailureLimit | None = None
+
+    async def score(
+        self,
+        prompt: Prompt,
+        episodes: Sequence[Episode],
+        responses: Sequence[Response],
+        *,
+        held_out: bool = False,
+    ) -> Judged:
+        """The rewards of finished episodes. `Judged.scores` omits those with a fixed reward."""
+        scored = [i for i, episode in enumerate(episodes) if episode.fixed_reward is None]
+        judged = Judged([], {})
+        if scored:
+            shown, given = [responses[i] for i in scored], [episodes[i].scores for i in scored]
+            judged = await self.rewards.judge(prompt, shown, given, held_out=held_out)
+        found = iter(judged.rewards)
+        rewards = [next(found) if e.fixed_reward is None else e.fixed_reward for e in episodes]
+        return Judged(rewards, judged.scores)
+
+    async def watch_environment(
+        self,
+        prompt: Prompt,
+        episodes: Sequence[Episode],
+        play: Callable[[], Awaitable[None]],
+        *,
+        held_out: bool,
+    ) -> None:
+        """Play a group, and report the failures of its environment."""
+        if self.environment is None or self.limit is None:
+            return await play()
+        section = self.environment.config.environment
+
+        def error_of(_: None) -> str | None:
+            errors, works = [], False
+            for episode in episodes:
+                played = episode.transcript
+                assert played is not None
+                observed = len(played.messages) > played.turns + played.call_errors
+                if not played.error:
+                    # A reply without a call shows nothing about the tools.
+                    works |= observed or (played.outcome == "done" and not episode.has_tools)
+                elif played.outcome == "abandoned" and (observed or played.error == ROLE_RESTARTED):
+                    continue
+                elif played.outcome != "timeout" or section.timeout_reward is None:
+                    errors.append(played.error)
+            if errors:
+                self.rewards.report(section.key, prompt, errors[0])
+            return None if works else next(iter(errors), "")
+
+        await self.limit.watch(
+            section.key, prompt, play, error_of=error_of, held_out=held_out, slow=True
+        )
+
+
+@contextlib.asynccontextmanager
+async def open_environment(
+    resolved: Resolved,
+    context: PluginContext,
+    codec: Codec,
+    warn: Callable[[str], None],
+    step: Callable[[], int] = lambda: 0,
+) -> AsyncIterator[JobEnvironment | None]:
+    """None if the job has no environment. Raises ConfigError."""
+    config = resolved.sections
+    if not config.environment.key:
+        yield None
+        return
+    chat = ChatFormat(config, codec, context.model_path, warn)
+    environment = JobEnvironment(
+        config, codec, chat, await EnvironmentPool.open(resolved, warn, step)
+    )
+    async with contextlib.aclosing(environment):
+        if not environment.rewards and not reward_specs(config.rl.reward):
+            raise ConfigError(
+                f"{resolved.where(config.environment.key)} gives no reward: add a method "
+                "get_reward() to it, or set rl.reward"
+            )
+        yield environment
+
 
 @contextlib.asynccontextmanager
 async def open_judge(
-    resolved: Resolved, context: PluginContext, warn: Callable[[str], None], step: Callable[[], int]
+    resolved: Resolved,
+    context: PluginContext,
+    warn: Callable[[str], None],
+    step: Callable[[], int],
+    environment: JobEnvironment | None = None,
 ) -> AsyncIterator[Judge]:
     """Load `rl.reward` and `rl.filter`. A process may have only one judge open at a time. Raises
     ConfigError, OSError."""
@@ -68,11 +159,14 @@ async def open_judge(
         stack.callback(guard.close)
         limit = stack.enter_context(contextlib.closing(FailureLimit(history, limits)))
         ask = await _open_filter(resolved, context, guard, limit, stack)
-        rewards = await open_rewards(resolved, context, warn, step, guard=guard, limit=limit)
+        given = environment.rewards if environment else ()
+        rewards = await open_rewards(
+            resolved, context, warn, step, guard=guard, limit=limit, given=given
+        )
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()
     try:
-        yield Judge(rewards, ask)
+        yield Judge(rewards, ask, environment, limit)
     finally:
         try:
             async with asyncio.timeout(resolved.sections.rollout.cleanup_timeout):

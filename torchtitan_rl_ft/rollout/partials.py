@@ -1,26 +1,39 @@
-"""Journals partial samples, so that generation resumes from them after a fault."""
+"""Journals open replies and finished turns, so that a group resumes from them after a fault."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec.structs import replace
 
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.journal.turns import TurnRow
+from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, OnChunks, ignore_chunks
 from torchtitan_rl_ft.samples import Sample, SampleChunk, count_tokens
 
-CHUNKS_PER_WRITE = 1024
-"""Keeps a transaction short, because the ledger waits for it."""
+CHUNKS_PER_WRITE, TURNS_PER_WRITE = 1024, 64
+"""They keep a transaction short, because the ledger waits for it."""
 
 
 class PartialGroup:
-    """The tokens received so far for one prompt group. `on_chunks` sees every change."""
+    """What exists so far of one prompt group. `on_chunks` and `on_turn` see every change."""
 
-    def __init__(self, n: int, on_chunks: OnChunks = ignore_chunks) -> None:
+    def __init__(
+        self,
+        n: int,
+        on_chunks: OnChunks = ignore_chunks,
+        on_turn: Callable[[TurnRow], Awaitable[None]] | None = None,
+    ) -> None:
         self.samples = [Sample() for _ in range(n)]
-        self._on_chunks = on_chunks
+        """The open reply of each episode."""
+        self.turns: dict[int, list[TurnRow]] = {}
+        """From the journal, by sample, until its episode takes them."""
+        self.episodes: list[Episode] = []
+        self._on_chunks, self._on_turn = on_chunks, on_turn
         self.grew = False
         """Set whenever a chunk arrives."""
 
@@ -31,6 +44,28 @@ class PartialGroup:
     @property
     def oldest_version(self) -> int | None:
         return min((s.versions.bounds()[0] for s in self.samples if s.versions), default=None)
+
+    def select(self, indices: Sequence[int]) -> PartialGroup:
+        """A view of the open replies of some samples, for one request. `indices` ascend."""
+        if len(indices) == len(self.samples):
+            return self
+
+        def renumber(chunks: Sequence[SampleChunk]) -> None:
+            self._on_chunks([replace(chunk, sample=indices[chunk.sample]) for chunk in chunks])
+
+        view = PartialGroup(0, renumber)
+        view.samples = [self.samples[i] for i in indices]
+        return view
+
+    async def keep_turn(self, row: TurnRow) -> None:
+        if row.ends_reply:
+            self.samples[row.sample] = Sample()
+        if self._on_turn is not None:
+            await self._on_turn(row)
+
+    def close(self) -> None:
+        while self.episodes:
+            self.episodes.pop().close()
 
     def load(self, chunks: Sequence[SampleChunk]) -> None:
         """Apply journaled chunks. Skips those after a gap, and those of samples beyond `n`."""
@@ -70,22 +105,36 @@ class PartialGroup:
 
 
 class PartialWriter:
-    """Writes the chunks of all groups to the journal in a thread. Those that arrive during one
-    write share the next transaction. `interval_tokens` is `recovery.partial_interval_tokens`."""
+    """Writes the chunks and turns of all groups in a thread. Those that arrive during one write
+    share the next transaction. `interval_tokens` is `recovery.partial_interval_tokens`."""
 
     def __init__(self, journal: Journal, events: EventSink, interval_tokens: int) -> None:
         self._journal, self._events, self._interval_tokens = journal, events, interval_tokens
         self._unwritten: list[tuple[int, SampleChunk]] = []
+        self._turns: list[tuple[tuple[int, int, TurnRow], asyncio.Event]] = []
         self._arrived = asyncio.Event()
 
-    async def restore(self, group_id: int, n: int) -> PartialGroup:
-        """The group's journaled tokens, if any. Later changes to the result are journaled."""
+    async def restore(self, group_id: int, n: int, policy_step: int | None = None) -> PartialGroup:
+        """What the journal has of the group. Later changes to the result are journaled. A group
+        with an environment names the `policy_step` at which it started."""
 
         def write_later(chunks: Sequence[SampleChunk]) -> None:
             self._unwritten += ((group_id, chunk) for chunk in chunks)
             self._arrived.set()
 
-        group = PartialGroup(n, write_later)
+        async def write(row: TurnRow) -> None:
+            assert policy_step is not None
+            if row.ends_reply:  # a chunk that was written later would open the next reply
+                own = group_id, row.sample
+                self._unwritten = [(g, c) for g, c in self._unwritten if (g, c.sample) != own]
+            self._turns.append(((group_id, policy_step, row), written := asyncio.Event()))
+            self._arrived.set()
+            await written.wait()
+
+        group = PartialGroup(n, write_later, write)
+        if policy_step is not None:
+            for row in await asyncio.to_thread(self._journal.turns, group_id):
+                group.turns.setdefault(row.sample, []).append(row)
         if self._interval_tokens and (chunks := self._journal.partial_count(group_id)):
             await turn(chunks * self._interval_tokens)
             group.load(self._journal.partial(group_id))
@@ -101,6 +150,12 @@ class PartialWriter:
             for group_id, chunk in self._unwritten[:CHUNKS_PER_WRITE]:
                 chunks.setdefault(group_id, []).append(chunk)
             del self._unwritten[:CHUNKS_PER_WRITE]
-            if not self._unwritten:
+            turns, self._turns = self._turns[:TURNS_PER_WRITE], self._turns[TURNS_PER_WRITE:]
+            if not self._unwritten and not self._turns:
                 self._arrived.clear()
-            await asyncio.to_thread(self._journal.keep_partials, chunks)
+            if chunks:
+                await asyncio.to_thread(self._journal.keep_partials, chunks)
+            if turns:
+                await asyncio.to_thread(self._journal.keep_turns, [row for row, _ in turns])
+            for _, written in turns:
+                written.set()

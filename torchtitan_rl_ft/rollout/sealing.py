@@ -13,35 +13,41 @@ from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import group_advantages, has_signal
-from torchtitan_rl_ft.samples import Sample
+from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
 
 # Arrays of an accepted group in the journal; S samples, T tokens over the group's samples.
 GROUP_ARRAYS: dict[str, Any] = {
     "tokens": np.int32,  # [T] prompt then response of each sample
     "sample_offsets": np.int64,  # [S + 1]
     "prompt_lens": np.int32,  # [S]
-    "logprobs": np.float32,  # [T] 0 on prompts
-    "versions": np.int32,  # [T] -1 on prompts
+    "logprobs": np.float32,  # [T] 0 on prompts and observations
+    "versions": np.int32,  # [T] -1 on prompts and observations
     "rewards": np.float32,  # [S] NaN where there is none
     "truncated": np.uint8,  # [S] 1: cut at the length limit
 }
 
 
 def group_arrays(
-    prompt_ids: Sequence[int], samples: Sequence[Sample], rewards: Sequence[float]
+    prompts: Sequence[Sequence[int]], samples: Sequence[Sample], rewards: Sequence[float]
 ) -> dict[str, np.ndarray]:
-    """GROUP_ARRAYS of one prompt group."""
-    n = len(prompt_ids)
+    """GROUP_ARRAYS of one prompt group. Each sample has its prompt, usually the same object."""
+    distinct = {id(prompt): prompt for prompt in prompts}
+    rows = list(zip(prompts, samples, strict=True))
 
-    def joined(prompt: np.ndarray, responses: Iterable[Sequence[float]]) -> np.ndarray:
-        return np.concatenate([p for r in responses for p in (prompt, np.asarray(r, prompt.dtype))])
+    def joined(column: str, dtype: Any, on_prompt: int | None = None) -> np.ndarray:
+        heads = {
+            key: np.asarray(p, dtype) if on_prompt is None else np.full(len(p), on_prompt, dtype)
+            for key, p in distinct.items()
+        }
+        parts = ((heads[id(p)], np.asarray(getattr(s, column), dtype)) for p, s in rows)
+        return np.concatenate([part for pair in parts for part in pair])
 
     arrays = {
-        "tokens": joined(np.asarray(prompt_ids, np.int32), (s.output_ids for s in samples)),
-        "sample_offsets": np.cumsum([0, *(n + len(s.output_ids) for s in samples)]),
-        "prompt_lens": [n] * len(samples),
-        "logprobs": joined(np.zeros(n, np.float32), (s.logprobs for s in samples)),
-        "versions": joined(np.full(n, -1, np.int32), (s.versions for s in samples)),
+        "tokens": joined("output_ids", np.int32),
+        "sample_offsets": np.cumsum([0, *(len(p) + len(s.output_ids) for p, s in rows)]),
+        "prompt_lens": list(map(len, prompts)),
+        "logprobs": joined("logprobs", np.float32, 0),
+        "versions": joined("versions", np.int32, NOT_SAMPLED),
         "rewards": rewards,
         "truncated": [s.finish_reason == "length" for s in samples],
     }
@@ -69,16 +75,17 @@ class AcceptedGroup:
         """The policy versions that sampled its tokens."""
         versions = self.arrays["versions"]
         changes = versions[versions != np.roll(versions, 1)]
-        return {self.min_version, *np.unique(changes).tolist()} - {-1}
+        return {self.min_version, *np.unique(changes).tolist()} - {NOT_SAMPLED}
 
 
 class _MaskedGroup:
-    """Which tokens of a group are trained on, and statistics of its response tokens."""
+    """Which tokens of a group are trained on, and statistics of its sampled tokens."""
 
     def __init__(self, group: AcceptedGroup, age_of: Mapping[int, int], newest_only: bool) -> None:
         self.arrays = a = group.arrays
         starts, self.lengths = a["sample_offsets"][:-1], np.diff(a["sample_offsets"])
-        response = np.arange(len(a["tokens"])) >= (starts + a["prompt_lens"]).repeat(self.lengths)
+        response = a["versions"] != NOT_SAMPLED
+        self.sampled = [np.count_nonzero(part) for part in np.split(response, starts[1:])]  # [S]
         finite = np.isfinite(a["logprobs"])
         self.mask = response & finite & np.isfinite(a["rewards"]).repeat(self.lengths)  # [T]
         ages = np.full(len(response), max(age_of.values()), np.int32)
@@ -174,7 +181,7 @@ def _meta(
 ) -> dict[str, Any]:
     """Batch statistics."""
     rewards = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
-    lengths = np.diff(arrays["sample_offsets"]) - arrays["prompt_lens"]
+    lengths = np.concatenate([m.sampled for m in masked])
     tokens = int(lengths.sum())
     truncated = np.concatenate([g.arrays["truncated"] for g in groups])
     return {

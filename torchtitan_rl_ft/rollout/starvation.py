@@ -85,8 +85,12 @@ class Starvation:
         self._unavailable_since_s = None
 
     def advanced(self) -> None:
-        """Samples have grown. A long answer is no silence, unless attempts fail meanwhile."""
+        """Samples have grown."""
         self.available()
+        self.working()
+
+    def working(self) -> None:
+        """A long answer or tool call is no silence, unless attempts fail meanwhile."""
         if not self._failure and not self._drops:
             self._silent_since_s = None
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
+from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracy_of
-from torchtitan_rl_ft.rollout.group_rollout import GroupDropped, GroupRollout
+from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
@@ -36,9 +38,8 @@ async def evaluate_greedily(
         try:
             async with slots:
                 name = f"eval-{policy.version}-{i}"
-                group = await rollout.run(
-                    name, prompt, PartialGroup(1), eval_version=policy.version
-                )
+                with contextlib.closing(PartialGroup(1)) as partial:
+                    group = await rollout.run(name, prompt, partial, eval_version=policy.version)
         except GroupDropped as e:
             return {**line, "failed": str(e)}
         logs[i] = group.reward_log

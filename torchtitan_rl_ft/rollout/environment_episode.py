@@ -1,0 +1,278 @@
+"""An episode with an environment: steps it, journals each turn, and recovers a lost instance."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import msgspec
+
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.environments.pool import CallTimeout, EnvironmentPool, Instance, InstanceLost
+from torchtitan_rl_ft.host import turns as event_loop
+from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
+from torchtitan_rl_ft.journal.turns import TurnRow
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
+from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
+from torchtitan_rl_ft.rollout.episode_state import (
+    End,
+    EpisodeState,
+    Observation,
+    Record,
+    Recovery,
+    Reply,
+    Start,
+)
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
+from torchtitan_rl_ft.rollout.transcript import Outcome
+from torchtitan_rl_ft.samples import Sample, encode
+
+T = TypeVar("T")
+
+ROLE_RESTARTED = "the rollout role was restarted"
+
+
+@dataclass
+class JobEnvironment:
+    """What the episodes of a job share."""
+
+    config: Sections
+    codec: Codec
+    chat: ChatFormat
+    pool: EnvironmentPool
+    calls: int = 0
+    """The number of calls that are running."""
+
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    @property
+    def rewards(self) -> list[str]:
+        """The specs of the rewards that need an episode's instance."""
+        return [*self.pool.hosted_rewards, *[ENVIRONMENT] * self.pool.has_reward]
+
+    async def aclose(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await self.pool.close()
+
+
+class EnvironmentEpisode(Episode):
+    def __init__(
+        self,
+        environment: JobEnvironment,
+        prompt: Prompt,
+        partial: PartialGroup,
+        index: int = 0,
+        *,
+        held_out: bool = False,
+        on_recovery: Callable[..., object] = lambda **fields: None,
+    ) -> None:
+        """Starts at once, from the turns in `partial`."""
+        super().__init__(index, [], 0, environment.codec)
+        self._environment, self._config = environment, environment.config
+        self._prompt, self._partial, self._on_recovery = prompt, partial, on_recovery
+        # A group faces one task. Evaluation has its own, whatever rl.seed is.
+        visit = (0, -1) if held_out else (self._config.rl.seed, prompt.epoch)
+        self._seed = sample_seed(*visit, prompt.index, -1)
+        self._state = EpisodeState(
+            self._config, lambda start: environment.chat.open(prompt, start.messages, start.tools)
+        )
+        self._instance: Instance | None = None
+        self._loss = ROLE_RESTARTED
+        self._called_s = 0.0  # in calls that no record accounts for yet
+        self._act(None)
+
+    def input_ids(self) -> list[int]:
+        return [*self.prompt_ids, *self._state.tokens(trailing=True).output_ids]
+
+    def add_reply(self, reply: Sample) -> None:
+        self._act(reply)
+
+    def response(self) -> Response:
+        state, text = self._state, self._codec.response_text
+        row = state.tokens(trailing=False)
+        last = text(state.turns[-1].reply.output_ids) if state.turns else ""
+        messages = state.messages(trailing=False)
+        return Response(
+            last, row.output_ids, str(row.finish_reason), messages, text(row.output_ids)
+        )
+
+    def close(self) -> None:
+        assert self.acting is not None
+        self.acting.cancel()
+        self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self.acting.add_done_callback(lambda task: self._release())
+
+    def _act(self, reply: Sample | None) -> None:
+        self.acting = asyncio.create_task(self._until_next_reply(reply))
+        self._environment.tasks.add(self.acting)
+        self.acting.add_done_callback(self._environment.tasks.discard)
+
+    async def _until_next_reply(self, reply: Sample | None) -> None:
+        state, losses = self._state, 0
+        await (self._load() if reply is None else self._record(Reply(reply)))
+        while state.end is None:
+            try:
+                if state.outcome and not self._environment.rewards:
+                    await self._end(state.outcome)
+                elif self._instance is None:
+                    await self._connect()
+                elif state.outcome:
+                    await self._finish(self._instance, state.outcome)
+                elif state.turns and state.turns[-1].observation is None:
+                    await self._step(self._instance)
+                else:
+                    return self._prepare_reply()
+            except InstanceLost as e:
+                self._release()
+                self._loss, losses = str(e), losses + 1
+                if losses >= self._config.rl.max_prompt_failures:
+                    await self._end("failed", str(e))
+                elif losses > 1:
+                    await pause(losses)
+            except ValueError as e:  # the chat template refuses the environment's messages
+                await self._end("failed", str(e))
+        self._release()
+        self._conclude(state.end)
+
+    async def _load(self) -> None:
+        for row in self._partial.turns.pop(self.index, ()):
+            await event_loop.turn(len(row.record) // 16)
+            self._state.apply(msgspec.json.decode(row.record, type=Record), row.snapshot)
+
+    async def _record(self, record: Record, snapshot: str | None = None) -> None:
+        """Returns once it is durable."""
+        ends_reply = isinstance(record, Start | Reply)
+        row = TurnRow(self.index, encode(record, packed=True), snapshot, ends_reply)
+        self._state.apply(record, snapshot)
+        await self._partial.keep_turn(row)
+
+    async def _connect(self) -> None:
+        """Get an instance that is in the state of the last journaled observation."""
+        state, pool = self._state, self._environment.pool
+        if state.turns and pool.recovery == "abandon":
+            return await self._end("abandoned", self._loss)
+        instance = self._instance = await pool.acquire()
+        start = await self._reset(instance)
+        if state.start is None:
+            return await self._begin(start)
+        difference = await self._catch_up(instance, state.start, start)
+        took_s, turns = self._take_called_s(), len(state.observations)
+        await self._record(Recovery(took_s))
+        cause = f"{self._loss}, and {difference}" if difference else self._loss
+        how = "restart" if difference else pool.recovery
+        self._on_recovery(
+            sample=self.index, recovery=how, turns=turns, took_s=round(took_s, 3), cause=cause
+        )
+        if difference and state.restarts >= self._config.rl.max_prompt_failures:
+            await self._end("failed", f"{cause}, after {state.restarts} restarts")
+        elif difference:
+            self._release()
+            instance = self._instance = await pool.acquire()
+            await self._begin(await self._reset(instance))
+
+    async def _reset(self, instance: Instance) -> Start:
+        prompt, chat = self._prompt, self._environment.chat
+        columns = prompt.columns or ({} if prompt.answer is None else {"answer": prompt.answer})
+        row = columns | {"prompt": chat.messages(prompt)}
+        messages, tools = await self._call(instance.reset(row, self._seed))
+        prompt_ids = chat.open(prompt, messages, tools).prompt_ids
+        return Start(secrets.token_hex(8), messages, tools, prompt_ids, 0.0)
+
+    async def _begin(self, start: Start) -> None:
+        length, limit = len(start.prompt_ids), self._config.rollout.max_prompt_tokens
+        if length > limit:
+            raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
+        start.took_s = self._take_called_s()
+        await self._record(start)
+
+    async def _catch_up(self, instance: Instance, old: Start, new: Start) -> str | None:
+        """Returns what the new instance does differently, if anything."""
+        state, resumes = self._state, self._environment.pool.recovery == "resume"
+        if resumes and state.snapshot is not None:
+            return await self._call(instance.restore(state.snapshot))
+        if (new.messages, new.tools) != (old.messages, old.tools):
+            return "reset gave another prompt for the same seed"
+        # A class has no snapshot if an earlier job ran it with another recovery.
+        if not resumes or self._config.environment.factory:
+            for turn, journaled in enumerate(state.observations, 1):
+                observation, _ = await self._observe(instance, turn)
+                if not observation.same_as(journaled):
+                    return f"the replay of turn {turn} gave another result"
+        return None
+
+    async def _step(self, instance: Instance) -> None:
+        try:
+            observation, snapshot = await self._observe(instance, len(self._state.turns))
+        except CallTimeout as e:
+            return await self._end("timeout", str(e))
+        observation.took_s = self._take_called_s()
+        await self._record(observation, snapshot)
+
+    async def _observe(self, instance: Instance, number: int) -> tuple[Observation, str | None]:
+        state, turn = self._state, self._state.turns[number - 1]
+        assert state.start is not None
+        step = await self._call(instance.step(turn.message, state.start.id, number))
+        messages, ids = [], []
+        if step.messages or not step.done:
+            messages, ids = state.dialogue.observe(turn.reply.output_ids, step.messages)
+        return Observation(messages, ids, step.reward, step.done, 0.0), step.snapshot
+
+    async def _finish(self, instance: Instance, outcome: Outcome) -> None:
+        await event_loop.turn(self._config.rollout.max_response_tokens - self._state.room)
+        reward, scores = await self._call(instance.finish(self._prompt, self.response()))
+        await self._record(End(outcome, "", self._take_called_s(), reward, scores))
+
+    async def _end(self, outcome: Outcome, error: str = "") -> None:
+        await self._record(End(outcome, error, self._take_called_s()))
+
+    def _prepare_reply(self) -> None:
+        state = self._state
+        assert state.start is not None
+        self.prompt_ids, self.replies = state.start.prompt_ids, len(state.turns)
+        self.request_suffix = f".{state.start.id}.{self.replies}"
+        limit = self._config.environment.max_reply_tokens
+        self.max_reply_tokens = min(state.room, limit or state.room)
+
+    def _conclude(self, end: End) -> None:
+        state, timeout_reward = self._state, self._config.environment.timeout_reward
+        if state.start:
+            self.prompt_ids, self.has_tools = state.start.prompt_ids, bool(state.start.tools)
+        self.sample, self.transcript = state.tokens(trailing=False), state.transcript()
+        self.scores = end.scores | {ENVIRONMENT: Score.of(state.reward)}
+        if end.outcome == "timeout" and (
+            timeout_reward is not None or not self._environment.rewards
+        ):
+            self.fixed_reward = timeout_reward
+        elif end.outcome in ("timeout", "failed", "abandoned"):
+            self.fixed_reward = math.nan
+        self.over = True
+
+    async def _call(self, call: Awaitable[T]) -> T:
+        started_s = time.monotonic()
+        self._environment.calls += 1
+        try:
+            return await call
+        finally:
+            self._environment.calls -= 1
+            self._called_s += time.monotonic() - started_s
+
+    def _take_called_s(self) -> float:
+        called_s, self._called_s = self._called_s, 0.0
+        return called_s
+
+    def _release(self) -> None:
+        if self._instance is not None:
+            self._instance.release()
+            self._instance = None

@@ -1,0 +1,61 @@
+"""One sample while it is played. group_rollout.py supplies its replies:
+
+while await episode.wants_reply():
+    episode.add_reply(generate(episode.input_ids(), episode.max_reply_tokens))
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.plugins.protocols import Response
+from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rollout.transcript import Transcript
+from torchtitan_rl_ft.samples import Sample
+
+
+class GroupDropped(Exception):
+    """The group is not retried. The message is the reason that the journal stores."""
+
+
+class Episode:
+    """The shortest episode: without an environment, it ends after the first reply."""
+
+    def __init__(self, index: int, prompt_ids: list[int], max_tokens: int, codec: Codec) -> None:
+        self.index, self.prompt_ids, self._codec = index, prompt_ids, codec
+        self.max_reply_tokens = max_tokens
+        self.replies = 0
+        self.request_suffix = ""
+        """Tells the next request from the group's others."""
+        self.acting: asyncio.Task[None] | None = None
+        """The environment's work between two replies."""
+        self.over = False
+        """The attributes below are valid once this is set."""
+        self.sample = Sample()
+        """All tokens after the prompt."""
+        self.has_tools = False
+        self.transcript: Transcript | None = None
+        self.scores: dict[str, Score] = {}
+        """The rewards that the environment's worker computed, by spec."""
+        self.fixed_reward: float | None = None
+        """Replaces all rewards. NaN leaves the episode unjudged."""
+
+    async def wants_reply(self) -> bool:
+        """If the caller is cancelled, the environment goes on. Raises GroupDropped."""
+        if self.acting is not None:
+            await asyncio.shield(self.acting)
+        return not self.over
+
+    def input_ids(self) -> list[int]:
+        return self.prompt_ids
+
+    def add_reply(self, reply: Sample) -> None:
+        self.sample, self.over = reply, True
+
+    def response(self) -> Response:
+        ids = self.sample.output_ids
+        return Response(self._codec.response_text(ids), ids, str(self.sample.finish_reason))
+
+    def close(self) -> None:
+        """Free what an unfinished episode holds."""

@@ -1,0 +1,136 @@
+"""Gets the replies of one prompt group from serving, through outages and failures."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.host.turns import turn
+from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.episode import Episode
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.rollout.serving_client import (
+    UNAVAILABLE_RETRY_S,
+    GenerationFailed,
+    ServingUnavailable,
+    pause,
+    sample_seed,
+)
+from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
+
+GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
+
+
+class Replies:
+    def __init__(
+        self,
+        context: RolloutContext,
+        name: str,
+        prompt: Prompt,
+        partial: PartialGroup,
+        why_too_old: Callable[[int], str | None],
+        eval_version: int | None,
+    ) -> None:
+        """The arguments are those of `GroupRollout.run`."""
+        self._context, self._name, self._prompt, self._partial = context, name, prompt, partial
+        self._why_too_old, self._eval_version = why_too_old, eval_version
+        self.retries = 0
+        self.asked_s = time.monotonic()
+        """When the last request for a first reply was sent."""
+
+    async def generate(self, episodes: Sequence[Episode]) -> list[Sample]:
+        """The next reply of episodes that have the same tokens. Raises GenerationFailed after
+        `rl.max_prompt_failures` attempts. One that finds serving unavailable does not count."""
+        context, partial = self._context, self._partial.select([e.index for e in episodes])
+        template = self._request(episodes)
+        failures = outages = 0
+
+        def on_chunks(chunks: Sequence[SampleChunk]) -> None:
+            if chunks:
+                partial.add(chunks)
+            if not chunks or any(chunk.output_ids for chunk in chunks):
+                context.ledger.note_progress()
+                context.starvation.advanced()
+
+        while True:
+            if episodes[0].replies:
+                await turn(len(template.input_ids))
+            else:
+                self.asked_s = time.monotonic()
+            self._discard_if_too_old(partial)
+            partial.grew = False
+            request_id = f"{template.request_id}.{failures}"
+            request = replace(template, request_id=request_id, held=partial.held())
+            try:
+                samples = await context.serving.generate(request, on_chunks)
+                partial.complete(samples)
+                context.ledger.note_progress()
+                context.starvation.available()
+                if template.affinity:  # short turns stream no chunks
+                    context.starvation.working()
+                _require_version(samples, self._eval_version)
+                return samples
+            except ServingUnavailable as e:
+                context.starvation.unavailable(str(e))
+                await pause(outages, longest_s=UNAVAILABLE_RETRY_S)
+                outages += 1
+                self.retries += 1
+            except GenerationFailed as e:
+                context.starvation.available()
+                if not partial.grew:  # the partial samples may be the cause
+                    partial.clear()
+                await self.back_off(e, failures := failures + 1)
+
+    async def back_off(self, error: Exception, failures: int) -> None:
+        """Count a failed attempt and pause. Raises `error` if that attempt was the last."""
+        context = self._context
+        self.retries += 1
+        if self._eval_version is None:
+            context.metrics.failures += 1
+        context.starvation.failed(str(error))
+        if failures >= context.config.rl.max_prompt_failures:
+            raise error
+        await pause(failures - 1)
+
+    def _discard_if_too_old(self, partial: PartialGroup) -> None:
+        oldest, name = partial.oldest_version, self._name
+        if oldest is not None and (cause := self._why_too_old(oldest)) is not None:
+            self._context.events.emit(
+                Kind.PARTIAL, phase="discard", cause=cause, subject=name, tokens=partial.clear()
+            )
+
+    def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
+        config, prompt, first = self._context.config, self._prompt, episodes[0]
+        greedy = self._eval_version is not None
+        sampling = {
+            "temperature": config.rollout.temperature,
+            "top_p": config.rollout.top_p,
+            "top_k": config.rollout.top_k,
+            "max_new_tokens": first.max_reply_tokens,
+            "stop_token_ids": list(self._context.codec.end_ids),
+        }
+        return GenerateRequest(
+            request_id=self._name + first.request_suffix,
+            input_ids=first.input_ids(),
+            n=len(episodes),
+            sampling=sampling | GREEDY if greedy else sampling,
+            # Every turn has its sample's seed, because SGLang draws from seed and position.
+            seeds=[
+                sample_seed(config.rl.seed, prompt.epoch, prompt.index, e.index) for e in episodes
+            ],
+            timeout_s=config.rollout.request_timeout_s,
+            partial_interval_tokens=0 if greedy else config.recovery.partial_interval_tokens,
+            trace=config.observability.trace_samples and not greedy,
+            packed=True,
+            affinity=self._name if config.environment.key else "",
+        )
+
+
+def _require_version(samples: Sequence[Sample], version: int | None) -> None:
+    found = {v for sample in samples for v in (sample.min_version, sample.max_version)}
+    if version is not None and found != {version}:
+        raise GenerationFailed(f"answered by policy versions {sorted(found)}, not by {version}")
