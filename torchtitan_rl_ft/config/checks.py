@@ -10,6 +10,7 @@ from torchtitan_rl_ft.config.rules import (
     data,
     engine_packages,
     engines,
+    environment,
     groups,
     journaling,
     learning,
@@ -24,7 +25,7 @@ from torchtitan_rl_ft.config.rules import (
 )
 from torchtitan_rl_ft.config.rules.job import Job, Machine
 
-INPUT_RULES = (learning.plug_ins, model.model_directory, data.data_section)
+INPUT_RULES = (learning.plug_ins, model.model_directory, data.data_section, environment.problems)
 
 RULES = (
     Job.declared_ranges,
@@ -88,12 +89,15 @@ def check_trainer_host(resolved: Resolved) -> list[str]:
 def check_inputs(resolved: Resolved) -> list[str]:
     """The problems in the model, the data and the plug-ins, for `torchtitan preview`."""
     job = Job(resolved, Machine())
-    return [*job.declared_ranges("data", "rl"), *(p for rule in INPUT_RULES for p in rule(job))]
+    ranges = job.declared_ranges("data", "rl", "environment")
+    return [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
 
 
 def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool = False) -> Report:
     """All problems and warnings. With `starting`, the job's input files must exist."""
     job = Job(resolved, machine or Machine(), starting)
     problems = [problem for rule in RULES for problem in rule(job)]
-    warnings = [*suspicious.warnings(job), *unused_keys.warnings(job), *cluster.warnings(job)]
+    warnings = [
+        w for rules in (suspicious, unused_keys, cluster, environment) for w in rules.warnings(job)
+    ]
     return Report(problems, warnings)

@@ -11,8 +11,10 @@ from pathlib import Path
 from torchtitan_rl_ft.config.listing import shown
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
+    EPISODE_LIMITS,
     REAL_SIZE_DEFAULTS,
     ROW_MULTIPLE,
+    TASK_DEFAULTS,
 )
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import Section, load_schema, section_of
@@ -27,7 +29,8 @@ def tables() -> str:
     own = [s for s in load_schema().sections.values() if s.dataclass is not None]
     after_rollout = [s.name for s in own].index("rollout") + 1
     own.insert(after_rollout, section_of("[rollout.groups]", EngineGroup))
-    return "\n\n".join([*map(_table, own), _data_defaults(), _real_size_defaults()])
+    defaults = [_data_defaults(), _real_size_defaults(), _environment_defaults()]
+    return "\n\n".join([*map(_table, own), *defaults])
 
 
 def _rows(defaults: dict[str, object]) -> list[str]:
@@ -38,6 +41,11 @@ def _rows(defaults: dict[str, object]) -> list[str]:
 def _real_size_defaults() -> str:
     title = "### Defaults with data.path or a pretrained model"
     return "\n".join([title, *_rows(REAL_SIZE_DEFAULTS)])
+
+
+def _environment_defaults() -> str:
+    lines = ["### Defaults with an environment", *_rows(EPISODE_LIMITS)]
+    return "\n".join([*lines, "", "With `environment.factory` or `agent`:", *_rows(TASK_DEFAULTS)])
 
 
 def _data_defaults() -> str:

@@ -27,10 +27,13 @@ from torchtitan_rl_ft.config.loading.automatic import (
 from torchtitan_rl_ft.config.loading.command_line import Override, split_overrides
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
+    EPISODE_LIMITS,
     MODEL_DEFAULT,
     NEW_RUN_DEFAULTS,
     REAL_SIZE_DEFAULTS,
     ROW_MULTIPLE,
+    TASK_DEFAULTS,
+    TINY_MODEL_EPISODE_LIMITS,
     TINY_MODEL_LIMITS,
 )
 from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
@@ -41,12 +44,13 @@ from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
-from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.config.sections import EnvironmentSection, Sections
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
 DATA_DEFAULT = "default with data.path"
+ENVIRONMENT_DEFAULT = "default with an environment"
 COMMAND_LINE = "command line"
 REGISTRY = "registry "
 LOWERED = ", lowered so that the layout can split the batch, from "
@@ -55,6 +59,7 @@ CHOSEN = "chosen at the start: "
 """Decided once for the whole job. Unlike an automatic value, it is never derived again."""
 
 _PLAIN = (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}")
+_SIZED = (DATA_DEFAULT, MODEL_DEFAULT, ENVIRONMENT_DEFAULT)
 
 
 @dataclass(frozen=True)
@@ -121,7 +126,7 @@ class Resolved:
     def given(self, path: str) -> bool:
         """True when the user set the value, in the TOML or on the command line."""
         origin = self.origins[path]
-        return origin not in (DEFAULT, DATA_DEFAULT, MODEL_DEFAULT) and not origin.startswith(
+        return origin not in (DEFAULT, *_SIZED) and not origin.startswith(
             (REGISTRY, AUTOMATIC, CHOSEN)
         )
 
@@ -239,7 +244,9 @@ def resolve_overrides(
     draft.put_overrides(overrides)
     draft.keep_run_folder()
     anchor_paths(draft.values, Path.cwd())
-    if draft.values["data"]["path"]:
+    if (environment := EnvironmentSection(**draft.values["environment"])).key:
+        draft.put_environment_defaults(environment)
+    elif draft.values["data"]["path"]:
         draft.put_data_defaults()
     else:
         draft.put_model_defaults()
@@ -305,14 +312,36 @@ class _Draft:
     def put_data_defaults(self) -> None:
         limits = {} if self.values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
         self.put_defaults(DATA_DEFAULTS | REAL_SIZE_DEFAULTS | limits, DATA_DEFAULT)
+        self.put_seq_len(DATA_DEFAULT)
+
+    def put_environment_defaults(self, environment: EnvironmentSection) -> None:
+        defaults = DATA_DEFAULTS | REAL_SIZE_DEFAULTS | self.episode_limits()
+        if environment.sets_task:
+            defaults |= TASK_DEFAULTS
+        elif not self.get("data.path"):
+            del defaults["rl.reward"]
+        self.put_defaults(defaults, ENVIRONMENT_DEFAULT)
+        self.put_seq_len(ENVIRONMENT_DEFAULT)
+
+    def episode_limits(self) -> dict[str, int]:
+        """The token limits that are not set. They shrink to fit a `training.seq_len` that is."""
+        limits = EPISODE_LIMITS if self.get("model.hf_assets_path") else TINY_MODEL_EPISODE_LIMITS
+        unset = {path: n for path, n in limits.items() if self.origins[path] in _PLAIN}
+        wanted = sum(unset.values())
+        room = self.get("training.seq_len") - sum(map(self.get, limits.keys() - unset.keys()))
+        if self.origins["training.seq_len"] in _PLAIN or not 0 < room < wanted:
+            return unset
+        return {path: n * room // wanted for path, n in unset.items()}
+
+    def put_seq_len(self, origin: str) -> None:
         rollout = self.values["rollout"]
         longest = rollout["max_prompt_tokens"] + rollout["max_response_tokens"]
         seq_len = -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE
-        self.put_defaults({"training.seq_len": seq_len}, DATA_DEFAULT)
+        self.put_defaults({"training.seq_len": seq_len}, origin)
 
     def fit_limits(self) -> None:
         """Among the timeouts of collectives, TorchTitan's own defaults stay as they are."""
-        sized = {p for p, origin in self.origins.items() if origin in (DATA_DEFAULT, MODEL_DEFAULT)}
+        sized = {p for p, origin in self.origins.items() if origin in _SIZED}
         unset = sized | {p for p, origin in self.origins.items() if origin in _PLAIN}
         collectives = list(limit_order.collective_orders(self.get))
         hangs = limit_order.hang_orders(self.get, limit_order.SILENCE not in unset)

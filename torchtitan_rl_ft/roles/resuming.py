@@ -48,6 +48,15 @@ _IN_SAMPLES = (
     "data.chat_template_kwargs",
     "data.ignore_columns",
     "data.system_prompt",
+    "environment.agent",
+    "environment.factory",
+    "environment.max_calls",
+    "environment.max_observation_tokens",
+    "environment.max_reply_tokens",
+    "environment.max_turns",
+    "environment.options",
+    "environment.timeout_reward",
+    "environment.tools",
     "fault_tolerance.sync_steps",
     "rl.advantage_norm",
     "rl.dynamic_sampling",
@@ -207,6 +216,7 @@ class Resume:
             source.load_state_dict(json.loads(cursor))
         except (ValueError, KeyError, TypeError) as e:  # the position of another source
             keys = self._keys("data.", "rl.data_source", "rl.seed", "rl.eval_prompts")
+            keys += self._keys("environment.factory", "environment.agent")
             where = ", ".join(map(self._change, keys)) or self._job.where("data.path")
             raise ConfigError(f"cannot resume with {where}: {e}") from e
 

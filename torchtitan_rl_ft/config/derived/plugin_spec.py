@@ -37,7 +37,8 @@ class PluginSpec:
 
 
 def reward_specs(value: str | list[str]) -> list[str]:
-    """The rewards of `rl.reward`. Text is split at commas if each part names a reward."""
+    """The items of `rl.reward` or `environment.tools`. Text is split at commas if each part names
+    a function."""
     if isinstance(value, list):
         return value
     parts = [part.strip() for part in value.split(",")]

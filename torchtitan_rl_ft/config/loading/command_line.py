@@ -60,6 +60,11 @@ def split_overrides(schema: Schema, argv: Sequence[str]) -> tuple[list[Override]
         names.setdefault(key.path, []).append(_normal(name).replace(".no_", ".", 1))
     twice = (given_twice(path, spellings) for path, spellings in names.items())
     problems += [f"command line: {message}" for message in twice if message]
+    if len({str(o.value) for o in found if o.path == "environment.tools" and o.value}) > 1:
+        problems.append(
+            "command line: --environment.tools is given twice; list the tools in one argument, as "
+            "in tools.py:search,tools.py:read"
+        )
     if problems:
         raise ConfigError(problems)
     return found, rest

@@ -1,5 +1,5 @@
-"""Defaults of a job with a pretrained model or with `data.path`. The plain defaults suit the tiny
-model."""
+"""Defaults of a job with a pretrained model, `data.path` or an environment. The plain defaults suit
+the tiny model."""
 
 from __future__ import annotations
 
@@ -42,3 +42,13 @@ REAL_SIZE_DEFAULTS: dict[str, Any] = {
 
 TINY_MODEL_LIMITS = {"rollout.max_prompt_tokens": 256, "rollout.max_response_tokens": 16}
 """The tiny model has only 512 positions."""
+
+EPISODE_LIMITS = {"rollout.max_prompt_tokens": 2048, "rollout.max_response_tokens": 4096}
+"""An episode's prompt holds the tools' schemas, and its response all replies and observations."""
+
+TINY_MODEL_EPISODE_LIMITS = {"rollout.max_prompt_tokens": 384, "rollout.max_response_tokens": 128}
+
+NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
+
+TASK_DEFAULTS: dict[str, Any] = {"rl.reward": [], "rl.data_source": NUMBERED_ROWS}
+"""With a factory or an agent."""

@@ -20,14 +20,17 @@ def folder_of(config_file: str) -> Path:
 
 def anchor_paths(values: Values, folder: Path) -> None:
     """Make those relative paths absolute that exist in `folder`."""
-    data, rl = values.get("data", {}), values.get("rl", {})
+    data, rl, environment = (values.get(name, {}) for name in ("data", "rl", "environment"))
     for key in data.keys() & {"path", "eval_path"}:
         data[key] = _anchored(data[key], folder)
-    for key in rl.keys() & {"data_source", "filter"}:
-        rl[key] = _anchored_plugin(rl[key], folder)
-    if "reward" in rl:
-        specs = [_anchored_plugin(spec, folder) for spec in reward_specs(rl["reward"])]
-        rl["reward"] = specs[0] if len(specs) == 1 else specs
+    for section in (rl, environment):
+        for key in section.keys() & {"data_source", "filter", "factory", "agent"}:
+            section[key] = _anchored_plugin(section[key], folder)
+        for key in section.keys() & {"reward", "tools"}:
+            specs = [_anchored_plugin(spec, folder) for spec in reward_specs(section[key])]
+            section[key] = specs[0] if len(specs) == 1 else specs
+    if os.sep in environment.get("python", ""):  # not resolved: a venv's interpreter is a symlink
+        environment["python"] = _anchored(environment["python"], folder)
 
 
 def anchor_models(values: Values, folder: Path) -> None:

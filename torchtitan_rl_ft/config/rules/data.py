@@ -16,11 +16,13 @@ _LOST_BACKSLASH = {
         ("system_prompt", "prompt_template"), r"[\x08\x1b\f\r][a-z]|\t(imes|heta|ext\w*\{)"
     ),
 }
+_CHAT_KEYS = ("system_prompt", "chat_template_kwargs", "apply_chat_template")
+"""They apply to every episode, wherever its row comes from."""
 
 
 def data_section(job: Job) -> Iterator[str]:
     data = job.resolved.sections.data
-    if data.prompt_key and data.prompt_key == data.answer_key:
+    if data.prompt_key not in ("", "none") and data.prompt_key == data.answer_key:
         yield job.broken(
             "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"
         )
@@ -44,6 +46,7 @@ def data_section(job: Job) -> Iterator[str]:
             )
     if not data.path:
         default = DataSection()
+        used = _CHAT_KEYS if job.resolved.sections.environment.key else ()
         for key in DataSection.__dataclass_fields__:
-            if getattr(data, key) != getattr(default, key):
+            if key not in used and getattr(data, key) != getattr(default, key):
                 yield job.broken("this key has no effect without data.path", f"data.{key}")

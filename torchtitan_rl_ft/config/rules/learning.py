@@ -48,7 +48,9 @@ def algorithm(job: Job) -> Iterator[str]:
 
 def plug_ins(job: Job) -> Iterator[str]:
     rl = job.resolved.sections.rl
-    rewards = reward_specs(rl.reward) or [""]
+    rewards = reward_specs(rl.reward)
+    if not rewards and not job.resolved.sections.environment.sets_task:
+        rewards = [""]
     yield from _plug_in(job, "rl.data_source", rl.data_source)
     for reward in rewards:
         yield from _plug_in(job, "rl.reward", reward)
@@ -62,6 +64,8 @@ def _plug_in(job: Job, path: str, text: str) -> Iterator[str]:
     spec = PluginSpec.parse(text)
     if not spec.valid:
         built_in = f" (built in: {', '.join(BUILT_IN_REWARDS)})" if path == "rl.reward" else ""
+        if built_in and job.resolved.sections.environment.sets_task:
+            built_in += ", or be [] for the environment's reward alone"
         yield job.broken(f"{path} must be written {FORMS}{built_in}", path)
     elif spec.is_file and not job.machine.exists(spec.location):
         yield job.broken(f"the file {spec.location} does not exist", path)

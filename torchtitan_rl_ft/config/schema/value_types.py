@@ -144,6 +144,10 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def _table(self, value: dict[str, Any]) -> dict[str, Any]:
         if not self.keys:
+            try:
+                json.dumps(value, allow_nan=False)  # as the run folder stores it
+            except (TypeError, ValueError):
+                raise WrongValue("a table cannot hold a date, time, inf or nan; quote it") from None
             return value
         known = {name: kind for name, kind, _ in self.keys}
         for key in value:

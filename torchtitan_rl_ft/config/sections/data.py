@@ -24,7 +24,8 @@ class DataSection:
     neither eval_path nor eval_split is set."""
 
     prompt_key: str = ""
-    """Column with the prompt, as text or chat messages. Empty: detect it."""
+    """Column with the prompt, as text or chat messages. Empty: detect it.
+    "none": environment.factory or agent writes the whole prompt."""
 
     prompt_template: str = ""
     """Builds the prompt from several columns, as in "{passage} {question}" (docs/data.md).

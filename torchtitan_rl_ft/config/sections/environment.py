@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
 
 
@@ -61,3 +62,30 @@ class EnvironmentSection:
         """The key that names the environment. Empty if the job has none."""
         names = ("agent", "factory", "tools")
         return next((f"environment.{name}" for name in names if getattr(self, name)), "")
+
+    @property
+    def sets_task(self) -> bool:
+        """Whether the environment gets the data row, and can give the prompt and a reward."""
+        return bool(self.factory or self.agent)
+
+    @property
+    def adapter(self) -> str:
+        """The module in `environments/adapters/` that loads the environment."""
+        if self.agent:
+            return "agent"
+        if "://" in self.factory:
+            return "openenv"
+        library = self.factory.partition(":")[0]
+        return library if library in ("textarena", "skyrl", "verifiers") else "trl"
+
+    @property
+    def tool_specs(self) -> list[str]:
+        return reward_specs(self.tools or [])
+
+    @property
+    def plugins(self) -> list[tuple[str, str]]:
+        """(key, spec) of each function or class that is named as file.py:name or module:name."""
+        found = [("environment.tools", spec) for spec in self.tool_specs]
+        if self.sets_task and self.adapter in ("trl", "agent"):
+            found.append((self.key, self.agent or self.factory))
+        return found

@@ -1,7 +1,7 @@
 """Numbers the series of a run's evaluations. Only evaluations of one series are comparable.
 
-`eval_series.json` lists a digest of the reward and the prompts of each series. An evaluation
-without a number is older than that file, and belongs to series 0.
+`eval_series.json` lists a digest of the reward, the environment and the prompts of each series. An
+evaluation without a number is older than that file, and belongs to series 0.
 """
 
 from __future__ import annotations
@@ -35,6 +35,14 @@ KEYS = (
     "rollout.stop_token_ids",
 )
 """They change the result for the same rows and the same reward functions."""
+
+ENVIRONMENT_KEYS = (
+    "environment.max_calls",
+    "environment.max_observation_tokens",
+    "environment.max_reply_tokens",
+    "environment.max_turns",
+    "environment.timeout_reward",
+)
 
 
 def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
@@ -77,8 +85,15 @@ def _same_prompts(record: dict[str, Any], prompts: Sequence[Prompt]) -> bool:
 
 
 def _scoring(resolved: Resolved) -> list[Any]:
-    specs = map(PluginSpec.parse, reward_specs(resolved.sections.rl.reward))
-    return [*map(resolved.get, KEYS), *((s.name, s.options, _code(s)) for s in specs)]
+    environment, values = resolved.sections.environment, list(map(resolved.get, KEYS))
+    plugins = [spec for _, spec in environment.plugins]
+    if environment.key:  # the digests of other jobs are stored
+        values += map(resolved.get, ENVIRONMENT_KEYS)
+        values.append(json.dumps(environment.options, sort_keys=True))
+        if environment.factory not in plugins:
+            values.append(environment.factory)
+    specs = map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins])
+    return [*values, *((s.name, s.options, _code(s)) for s in specs)]
 
 
 def _is_built_in(spec: PluginSpec) -> bool:
@@ -86,7 +101,7 @@ def _is_built_in(spec: PluginSpec) -> bool:
 
 
 def _code(spec: PluginSpec) -> list[bytes]:
-    """The source of a reward, wherever it is stored, and of the neighbours that a file imports."""
+    """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports."""
     if _is_built_in(spec):
         return [spec.location.encode()]
     sources = [loading.source_of(spec)]
