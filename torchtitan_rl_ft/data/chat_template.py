@@ -96,6 +96,15 @@ class ChatTemplate:
             raise ValueError(f"the model's chat template refuses the prompt: {e}") from e
         return _leave_open(text) if is_open else text
 
+    def try_render(
+        self, messages: Sequence[dict[str, Any]], arguments: Mapping[str, Any]
+    ) -> str | None:
+        """None if the template refuses the messages."""
+        try:
+            return self.render(messages, arguments)
+        except ValueError:
+            return None
+
     def variables(self, arguments: Mapping[str, Any]) -> set[str]:
         """The arguments that have an effect, in the template that `arguments` select."""
         if (source := self._source(arguments)) is None:

@@ -1,15 +1,32 @@
-"""Turns an episode's messages into one append-only row of tokens, and replies into messages."""
+"""Turns an episode's messages into one append-only row of tokens, and replies into messages.
+
+A reply is never tokenized again, which could change its tokens. The tokens after it come from a
+dummy conversation with the same observations.
+"""
 
 from __future__ import annotations
 
+import copy
+import functools
+import json
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.data.codec import Codec
-from torchtitan_rl_ft.data.messages import Messages
-from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.data.messages import Messages, structure
+from torchtitan_rl_ft.data.quoting import Quoter, clip
+from torchtitan_rl_ft.data.records import excerpt
+from torchtitan_rl_ft.data.rendering import Renderer
+from torchtitan_rl_ft.data.tool_calls import END_THINK, THINK, new_call, parse_reply
+from torchtitan_rl_ft.data.tool_template import ROLES, TOOL_ROLES, ToolTemplate
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
+
+_CACHED = 64
 
 
 class ChatFormat:
@@ -19,30 +36,186 @@ class ChatFormat:
         self, config: Sections, codec: Codec, model_path: Path, warn: Callable[[str], None]
     ) -> None:
         """Raises ConfigError."""
-        raise NotImplementedError
+        context = PluginContext(config.rl.seed, codec.tokenizer, model_path)
+        try:
+            self._renderer = Renderer(config.data, context)
+        except ValueError as e:
+            raise ConfigError(str(e)) from e
+        self._limits, self._codec, self._quoter = config.environment, codec, Quoter(codec)
+        self._warn_once = functools.cache(lambda text: warn(text))
+        self._style = functools.lru_cache(_CACHED)(self._new_style)
+        self._recent: deque[tuple[tuple[Prompt, str], Dialogue]] = deque(maxlen=_CACHED)
 
     def messages(self, prompt: Prompt) -> Messages:
         """The messages that the environment starts from, with the system prompt."""
-        raise NotImplementedError
+        return copy.deepcopy(self._renderer.inputs(prompt)[0])
 
     def open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
         """`messages` and `tools` are the result of the environment's `reset`. Raises ValueError if
         the chat template refuses them."""
-        raise NotImplementedError
+        key = (prompt, repr((messages, tools)))
+        dialogue = next((dialogue for known, dialogue in self._recent if known == key), None)
+        if dialogue is None:
+            dialogue = self._open(prompt, [_normalized(m) for m in messages], tools)
+            self._recent.appendleft((key, dialogue))
+        return dialogue
+
+    def _open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
+        own, arguments = self._renderer.inputs(prompt)
+        style = self._style(json.dumps([arguments, tools], default=str))
+        if style.template.defect and (tools or any("tool_calls" in m for m in messages)):
+            self._warn_once(
+                f"{style.template.defect}, so the system message lists the tools and asks for JSON "
+                "in <tool_call> tags; a model that was not trained on this needs worked examples "
+                "(docs/environments.md)"
+            )
+        if not self._renderer.is_opaque(prompt, own):
+            text = style.prompt(messages, [_normalized(m) for m in own]) if messages else ""
+        elif messages == own and not tools:
+            text = prompt.text
+        else:
+            raise ValueError(
+                "the environment cannot add text or tools to a prompt that is already formatted as "
+                "a chat; let the data source put the messages in Prompt.raw"
+            )
+        if not (ids := self._quoter.encode(text)):
+            raise ValueError(
+                "the prompt is empty; set data.path, or let the environment's reset return one"
+            )
+        last = messages[-1]
+        start = last["content"] if last["role"] == "assistant" else style.opening
+        return Dialogue(ids, start, style, self._codec, self._limits)
+
+    def _new_style(self, key: str) -> _Style:
+        return _Style(self._renderer, self._quoter, *json.loads(key))
+
+
+class _Style:
+    """What all dialogues with the same template arguments and tools share."""
+
+    def __init__(
+        self, renderer: Renderer, quoter: Quoter, arguments: dict[str, Any], tools: list[Any]
+    ) -> None:
+        self.quoter = quoter
+        self.tools = [_function(tool)["name"] for tool in tools]
+        self.template = ToolTemplate(renderer.chat, arguments, tools)
+        self._plain_tags = {
+            used: sorted(tag for tag in self.template.tags(used) if not quoter.has_control(tag))
+            for used in (False, True)
+        }
+        if tools:
+            listed = arguments.get("tools") or []
+            others = [t for t in listed if t.get("function", t).get("name") not in self.tools]
+            self.template = ToolTemplate(renderer.chat, arguments, [*self.protect(tools), *others])
+        self.opening = self.template.opening()
+        self.closing_ids = quoter.encode(self.template.closing())
+
+    def escape(self, text: str, role: str) -> str:
+        """Markup that has no token of its own can only be told from text by changing the text."""
+        for tag in self._plain_tags[bool(self.tools) or role in TOOL_ROLES]:
+            text = text.replace(tag, ("&lt;" if tag[0] == "<" else "&#91;") + tag[1:])
+        return text.encode(errors="replace").decode()  # no tokenizer takes half a surrogate pair
+
+    def protect(self, value: Any, role: str = "") -> Any:
+        """`value` with no markup or control token in any of its strings."""
+        if isinstance(value, dict):
+            return {self.protect(k, role): self.protect(v, role) for k, v in value.items()}
+        if isinstance(value, list | tuple):
+            return [self.protect(item, role) for item in value]
+        return self.quoter.quote(self.escape(value, role)) if isinstance(value, str) else value
+
+    def prompt(self, messages: Messages, own: Messages) -> str:
+        """The data's `own` text keeps its markup, as in a single turn."""
+        return self.template.prompt([m if m in own else self._added(m, own) for m in messages])
+
+    def _added(self, message: dict[str, Any], own: Messages) -> dict[str, Any]:
+        role, protected = message["role"], self.protect(message, message["role"])
+        for text in (m["content"] for m in own if m["role"] == role):
+            if text in message["content"] and self.protect(text, role) != text:
+                protected["content"] = text.join(
+                    self.protect(message["content"].split(text, 1), role)
+                )
+        return protected
 
 
 class Dialogue:
-    """Has no state that changes, so a recovered episode opens it again."""
+    """Has no state that changes, so a recovered episode opens it again, and episodes with the same
+    prompt share it."""
 
-    prompt_ids: list[int]
+    def __init__(
+        self, ids: list[int], start: str, style: _Style, codec: Codec, limits: EnvironmentSection
+    ) -> None:
+        """`start` is the part of the first reply's turn that the prompt holds."""
+        self._ids, self._start, self._style = ids, start, style
+        self._codec, self._limits = codec, limits
 
-    def parse(self, reply_ids: Sequence[int], *, truncated: bool = False) -> dict[str, Any]:
-        """The assistant's message. It has no calls if it is truncated or there are no tools."""
-        raise NotImplementedError
+    @property
+    def prompt_ids(self) -> list[int]:
+        return list(self._ids)
+
+    def parse(
+        self, reply_ids: Sequence[int], *, truncated: bool = False, first: bool = True
+    ) -> dict[str, Any]:
+        """The assistant's message. It has no calls if it is truncated or there are no tools.
+        The `first` reply continues the prompt, which may end inside an assistant's message."""
+        style, limit = self._style, self._limits.max_calls
+        text = self._codec.response_text(reply_ids)
+        start = self._start if first else style.opening
+        if start.rfind(THINK) > start.rfind(END_THINK):
+            text = THINK + text
+        form = style.template.form if style.tools and not truncated else None
+        message = parse_reply(text, form, style.tools)
+        for call in message.get("tool_calls", ())[limit:]:
+            call["error"] = f"Too many tool calls in one reply: the limit is {limit}."
+        return message
 
     def observe(
         self, reply_ids: Sequence[int], observations: Messages
     ) -> tuple[Messages, list[int]]:
         """The observations as the model sees them (within environment.max_observation_tokens), and
         all tokens between this reply and the next. Raises ValueError."""
-        raise NotImplementedError
+        style, limit = self._style, self._limits.max_observation_tokens
+        seen = [_normalized(m) for m in observations]
+        for m in seen:
+            text = style.escape(clip(m["content"], limit), m["role"])
+            m["content"] = style.quoter.shorten(text, limit)
+        text = style.template.after_reply([style.protect(m, m["role"]) for m in seen])
+        ids = style.quoter.encode(text)
+        return seen, ids[self._already_sampled(reply_ids, ids) :]
+
+    def _already_sampled(self, reply_ids: Sequence[int], ids: list[int]) -> int:
+        """How many of `ids`, the template's tokens after a reply, that reply has covered. Any end
+        token stands for the template's own, but a stop token such as </answer> ends no turn."""
+        codec = self._codec
+        if not len(reply_ids) or (last := reply_ids[-1]) not in codec.end_ids:
+            return 0
+        if last in codec.hidden_ids:
+            for n, (i, closing) in enumerate(zip(ids, self._style.closing_ids, strict=False), 1):
+                if i == closing and i in codec.end_ids and i in codec.hidden_ids:
+                    return n
+        return int(ids[:1] == [last])
+
+
+def _normalized(message: dict[str, Any]) -> dict[str, Any]:
+    """A copy in the form that templates expect, also of OpenAI's variants. Raises ValueError."""
+    if (role := message.get("role")) not in ROLES:
+        raise ValueError(f"a message has the role {excerpt(role)}; use one of {', '.join(ROLES)}")
+    message = {k: v for k, v in message.items() if v is not None}
+    content = message.get("content", "")
+    parts = content if isinstance(content, list) else [content]
+    texts: list[Any] = [part.get("text") if isinstance(part, dict) else part for part in parts]
+    if not all(isinstance(text, str) for text in texts):
+        raise ValueError(f"the content of a {role} message must be text, not {excerpt(content)}")
+    for call in message.pop("tool_calls", ()):
+        function = _function(call)
+        standard = new_call(function["name"], structure(function.get("arguments") or {}))
+        message.setdefault("tool_calls", []).append(call | standard)
+    return message | {"content": "".join(texts)}
+
+
+def _function(item: Any) -> dict[str, Any]:
+    """Of a tool or a call, which may omit the level "function". Raises ValueError."""
+    function = item.get("function", item) if isinstance(item, dict) else None
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise ValueError(f"a tool or tool call must be a dict with a name, not {excerpt(item)}")
+    return function

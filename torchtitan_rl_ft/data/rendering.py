@@ -5,19 +5,22 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset, Example
 from torchtitan_rl_ft.data.messages import Messages
-from torchtitan_rl_ft.data.template_arguments import ARGUMENT_COLUMNS, KWARGS
-from torchtitan_rl_ft.plugins.protocols import PluginContext
+from torchtitan_rl_ft.data.prompt_template import possible_columns
+from torchtitan_rl_ft.data.template_arguments import ARGUMENT_COLUMNS, KWARGS, row_arguments
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
 
-_SYSTEM_ROLES = ("system", "developer")
+SYSTEM_ROLES = ("system", "developer")
 _OTHER_MODELS_TURN = re.compile(r"<[|｜][^\s<>]+[|｜]>|(<s>|<bos>)?\s*(\[INST\]|<start_of_turn>)")
 
 
@@ -26,7 +29,7 @@ class Renderer:
         """Raises ValueError."""
         self._config = config
         self._refusals: set[str] = set()
-        self._chat = (
+        self.chat = (
             ChatTemplate.of(context.model_path, context.tokenizer)
             if config.apply_chat_template
             else ChatTemplate.plain(context.tokenizer)
@@ -35,20 +38,46 @@ class Renderer:
         self._special = tuple(token.content for token in added if token.special)
 
     def messages(self, example: Example) -> Messages:
-        raw = example.prompt
-        messages = [{"role": "user", "content": raw}] if isinstance(raw, str) else raw
-        system = example.system_prompt or self._config.system_prompt
-        if system and not any(m["role"] in _SYSTEM_ROLES for m in messages):
-            return [{"role": "system", "content": system}, *messages]
-        return messages
+        return self._with_system(example.prompt, example.system_prompt)
+
+    def inputs(self, prompt: Prompt) -> tuple[Messages, dict[str, Any]]:
+        """The messages and template arguments behind `prompt.text`, to render them again."""
+        config, row = self._config, prompt.columns
+        if prompt.text and not prompt.raw and (found := self._unrender(prompt.text)):
+            return found
+        columns = Columns("", [row])
+        taken = [
+            config.prompt_key,
+            *possible_columns(config.prompt_template),
+            *config.ignore_columns,
+        ]
+        system = (column := columns.first(("system", "system_prompt"), *taken)) and row[column]
+        raw = prompt.raw or prompt.text or []
+        messages = self._with_system(raw, system if isinstance(system, str) else "")
+        names = {
+            k: c for k in ARGUMENT_COLUMNS if (c := columns.first([k], config.answer_key, *taken))
+        }
+        common = config.chat_template_kwargs
+        if not names or not messages:
+            return messages, common
+        # The text tells whether the row's nulls were padding, and whether the template refused it.
+        options = [common | row_arguments(row, names, columnar)[0] for columnar in (False, True)]
+        same = (a for a in [*options, common] if self.chat.try_render(messages, a) == prompt.text)
+        return messages, next(same, options[0])
+
+    def is_opaque(self, prompt: Prompt, messages: Messages) -> bool:
+        """Whether a source has formatted a chat that `inputs` could not split into `messages`."""
+        if prompt.raw or not messages or not self.chat.variables({}):
+            return False
+        return messages[-1]["content"] == prompt.text and self._is_rendered(messages, prompt.text)
 
     def text(self, example: Example) -> str:
         """Raises ConfigError if the chat template refuses the row even without its arguments."""
         messages = self.messages(example)
         try:
-            return self._chat.render(messages, self._arguments(example))
+            return self.chat.render(messages, self._arguments(example))
         except ValueError as e:
-            if (text := self._try(messages, self._config.chat_template_kwargs)) is None:
+            if (text := self.chat.try_render(messages, self._config.chat_template_kwargs)) is None:
                 raise ConfigError(f"{example.origin}: {e}") from e
             if str(e) not in self._refusals:
                 self._refusals.add(str(e))
@@ -62,7 +91,7 @@ class Renderer:
             for problem in self._problems(example):
                 origins.setdefault(problem, example.origin)
         warnings = [f"{origin}: {problem}" for problem, origin in origins.items()]
-        used = set().union(*(self._chat.variables(self._arguments(e)) for e in data.sample))
+        used = set().union(*(self.chat.variables(self._arguments(e)) for e in data.sample))
         return warnings + [
             f"data.{KWARGS}: the model's chat template does not use '{name}'"
             for name in sorted(self._config.chat_template_kwargs.keys() - used)
@@ -71,17 +100,20 @@ class Renderer:
     def _problems(self, example: Example) -> Iterator[str]:
         messages, arguments = self.messages(example), self._arguments(example)
         try:
-            text = self._chat.render(messages, arguments)
+            text = self.chat.render(messages, arguments)
         except ValueError as e:
-            if self._try(messages, self._config.chat_template_kwargs) is not None:
+            if self.chat.try_render(messages, self._config.chat_template_kwargs) is not None:
                 self._refusals.add(str(e))
                 yield _without_arguments(example, e)
             return
-        variables = self._chat.variables(arguments)
+        variables = self.chat.variables(arguments)
         unused = "the model's chat template does not use" if variables else "no chat template gets"
         for name, value in example.arguments.items():
             if name in ARGUMENT_COLUMNS:
-                what, used = f"'{name}'", text != self._try(messages, arguments | {name: None})
+                what, used = (
+                    f"'{name}'",
+                    text != self.chat.try_render(messages, arguments | {name: None}),
+                )
             else:
                 what, used = f"'{name}' of '{KWARGS}'", name in variables
             if not used:
@@ -90,7 +122,7 @@ class Renderer:
                 yield f"the row's {what} overrides the value in data.{KWARGS}"
         for role in sorted({m["role"] for m in messages} - {"user", "assistant"}):
             changed = [m | {"content": "\0"} if m["role"] == role else m for m in messages]
-            if text == self._try(changed, arguments):
+            if text == self.chat.try_render(changed, arguments):
                 yield f"{unused} {role} messages; move their text into a user message"
         if variables and self._is_rendered(messages, text):
             yield (
@@ -109,11 +141,30 @@ class Renderer:
     def _arguments(self, example: Example) -> dict[str, Any]:
         return self._config.chat_template_kwargs | example.arguments
 
-    def _try(self, messages: Messages, arguments: dict[str, Any]) -> str | None:
-        try:
-            return self._chat.render(messages, arguments)
-        except ValueError:
-            return None
+    def _with_system(self, raw: str | Messages, system: str) -> Messages:
+        messages = [{"role": "user", "content": raw}] if isinstance(raw, str) else raw
+        system = system or self._config.system_prompt
+        if system and not any(m["role"] in SYSTEM_ROLES for m in messages):
+            return [{"role": "system", "content": system}, *messages]
+        return messages
+
+    def _unrender(self, text: str) -> tuple[Messages, dict[str, Any]] | None:
+        """The question, with any system message, that the chat template turns into `text`."""
+        for extra, roles in product(
+            ({}, {"enable_thinking": False}), (["user"], ["system", "user"])
+        ):
+            arguments = self._config.chat_template_kwargs | extra
+            frame = (
+                self.chat.try_render([{"role": role, "content": "\0"} for role in roles], arguments)
+                or ""
+            )
+            pattern = "(.*?)".join(map(re.escape, frame.split("\0")))
+            if frame.count("\0") == len(roles) and (found := re.fullmatch(pattern, text, re.S)):
+                pairs = zip(roles, found.groups(), strict=True)
+                return self._with_system(
+                    [{"role": r, "content": c} for r, c in pairs], ""
+                ), arguments
+        return None
 
 
 def _without_arguments(example: Example, refusal: ValueError) -> str:
