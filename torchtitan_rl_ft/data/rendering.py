@@ -43,7 +43,9 @@ class Renderer:
     def inputs(self, prompt: Prompt) -> tuple[Messages, dict[str, Any]]:
         """The messages and template arguments behind `prompt.text`, to render them again."""
         config, row = self._config, prompt.columns
-        if prompt.text and not prompt.raw and (found := self._unrender(prompt.text)):
+        # A plug-in source may have put more into the text than `raw` tells.
+        is_whole = prompt.raw and (config.path or isinstance(prompt.raw, list))
+        if prompt.text and not is_whole and (found := self._unrender(prompt.text)):
             return found
         columns = Columns("", [row])
         taken = [

@@ -1,0 +1,68 @@
+"""Thinking and tool calls in the text of a reply."""
+
+import pytest
+from support.tool_models import call_text
+
+from torchtitan_rl_ft.data.tool_calls import new_call, parse_reply
+
+TAGGED, BARE = call_text("f", a=1), '{"name": "f", "parameters": {"a": 1}}'
+CALL = new_call("f", {"a": 1})
+
+
+@pytest.mark.parametrize(
+    ("form", "text", "content", "thinking", "calls"),
+    [
+        ("tagged", " plain\n", " plain\n", None, 0),
+        ("tagged", f"Well.\n{TAGGED}\n{TAGGED}", "Well.", None, 2),
+        ("tagged", TAGGED.removesuffix("</tool_call>"), "", None, 1),
+        ("tagged", r'<tool_call>{"name": "f", "arguments": "{\"a\": 1}"}</tool_call>', "", None, 1),
+        ("tagged", f"<think>\n{TAGGED}\n</think>\n\n{TAGGED}", "", TAGGED, 1),
+        ("tagged", f"<think>{TAGGED}", "", TAGGED, 0),
+        ("tagged", f"{TAGGED}</think>No.", "No.", TAGGED, 0),
+        ("tagged", BARE, BARE, None, 0),
+        ("bare", BARE, "", None, 1),
+        ("bare", f"<|python_tag|>{BARE}; {BARE}", "", None, 2),
+        ("bare", '{"type": "function", ' + BARE[1:], "", None, 1),
+        ("bare", f"<think>{BARE}</think>\n{BARE}", "", BARE, 1),
+        ("bare", f"Write {BARE}", f"Write {BARE}", None, 0),
+        ("bare", '{"name": "Ann", "age": 3}', '{"name": "Ann", "age": 3}', None, 0),
+        (None, f"<think>a</think>{TAGGED}", TAGGED, "a", 0),
+    ],
+)
+def test_replies(form, text, content, thinking, calls):
+    message = parse_reply(text, form, ["f"])
+    assert (message["content"], message.get("reasoning_content")) == (content, thinking)
+    assert message.get("tool_calls") == ([CALL] * calls or None)
+
+
+def test_tags_inside_an_argument_are_text():
+    value = f"</think></tool_call>{TAGGED}<think>"
+    message = parse_reply(call_text("f", a=value), "tagged", ["f"])
+    assert message["tool_calls"] == [new_call("f", {"a": value})]
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ("", "not valid JSON"),
+        ("{'name': 'f'}", "not valid JSON"),
+        ('{"name": "f", "arguments": {"a": NaN}}', "not finite"),
+        (r'{"name": "f", "arguments": {"\ud800": 1}}', "not valid JSON"),
+        pytest.param("[" * 9999, "not valid JSON", id="endless"),
+        pytest.param('{"arguments": ' + "[" * 99 + "]" * 99 + "}", "nested", id="deep"),
+        ("[1]", "needs a name"),
+        ('{"name": "f", "args": {"a": 1}}', "object of arguments"),
+        ('{"name": "g"}', "no tool 'g'. The tools are: f."),
+        (BARE + BARE, "Expected </tool_call>"),
+    ],
+)
+def test_a_bad_call_gets_an_error_and_spares_the_next(body, error):
+    bad, good = parse_reply(f"<tool_call>{body}</tool_call>{TAGGED}", "tagged", ["f"])["tool_calls"]
+    assert error in bad["error"]
+    assert good == CALL
+
+
+@pytest.mark.parametrize("text", [BARE[:-1], BARE.replace('"f"', '"g"'), "<|python_tag|>print(1)"])
+def test_a_bad_bare_call_gets_an_error(text):
+    (call,) = parse_reply(text, "bare", ["f"])["tool_calls"]
+    assert call["error"]
