@@ -4,7 +4,7 @@ import shlex
 import sys
 
 import pytest
-from support.config_jobs import job
+from config_jobs import job
 
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.session_identity import frozen
@@ -73,6 +73,9 @@ def test_paths_are_relative_to_the_job_file_and_keep_symlinks(tmp_path):
     section = job(tmp_path, text).sections.environment
     assert section.tools == [f"{tmp_path}/t.py:a", f"{tmp_path}/t.py:b"]
     assert (section.factory, section.python) == (f"{tmp_path}/t.py:Game", f"{tmp_path}/python")
+    registered = job(tmp_path, '[environment]\nfactory = "textarena:t.py:Mine-v0"')
+    assert registered.sections.environment.factory == f"textarena:{tmp_path}/t.py:Mine-v0"
+    assert not check(registered).problems
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,8 @@ ANSWER_COLUMNS = (
     *("answer_key", "label", "target", "targets", "gold", "expected", "expected_output"),
     *("solution", "output", "response", "completion", "reference", "result"),
 )
-NO_ANSWER = "none"
+SKYRL_ANSWER = "reward_spec.ground_truth"
+NO_COLUMN = "none"
 
 
 @dataclass(frozen=True)
@@ -48,6 +49,11 @@ class Layout:
 
     arguments: dict[str, str] = field(default_factory=dict)
     """The columns for the chat template, by their names in ARGUMENT_COLUMNS."""
+
+    optional_prompt: bool = False
+    """An environment completes the prompt, so it may be empty, or have no column."""
+
+    optional_answer: bool = False
 
     @property
     def fields(self) -> list[Field]:
@@ -68,19 +74,17 @@ class Layout:
         if self.answer_in_last_turn:
             return f"prompt from {prompt}, answer from its last assistant turn"
         answer = f"answer from '{self.answer}'" if self.answer else "no answer column"
-        return f"prompt from {prompt}, {answer}"
+        return f"prompt from {prompt}, {answer}" if self.prompt else f"no prompt column, {answer}"
 
     def extract(self, row: Row) -> tuple[str | Messages, Any]:
         """(prompt, answer as stored). Raises BadRow."""
-        if self.template:
-            prompt = fill(self.template, row)
-        else:
-            prompt = as_prompt(required(row, self.prompt, "prompt"), self.prompt)
-            check_backslashes(prompt, self.prompt)
-        answer = required(row, self.answer, "answer") if self.answer else None
+        prompt, answer = self._stored_prompt(row), None
+        if self.answer and not (self.optional_answer and blank(lookup(row, self.answer))):
+            answer = required(row, self.answer, "answer")
         check_backslashes(answer, self.answer)
         if isinstance(prompt, list):
-            last_question(prompt, self.prompt)
+            if not self.optional_prompt:
+                last_question(prompt, self.prompt)
             if self.ends_in_reply(prompt):
                 reply = prompt.pop()["content"]
                 answer = reply if self.answer_in_last_turn else answer
@@ -92,6 +96,16 @@ class Layout:
         if self.answer_in_last_turn and blank(answer):
             raise BadRow(f"no answer: '{self.prompt}' does not end with an assistant's reply")
         return prompt, answer
+
+    def _stored_prompt(self, row: Row) -> str | Messages:
+        if self.template:
+            return fill(self.template, row)
+        if self.optional_prompt and (not self.prompt or lookup(row, self.prompt) in ("", [])):
+            return ""
+        stored = required(row, self.prompt, "prompt")
+        prompt = as_prompt(stored, self.prompt, unfinished=self.optional_prompt)
+        check_backslashes(prompt, self.prompt)
+        return prompt
 
     def ends_in_reply(self, prompt: str | Messages) -> bool:
         """Whether the last turn is a reference reply. In a column named `prompt` it is instead
@@ -117,9 +131,11 @@ def detect_layout(name: str, sample: list[Row], options: ReadOptions) -> Layout:
     layout = _prompt_layout(columns, sample, options)
     prompt, answer = layout.prompt, ""
     if not options.answer_key:
-        keys = ANSWER_COLUMNS + ("a",) * (fold(prompt) == "q")
+        keys = (
+            (SKYRL_ANSWER,) * options.whole_rows + ANSWER_COLUMNS + ("a",) * (fold(prompt) == "q")
+        )
         answer = columns.first(keys, *layout.prompt_columns) or columns.first(keys, prompt)
-    elif options.answer_key != NO_ANSWER:
+    elif options.answer_key != NO_COLUMN:
         answer = columns.named(options.answer_key, "data.answer_key")
     taken = [*layout.prompt_columns, *options.ignore_columns]
     if fold(prompt) == "instruction" and not layout.template:
@@ -127,6 +143,8 @@ def detect_layout(name: str, sample: list[Row], options: ReadOptions) -> Layout:
     layout = replace(
         layout,
         answer=answer,
+        optional_prompt=options.whole_rows,
+        optional_answer=options.whole_rows and not options.answer_key,
         system=columns.first(("system", "system_prompt"), *taken),
         arguments={k: c for k in ARGUMENT_COLUMNS if (c := columns.first([k], answer, *taken))},
     )
@@ -138,15 +156,25 @@ def detect_layout(name: str, sample: list[Row], options: ReadOptions) -> Layout:
     return layout
 
 
+def _has_text(sample: list[Row], column: str) -> bool:
+    values = (lookup(row, column) for row in sample)
+    return any(is_chat(v) or (isinstance(v, str) and v and not v.isdigit()) for v in values)
+
+
 def _prompt_layout(columns: Columns, sample: list[Row], options: ReadOptions) -> Layout:
     if options.prompt_template:
         layout = Layout("", template=parse_template(options.prompt_template, columns))
         chats = (c for c in layout.prompt_columns if is_chat(lookup(sample[0], c)))
         return replace(layout, prompt=next(chats, layout.prompt_columns[0]))
+    if options.whole_rows and options.prompt_key == NO_COLUMN:
+        return Layout("")
     if options.prompt_key:
         return Layout(columns.named(options.prompt_key, "data.prompt_key"))
     taken = (options.answer_key, *options.ignore_columns)
-    if prompt := columns.first(PROMPT_COLUMNS, *taken, numbers=False):
+    names = PROMPT_COLUMNS
+    if options.whole_rows:  # an `input` of numbers is for the environment
+        names = [n for n in names if n == "prompt" or _has_text(sample, columns.find(n))]
+    if (prompt := columns.first(names, *taken, numbers=False)) or options.whole_rows:
         return Layout(prompt)
     raise DataError(
         f"{columns.data}: cannot tell which column holds the prompt; {columns}. "

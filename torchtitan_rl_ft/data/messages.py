@@ -64,8 +64,18 @@ def last_question(prompt: str | Messages, column: str = "prompt") -> dict[str, A
     raise BadRow(f"'{column}' has no user message")
 
 
-def as_prompt(value: Any, column: str) -> str | Messages:
-    """Text or normalized messages. Raises BadRow."""
+def has_question(prompt: str | Messages) -> bool:
+    """False for a prompt that an environment has to complete."""
+    texts = (
+        [prompt]
+        if isinstance(prompt, str)
+        else [m["content"] for m in prompt if m["role"] == "user"]
+    )
+    return bool(texts and texts[-1].strip())
+
+
+def as_prompt(value: Any, column: str, *, unfinished: bool = False) -> str | Messages:
+    """Text or normalized messages. `unfinished` allows empty user messages. Raises BadRow."""
     if isinstance(value, str):
         if not is_chat(value):
             return value
@@ -78,10 +88,10 @@ def as_prompt(value: Any, column: str) -> str | Messages:
             f"'{column}' must be text or a list of messages, "
             f"not the {type(value).__name__} {excerpt(value)}"
         )
-    return [_message(m, f"message {i} of '{column}'") for i, m in enumerate(value, 1)]
+    return [_message(m, f"message {i} of '{column}'", unfinished) for i, m in enumerate(value, 1)]
 
 
-def _message(stored: dict[str, Any], where: str) -> dict[str, Any]:
+def _message(stored: dict[str, Any], where: str, unfinished: bool) -> dict[str, Any]:
     # Arrow pads each message with the fields of all others, and templates test for presence.
     rest = {k: v for k, v in stored.items() if v is not None}
     speaker = rest.pop("role", None) or rest.pop("from", None)
@@ -94,7 +104,7 @@ def _message(stored: dict[str, Any], where: str) -> dict[str, Any]:
         content = "".join(_text_part(part, where) for part in content)
     if not isinstance(content, str):
         raise BadRow(f"the content of {where} must be text, not {excerpt(content)}")
-    if role == "user" and not content.strip():
+    if role == "user" and not content.strip() and not unfinished:
         raise BadRow(f"{where} has no content")
     return {"role": role, "content": content, **rest}
 

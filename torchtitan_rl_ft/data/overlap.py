@@ -34,6 +34,14 @@ def shared_questions(
     return same, (shared | asked_alone) & ~same
 
 
+def relabelled_tasks(train: np.ndarray, evaluation: np.ndarray) -> np.ndarray:
+    """For entries of whole rows: a mask of `train` rows that have the question and the answer of an
+    evaluation row, if questions repeat so rarely that they seem to be the tasks."""
+    are_tasks = len(np.unique(train["question"])) > max(MAX_WORDINGS, 0.9 * len(train))
+    asked, evaluated = (data["question"] * 3 + data["answer"] for data in (train, evaluation))
+    return np.isin(asked, evaluated) & (train["answer"] != NO_ANSWER_HASH) & are_tasks
+
+
 def _with_more_than(count: int, field: str, entries: np.ndarray) -> np.ndarray:
     """The questions that have more than `count` different values of `field`."""
     _, pairs = np.unique(entries["question"] * 3 + entries[field], return_index=True)

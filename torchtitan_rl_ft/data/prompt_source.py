@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import re
 from collections.abc import Iterator, Sequence
@@ -12,10 +13,12 @@ import xxhash
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
+from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.locate import locate
-from torchtitan_rl_ft.data.overlap import shared_questions
+from torchtitan_rl_ft.data.messages import has_question
+from torchtitan_rl_ft.data.overlap import relabelled_tasks, shared_questions
 from torchtitan_rl_ft.data.records import ReadOptions
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
@@ -24,6 +27,9 @@ from torchtitan_rl_ft.data.unseen import unseen_warnings
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
+
+MIN_TASKS = 10
+"""If data repeats fewer different rows than this, the environment's seed tells its tasks apart."""
 
 
 class DatasetSource:
@@ -38,18 +44,24 @@ class DatasetSource:
     """
 
     def __init__(
-        self, data: DataSection, context: PluginContext, eval_prompts: int, state: Any = None
+        self,
+        data: DataSection,
+        context: PluginContext,
+        eval_prompts: int,
+        state: Any = None,
+        environment: EnvironmentSection | None = None,
     ) -> None:
         """Hub data sets are opened at the commits in `state`, a `state_dict` that the caller will
         load. Raises ConfigError."""
         commits = _commits(data, state)
-        self._config = data
+        self._config, self._environment = data, environment or EnvironmentSection()
+        read = functools.partial(_open, data, commits, self._environment.sets_task)
         self.resume_warnings: list[str] = []
         try:
-            self._data = self._eval = _open(data, data.path, SplitChoice(data.split), commits)
+            self._data = self._eval = read(data.path, SplitChoice(data.split))
             if eval_prompts > 0 and (data.eval_path or data.eval_split):
                 split = SplitChoice(data.eval_split, evaluation=True)
-                self._eval = _open(data, data.eval_path or data.path, split, commits)
+                self._eval = read(data.eval_path or data.path, split)
             self._renderer = Renderer(data, context)
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
@@ -129,7 +141,10 @@ class DatasetSource:
         config = self._config
         for data in dict.fromkeys([self._data, self._eval]):
             yield from data.warnings
-            yield from unseen_warnings(data, config.ignore_columns)
+            if not self._environment.sets_task:
+                yield from unseen_warnings(
+                    data, config.ignore_columns, bool(self._environment.tools)
+                )
             yield from self._renderer.warnings(data)
             if not config.answer_key and data.layout.answer in data.layout.prompt_columns:
                 yield (
@@ -158,7 +173,13 @@ class DatasetSource:
     def _hold_out(self, limit: int) -> tuple[np.ndarray, np.ndarray]:
         """(training rows, evaluation rows). Evaluation takes the prompts with the smallest hashes,
         which depends on neither the seed nor the order of the file."""
-        hashes, first_rows = np.unique(self._eval.entries["prompt"], return_index=True)
+        tasks, eval_tasks = self._data.entries["prompt"], self._eval.entries["prompt"]
+        if self._has_only_copies():
+            tasks = np.random.RandomState(0).permutation(self.rows)  # NumPy keeps this stream
+            eval_tasks = (
+                tasks if self._eval is self._data else self.rows + np.arange(len(self._eval))
+            )
+        hashes, first_rows = np.unique(eval_tasks, return_index=True)
         if self._eval is self._data:
             fraction = self._config.eval_fraction
             share = int(round(len(hashes) * fraction, 6))
@@ -169,23 +190,38 @@ class DatasetSource:
                 )
             limit = min(limit, share)
             hashes = hashes[:limit]
-        train = np.flatnonzero(~np.isin(self._data.entries["prompt"], hashes))
+        train = np.flatnonzero(~np.isin(tasks, hashes))
         if not len(train):
             raise ConfigError(
                 f"{self._data.name}: every prompt is also an evaluation prompt, so none is left "
                 "to train on; change data.eval_path or data.eval_fraction"
             )
         if self._eval is not self._data and len(train) < self.rows:
+            which = "which" if self._environment.sets_task else "whose prompts"
             self.warnings.append(
                 f"{self._data.name}: not training on {self.rows - len(train):,} of {self.rows:,} "
-                f"rows, whose prompts are also in {self._eval.name}"
+                f"rows, {which} are also in {self._eval.name}"
             )
         return train, np.sort(first_rows[:limit])
+
+    def _has_only_copies(self) -> bool:
+        if not self._environment.sets_task:
+            return False
+        different = len(np.unique(self._data.entries["prompt"]))
+        return different == 1 or different < min(MIN_TASKS, self.rows / 2)
 
     def _without_shared_questions(self, rows: np.ndarray) -> np.ndarray:
         """`rows` without those that differ from an evaluation prompt only in other messages."""
         entries, held_out = self._data.entries, self._eval is self._data
         evaluation = entries[self._eval_rows] if held_out else self._eval.entries
+        if self._environment.sets_task:
+            if len(alike := rows[relabelled_tasks(entries[rows], evaluation)]):
+                self.warnings.append(
+                    f"{self._data.name}: training on {len(alike):,} rows that have the question "
+                    "and the answer of an evaluation row; remove them unless their other columns "
+                    f"change the task (see {self._data[alike[0]].origin})"
+                )
+            return rows
         asking = rows[np.isin(entries["question"], evaluation["question"])[rows]]
         same, similar = shared_questions(entries[asking], evaluation, held_out)
         if same.sum() == len(rows):  # none would be left
@@ -213,9 +249,10 @@ class DatasetSource:
 
     def _prompt(self, dataset: Dataset, index: int, epoch: int) -> Prompt:
         row = dataset[index]
-        text = self._renderer.text(row)
+        unfinished = self._environment.sets_task and not has_question(row.prompt)
+        text = "" if unfinished else self._renderer.text(row)
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
-        return Prompt(text, row.answer, epoch, index, row.columns, raw, row.origin)
+        return Prompt(text, row.answer, epoch, index, row.columns, raw or None, row.origin)
 
 
 def _digest(rows: np.ndarray) -> str:
@@ -230,7 +267,9 @@ def _commits(data: DataSection, state: Any) -> dict[str, str]:
     return state.get("commits", {} if "@" in data.path else {data.path: state.get("commit", "")})
 
 
-def _open(data: DataSection, path: str, split: SplitChoice, commits: dict[str, str]) -> Dataset:
+def _open(
+    data: DataSection, commits: dict[str, str], whole_rows: bool, path: str, split: SplitChoice
+) -> Dataset:
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
         prompt_key=data.prompt_key,
@@ -239,6 +278,7 @@ def _open(data: DataSection, path: str, split: SplitChoice, commits: dict[str, s
         ignore_columns=tuple(data.ignore_columns),
         encoding=data.encoding,
         skip_bad_rows=data.skip_bad_rows,
+        whole_rows=whole_rows,
     )
     subset = data.subset if path == data.path else ""
     if split.evaluation:

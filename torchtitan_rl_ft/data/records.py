@@ -30,6 +30,8 @@ class ReadOptions:
     ignore_columns: tuple[str, ...] = ()
     encoding: str = ""
     skip_bad_rows: bool = False
+    whole_rows: bool = False
+    """An environment gets each row, so any column may hold the task, and none has to."""
 
     def too_large(self) -> BadRow:
         return BadRow(

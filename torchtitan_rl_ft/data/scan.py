@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import IO, Any
 
+import msgspec
 import numpy as np
 import xxhash
 
 from torchtitan_rl_ft.data.columns import Row
 from torchtitan_rl_ft.data.formats import read_records
 from torchtitan_rl_ft.data.layout import Layout, detect_layout
-from torchtitan_rl_ft.data.messages import Messages, last_question
+from torchtitan_rl_ft.data.messages import Messages, has_question, last_question
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, origin
 from torchtitan_rl_ft.data.template_arguments import row_arguments
 from torchtitan_rl_ft.data.values import decode, encode, row_json
@@ -26,7 +27,7 @@ INDEX = np.dtype(
     + [("arguments", "<u4"), ("file", "<u4"), ("is_line", "?")]
 )
 """Per row: where its JSON is stored, its origin, and hashes of its prompt, last user message,
-answer and arguments for the chat template."""
+answer and arguments for the chat template. With `whole_rows`, "prompt" is the hash of the row."""
 
 NO_ANSWER_HASH = xxhash.xxh3_64_intdigest(encode(None))
 _ENTRY = struct.Struct("<6Q2I?")
@@ -51,7 +52,9 @@ def scan(name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes])
     layout = detect_layout(name, sample, options)
     summary = _Scan(files, options, layout, sample).run(name, out)
     if (final := detect_layout(name, sample, options)) != layout:  # a column appeared late
-        final = replace(final, prompt=layout.prompt, answer=layout.answer or final.answer)
+        final = replace(
+            final, prompt=layout.prompt or final.prompt, answer=layout.answer or final.answer
+        )
         out.seek(0)
         out.truncate()
         summary = _Scan(files, options, final, sample).run(name, out)
@@ -142,10 +145,13 @@ class _Scan:
             self._columns.update(dict.fromkeys(row))
             if len(self._sample) < 2 * SAMPLE_ROWS:
                 self._sample.append(row)
-        system = self._layout.system_prompt(row)
+        system, whole_rows = self._layout.system_prompt(row), self._options.whole_rows
         whole = question = _prompt_hash(system, prompt)
-        if system or not isinstance(prompt, str):
+        if (system or not isinstance(prompt, str)) and (not whole_rows or has_question(prompt)):
             question = _prompt_hash("", [last_question(prompt)])
+        if whole_rows:
+            values = {column: value for column, value in row.items() if value is not None}
+            whole = xxhash.xxh3_64_intdigest(msgspec.json.encode(values, order="sorted"))
         answer_hash = xxhash.xxh3_64_intdigest(encode(answer).strip(b'"'))  # 8 and "8" agree
         return whole, question, answer_hash
 

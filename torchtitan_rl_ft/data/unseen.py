@@ -41,8 +41,8 @@ _LETTER = re.compile(r"\(?([A-Ja-j])[).]?")
 _LAST_INDEX = re.compile(r"(\d+|[A-Ja-j])\)?$")
 
 
-def unseen_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:
-    """`ignored` is `data.ignore_columns`."""
+def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> Iterator[str]:
+    """`ignored` is `data.ignore_columns`. A model that `has_tools` is meant to look things up."""
     used = (*data.layout.inputs, data.layout.answer, *ignored)
     unseen = _unseen(data.sample, set(map(fold, used)))
     confirm = "or list the names in data.ignore_columns to confirm"
@@ -57,7 +57,8 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str]) -> Iterator[str]:
             if found := _media_in_prompt(example):
                 yield f"{example.origin}: {unsupported}, but the prompt has {found}"
                 break
-    if needed := _needed({c: v for c, v in unseen.items() if c not in media}, data.sample):
+    texts = {column: cells for column, cells in unseen.items() if column not in media}
+    if not has_tools and (needed := _needed(texts, data.sample)):
         shown = data.layout.prompt_columns
         template = r"\n".join(f"{{{c}}}" for c in shown)
         for column in needed[:10]:

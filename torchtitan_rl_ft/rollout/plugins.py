@@ -28,9 +28,8 @@ def open_source(
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
     pinned = continues and journaling and (is_hub_name(data.path) or is_hub_name(data.eval_path))
-    return DatasetSource(
-        data, context, sections.rl.eval_prompts, _cursor(sections) if pinned else None
-    )
+    cursor = _cursor(sections) if pinned else None
+    return DatasetSource(data, context, sections.rl.eval_prompts, cursor, sections.environment)
 
 
 def _cursor(sections: Sections) -> Any:

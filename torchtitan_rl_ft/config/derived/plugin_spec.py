@@ -36,6 +36,12 @@ class PluginSpec:
         return self.location.endswith(".py")
 
 
+def split_library(factory: str) -> tuple[str, str]:
+    """("skyrl", "my.py:Maze") for "skyrl:my.py:Maze". The library is empty for other forms."""
+    library, _, name = factory.partition(":")
+    return (library, name) if library in ("textarena", "skyrl", "verifiers") else ("", factory)
+
+
 def reward_specs(value: str | list[str]) -> list[str]:
     """The items of `rl.reward` or `environment.tools`. Text is split at commas if each part names
     a function."""

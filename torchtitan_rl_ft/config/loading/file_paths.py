@@ -6,7 +6,7 @@ import glob
 import os
 from pathlib import Path
 
-from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 
@@ -54,7 +54,8 @@ def _anchored(path: str, folder: Path) -> str:
 
 
 def _anchored_plugin(text: str, folder: Path) -> str:
-    spec = PluginSpec.parse(text)
+    _, name = split_library(text)
+    spec = PluginSpec.parse(name)
     if not spec.is_file:
         return text
-    return _anchored(spec.location, folder) + text.removeprefix(spec.location)
+    return text.replace(spec.location, _anchored(spec.location, folder), 1)

@@ -86,16 +86,17 @@ def _conflicts(job: Job) -> Iterator[str]:
 
 def _names(job: Job) -> Iterator[str]:
     section = job.resolved.sections.environment
+    by_library = section.adapter not in ("trl", "agent")
     for path, text in section.plugins:
         spec = PluginSpec.parse(text)
-        if not spec.valid:
+        if not spec.valid and not (by_library and path == FACTORY):
             yield job.broken(f"{path} must be written {_FORMS[path]}", path)
         elif "?" in text:
             rule = "?option=value does not apply here; a factory or agent takes environment.options"
             yield job.broken(rule, path)
         elif spec.is_file and not job.machine.exists(spec.location):
             yield job.broken(f"the file {spec.location} does not exist", path)
-    if section.adapter not in ("trl", "agent") and not _is_id_or_url(section.factory):
+    if by_library and not _is_id_or_url(section.factory):
         yield job.broken(f"{FACTORY} must be written {_FORMS[FACTORY]}", FACTORY)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs, split_library
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
 
 
@@ -75,8 +75,7 @@ class EnvironmentSection:
             return "agent"
         if "://" in self.factory:
             return "openenv"
-        library = self.factory.partition(":")[0]
-        return library if library in ("textarena", "skyrl", "verifiers") else "trl"
+        return split_library(self.factory)[0] or "trl"
 
     @property
     def tool_specs(self) -> list[str]:
@@ -84,8 +83,9 @@ class EnvironmentSection:
 
     @property
     def plugins(self) -> list[tuple[str, str]]:
-        """(key, spec) of each function or class that is named as file.py:name or module:name."""
+        """(key, spec) of all that is named as file.py:name or module:name, also after a library."""
         found = [("environment.tools", spec) for spec in self.tool_specs]
-        if self.sets_task and self.adapter in ("trl", "agent"):
-            found.append((self.key, self.agent or self.factory))
+        library, name = split_library(self.factory)
+        if self.sets_task and self.adapter != "openenv" and (not library or ":" in name):
+            found.append((self.key, self.agent or name))
         return found

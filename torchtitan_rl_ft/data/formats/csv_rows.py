@@ -36,7 +36,8 @@ def read_csv(
     csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
     header = _find_header(file, head, options)
     names = _column_names(file, header)
-    if _has_rows_above(head, header):
+    guessed = header.line > 1 and not _names_prompt(header, options)
+    if guessed or _has_rows_above(head, header):
         warnings.append(f"{file.name}: line {header.line} is the header; lines above are ignored")
     lines = islice(bounded_lines(text, options), header.line, None)
     last_named = max((i for i, cell in enumerate(header.cells, 1) if cell.strip()), default=0)
@@ -86,13 +87,20 @@ def _find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:
     def width(header: _Header) -> int:
         return sum(bool(cell.strip()) for cell in header.cells)
 
-    if named := [h for h in candidates if any(is_prompt_column(c, options) for c in h.cells)]:
+    named = [h for h in candidates if _names_prompt(h, options)]
+    if options.whole_rows:  # no header has to name one, and "text" may be a row's value
+        named = [h for h in named if "prompt" in h.cells or not _has_rows_above(head, h)]
+    if named:
         # A lone "Questions" is a title if a wider header follows; "a, question, b" is prose.
         wide = (h for h in named if width(h) > 1)
         return next((h for h in wide if h.line == named[0].line or _plain(h)), named[0])
     shapes = Counter((h.delimiter, width(h)) for h in candidates if width(h) > 1)
     usual = max(shapes, key=shapes.__getitem__, default=None)
     return next((h for h in candidates if (h.delimiter, width(h)) == usual), candidates[0])
+
+
+def _names_prompt(header: _Header, options: ReadOptions) -> bool:
+    return any(is_prompt_column(cell, options) for cell in header.cells)
 
 
 def _has_rows_above(head: str, header: _Header) -> bool:

@@ -200,6 +200,11 @@ def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
     if len(tables) == 1:
         return tables[0]
     keyed = all(_has_prompt(row, options) for row in value.values())
+    if options.whole_rows and not keyed:
+        column = next(iter(value.values()))
+        if not isinstance(column, dict) or all(map(str.isdecimal, column)):
+            return _transpose(value, column)
+        keyed = all(isinstance(r, dict) and r.keys() == column.keys() for r in value.values())
     return list(value.values()) if keyed else []
 
 

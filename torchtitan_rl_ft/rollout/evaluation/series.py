@@ -90,7 +90,7 @@ def _scoring(resolved: Resolved) -> list[Any]:
     if environment.key:  # the digests of other jobs are stored
         values += map(resolved.get, ENVIRONMENT_KEYS)
         values.append(json.dumps(environment.options, sort_keys=True))
-        if environment.factory not in plugins:
+        if not plugins:  # an id or a URL
             values.append(environment.factory)
     specs = map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins])
     return [*values, *((s.name, s.options, _code(s)) for s in specs)]
