@@ -30,14 +30,18 @@ CALL = new_call("f", {"a": 1})
     ],
 )
 def test_replies(form, text, content, thinking, calls):
-    message = parse_reply(text, form, ["f"])
+    message = parse_reply(text, form, ["f"], 2)
     assert (message["content"], message.get("reasoning_content")) == (content, thinking)
     assert message.get("tool_calls") == ([CALL] * calls or None)
 
 
+def test_a_repeated_tag_gives_a_bounded_number_of_calls():
+    assert 2 < len(parse_reply("<tool_call>" * 32_000, "tagged", ["f"], 2)["tool_calls"]) < 200
+
+
 def test_tags_inside_an_argument_are_text():
     value = f"</think></tool_call>{TAGGED}<think>"
-    message = parse_reply(call_text("f", a=value), "tagged", ["f"])
+    message = parse_reply(call_text("f", a=value), "tagged", ["f"], 2)
     assert message["tool_calls"] == [new_call("f", {"a": value})]
 
 
@@ -57,12 +61,13 @@ def test_tags_inside_an_argument_are_text():
     ],
 )
 def test_a_bad_call_gets_an_error_and_spares_the_next(body, error):
-    bad, good = parse_reply(f"<tool_call>{body}</tool_call>{TAGGED}", "tagged", ["f"])["tool_calls"]
+    text = f"<tool_call>{body}</tool_call>{TAGGED}"
+    bad, good = parse_reply(text, "tagged", ["f"], 2)["tool_calls"]
     assert error in bad["error"]
     assert good == CALL
 
 
 @pytest.mark.parametrize("text", [BARE[:-1], BARE.replace('"f"', '"g"'), "<|python_tag|>print(1)"])
 def test_a_bad_bare_call_gets_an_error(text):
-    (call,) = parse_reply(text, "bare", ["f"])["tool_calls"]
+    (call,) = parse_reply(text, "bare", ["f"], 2)["tool_calls"]
     assert call["error"]

@@ -158,16 +158,12 @@ class Dialogue:
     ) -> dict[str, Any]:
         """The assistant's message. It has no calls if it is truncated or there are no tools.
         The `first` reply continues the prompt, which may end inside an assistant's message."""
-        style, limit = self._style, self._limits.max_calls
-        text = self._codec.response_text(reply_ids)
+        style, text = self._style, self._codec.response_text(reply_ids)
         start = self._start if first else style.opening
         if start.rfind(THINK) > start.rfind(END_THINK):
             text = THINK + text
         form = style.template.form if style.tools and not truncated else None
-        message = parse_reply(text, form, style.tools)
-        for call in message.get("tool_calls", ())[limit:]:
-            call["error"] = f"Too many tool calls in one reply: the limit is {limit}."
-        return message
+        return parse_reply(text, form, style.tools, self._limits.max_calls)
 
     def observe(
         self, reply_ids: Sequence[int], observations: Messages

@@ -25,13 +25,16 @@ _CALL_END = re.compile(rf"{END_CALL}|(?={CALL}|{_THINKING})|\Z")
 _SPACE = re.compile(r"\s*")
 _JSON = json.JSONDecoder(strict=False)  # models write code with real line breaks
 _MAX_DEPTH = 64
+_SPARE_TAGS = 128  # bounds the work for a reply that repeats a tag until its token limit
 
 
-def parse_reply(text: str, form: CallForm | None, tools: Collection[str]) -> dict[str, Any]:
+def parse_reply(
+    text: str, form: CallForm | None, tools: Collection[str], max_calls: int
+) -> dict[str, Any]:
     """The assistant's message. Without `form`, calls stay in its content. Reads from left to right,
     so a call inside thinking and a tag inside an argument are both just text."""
     content, thoughts, calls, at = "", [], [], 0
-    while True:
+    for _ in range(max_calls + _SPARE_TAGS):
         if form == "bare" and not content.strip() and (start := _BARE_START.match(text, at)):
             call, end = _read_call(text, start.end(), tools)
             # Other JSON with a name is an answer.
@@ -58,6 +61,8 @@ def parse_reply(text: str, form: CallForm | None, tools: Collection[str]) -> dic
                 at = after
             calls.append(call)
     content += text[at:]
+    for call in calls[max_calls:]:
+        call["error"] = f"Too many tool calls in one reply: the limit is {max_calls}."
     message: dict[str, Any] = {"role": "assistant", "content": content.strip() if at else content}
     if thoughts:
         message["reasoning_content"] = "\n".join(thought.strip("\n") for thought in thoughts)

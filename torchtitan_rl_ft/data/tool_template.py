@@ -101,7 +101,7 @@ class ToolTemplate:
             "bare": called.removeprefix(asked).partition(_RESULT)[0],
         }
         for form, reply in replies.items():
-            if _PROBE_CALL in parse_reply(reply, form, [_NAME]).get("tool_calls", ()):
+            if _PROBE_CALL in parse_reply(reply, form, [_NAME], 2).get("tool_calls", ()):
                 return form, ""
         return "tagged", "the model's chat template writes no tool calls in Qwen's or Llama's JSON"
 
