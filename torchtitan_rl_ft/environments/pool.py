@@ -2,16 +2,51 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import hashlib
+import logging
+import os
+import shutil
+import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.environments import handover
+from torchtitan_rl_ft.environments.hosting import Answer, Setup
+from torchtitan_rl_ft.environments.processes import Template, Worker, accepted, kill
 from torchtitan_rl_ft.environments.protocol import Message, Tool
+from torchtitan_rl_ft.environments.worker import OVERTIME_S
+from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.rewards.pool import EXIT_GRACE_S, WorkerDied, WorkerTimeout
 from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
+
+logger = logging.getLogger(__name__)
+
+START_TIMEOUT_S = 300.0
+"""The least time that an import or a constructor gets."""
+
+FILES_PER_WORKER = 4
+"""Its socket, its pidfd, its episode's request to serving, and one for the rest of the role."""
+
+MAX_TOKEN_CHARS = 128
+"""Workers cut an observation to this many characters for each token that it may have."""
+
+BUSY_RETRY_S, MAX_BUSY_RETRY_S = 0.05, 5.0
+UNCLAIMED_S = 3600.0
+NEVER_SUCCEEDS_CALLS = 32
 
 
 class InstanceLost(Exception):
@@ -34,27 +69,114 @@ class Step:
 class Instance:
     """One episode's environment. Methods raise InstanceLost; only `release` may follow that."""
 
+    def __init__(self, pool: EnvironmentPool, worker: Worker) -> None:
+        self._pool, self._worker, self._timeout_s = pool, worker, pool._config.timeout_s
+        self._used = self._failed = self._released = False
+        self._file: Path | None = None
+
     async def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy."""
-        raise NotImplementedError
+        pool, began_s, pause_s = self._pool, time.monotonic(), BUSY_RETRY_S
+        self._used = True
+        try:
+            while "busy" in (answer := await self._ask("reset", row=row, seed=seed)):
+                if time.monotonic() - max(began_s, pool._progress_s) > self._timeout_s:
+                    raise InstanceLost(
+                        f"reset: the environment stayed busy for {self._timeout_s:g} s "
+                        f"(environment.timeout_s) while no episode advanced: {answer['busy']}"
+                    )
+                freed = pool._waiting[self] = asyncio.Event()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await freed.wait()
+                pause_s = min(2 * pause_s, MAX_BUSY_RETRY_S)
+        finally:
+            pool._waiting.pop(self, None)
+        pool._progress_s = time.monotonic()
+        return answer["messages"], answer["tools"]
 
     async def restore(self, snapshot: str) -> None:
         """After `reset`."""
-        raise NotImplementedError
+        await self._ask("restore", snapshot=snapshot)
 
     async def step(self, message: Message, episode: str, turn: int) -> Step:
         """`episode` is a unique id, and `turn` counts from 1. Adds the ids of the calls."""
-        raise NotImplementedError
+        pool, answer = self._pool, None
+        if calls := message.get("tool_calls"):
+            calls = [{**call, "id": f"{episode}-{turn}-{i}"} for i, call in enumerate(calls)]
+            message = {**message, "tool_calls": calls}
+        request: dict[str, Any] = {"message": message, "turn": turn, "file": None}
+        if pool._job:
+            self._file = pool._folder / hashlib.sha256(episode.encode()).hexdigest()[:32]
+            request["file"] = str(self._file)
+            if self._file in pool._inherited:
+                answer = await self._ask("collect", self._timeout_s + OVERTIME_S, **request)
+        pool._progress_s = time.monotonic()
+        answer = answer or await self._ask("step", job=pool._job, **request)
+        pool._progress_s = time.monotonic()
+        for name, failure in answer.pop("calls"):
+            pool._count_call(name, failure)
+        return Step(**answer)
 
     async def finish(
         self, prompt: Prompt, response: Response
     ) -> tuple[float | None, dict[str, Score]]:
         """The result of `get_reward`, and that of each hosted reward by its spec."""
-        raise NotImplementedError
+        pool, limit_s = self._pool, self._pool._reward_timeout_s
+        reward = (await self._ask("get_reward"))["reward"]
+        scores = dict.fromkeys(pool.hosted_rewards, Score())
+        for spec in scores:
+            request = {
+                "prompt": prompt.to_json(),
+                "prompt_ids": [],
+                "responses": [vars(response)],
+                "sample": 0,
+                "step": pool._step(),
+            }
+            try:
+                answer = await self._ask("score", limit_s, spec=spec, request=request)
+            except CallTimeout:
+                scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
+                break
+            scores[spec] = Score(**answer["score"])
+        return reward, scores
 
     def release(self) -> None:
         """Close the episode in the background, then free the worker. Never raises."""
-        raise NotImplementedError
+        if not self._released and self._worker in self._pool._workers:
+            self._released = True
+            task = asyncio.create_task(self._close())
+            self._pool._closing.add(task)
+            task.add_done_callback(self._pool._closing.discard)
+
+    async def _close(self) -> None:
+        pool, worker = self._pool, self._worker
+        try:
+            if self._used and worker.ready and worker.id.alive():
+                try:
+                    await self._ask("close")
+                except InstanceLost as e:
+                    pool._close_failed(e)
+            if worker.ready and not self._failed:
+                pool._idle.append(worker)
+            else:
+                await pool._retire([worker])
+        finally:
+            if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
+                waiting[0].set()
+            pool._free.release()
+        if self._file:
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(self._file.unlink)
+
+    async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
+        try:
+            return accepted(await self._worker.ask(method, limit_s or self._timeout_s, **arguments))
+        except WorkerTimeout as e:
+            raise CallTimeout(f"{method}: {e} (environment.timeout_s)") from e
+        except WorkerDied as e:
+            self._failed = True
+            raise InstanceLost(f"{method}: {e}") from e
 
 
 class EnvironmentPool:
@@ -67,16 +189,159 @@ class EnvironmentPool:
     hosted_rewards: list[str]
     """The specs in rl.reward that take `environments`, and so run in these workers."""
 
+    def __init__(
+        self, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
+    ) -> None:
+        config, run = resolved.sections.environment, resolved.run_folder
+        self._config, self._warn, self._step = config, warn, step
+        self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
+        self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
+        self._setup = _setup(resolved)
+        automatic = "replay" if self._setup.stateful else "resume"
+        self.recovery = automatic if config.recovery == "auto" else config.recovery
+        self._template = Template(config.python, run.path, self._setup, self._start_timeout_s, warn)
+        size = min(config.workers, open_files.raise_limit() // FILES_PER_WORKER)
+        if size < config.workers:
+            warn(f"only {size} of environment.workers fit the limit on open files: raise ulimit -n")
+        self._free = asyncio.Semaphore(size)
+        self._workers: set[Worker] = set()
+        self._idle: list[Worker] = []
+        self._closing: set[asyncio.Task[None]] = set()
+        self._waiting: dict[Instance, asyncio.Event] = {}  # for a busy environment, oldest first
+        self._progress_s = 0.0
+        self._failures: Counter[str] = Counter()
+        self._succeeded: set[str] = set()
+        self._warned_of_close = False
+        # Under a supervisor, a step outlives this process and is handed over to the next.
+        hands_over = self.recovery == "resume" and ATTEMPT_ENV in os.environ
+        self._job = ProcessId.of(os.getppid()) if hands_over else None
+        self._folder = plugins_folder(run) / "steps"
+        self._inherited: set[Path] = set()
+
     @classmethod
     async def open(
         cls, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int] = lambda: 0
     ) -> EnvironmentPool:
         """Import the environment. `step` gives the last committed step. Raises ConfigError."""
-        raise NotImplementedError
+        pool, key = cls(resolved, warn, step), resolved.sections.environment.key
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(pool.close)
+            try:
+                await pool._probe(reward_specs(resolved.sections.rl.reward or []))
+            except (WorkerDied, WorkerTimeout, OSError) as e:
+                named = str(e).startswith(("environment.", "rl.reward"))
+                raise ConfigError(str(e) if named else f"{key} = {resolved.get(key)!r}: {e}") from e
+            if pool._job:
+                max_age_s = UNCLAIMED_S + pool._config.timeout_s
+                pool._inherited = await asyncio.to_thread(handover.prepare, pool._folder, max_age_s)
+            stack.pop_all()
+        return pool
 
     async def acquire(self) -> Instance:
         """Wait for a worker, first come first served. Raises InstanceLost."""
-        raise NotImplementedError
+        await self._free.acquire()
+        try:
+            while self._idle:
+                with contextlib.suppress(WorkerDied, WorkerTimeout):
+                    return await self._hand_out(self._idle.pop(), self._config.timeout_s)
+            return await self._hand_out(await self._fork(), self._start_timeout_s)
+        except BaseException as e:
+            self._free.release()
+            if isinstance(e, WorkerDied | WorkerTimeout | OSError):
+                raise InstanceLost(f"cannot start a worker: {e}") from e
+            raise
 
     async def close(self) -> None:
-        raise NotImplementedError
+        if self._closing:
+            await asyncio.wait(self._closing, timeout=EXIT_GRACE_S)
+        for task in self._closing:
+            task.cancel()
+        await self._retire(list(self._workers))
+        await self._template.close()
+        if self._job:
+            await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
+
+    async def _probe(self, rewards: list[str]) -> None:
+        """Make a first instance, and find the rewards that need one."""
+        rewards = [
+            spec
+            for spec in rewards
+            if self._setup.stateful
+            and not PluginSpec.parse(spec).location.startswith("torchtitan_rl_ft.")
+        ]
+        worker = await self._fork()
+        found = accepted(await worker.ask("describe", self._start_timeout_s, rewards=rewards))
+        if self._setup.snapshots and not found["snapshots"]:
+            raise ConfigError(
+                f"environment.recovery = 'resume' would lose the state of {self._config.key}, "
+                "which lacks state_dict() and load_state_dict(): add them, or choose 'replay' or "
+                "'abandon'"
+            )
+        self.has_reward = found["has_reward"]
+        self.hosted_rewards = self._setup.rewards = found["hosted"]
+        if rewards == self.hosted_rewards:
+            self._idle.append(worker)
+        else:  # it has imported more than the other workers will
+            await self._retire([worker])
+
+    async def _fork(self) -> Worker:
+        worker = await self._template.fork(detach=self._job is not None)
+        self._workers.add(worker)
+        return worker
+
+    async def _hand_out(self, worker: Worker, timeout_s: float) -> Instance:
+        """A worker that has its instance already only proves that it lives."""
+        try:
+            accepted(await worker.ask("construct", timeout_s))
+        except BaseException:
+            await self._retire([worker])
+            raise
+        return Instance(self, worker)
+
+    async def _retire(self, workers: list[Worker]) -> None:
+        quitting = [w.ask("quit", self._start_timeout_s) for w in workers if w.ready]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(EXIT_GRACE_S):
+                await asyncio.gather(*quitting, return_exceptions=True)
+        await kill(workers)
+        self._workers.difference_update(workers)
+
+    def _count_call(self, tool: str, failure: Answer | None) -> None:
+        if failure is None:
+            self._succeeded.add(tool)
+            return
+        self._failures[tool] += 1
+        count, error = self._failures[tool], failure["error"]
+        if count == 1:
+            logger.info("the tool %s failed:\n%s", tool, failure["traceback"])
+            self._warn(f"the tool {tool} {error}. The model gets such errors as the result")
+        elif count == NEVER_SUCCEEDS_CALLS and tool not in self._succeeded:
+            self._warn(f"the tool {tool} has failed in all of its {count} calls. The last {error}")
+
+    def _close_failed(self, error: InstanceLost) -> None:
+        report = logger.info if self._warned_of_close else self._warn
+        report(f"{self._config.key} failed after an episode, and its worker is replaced: {error}")
+        self._warned_of_close = True
+
+
+def _setup(resolved: Resolved) -> Setup:
+    config = resolved.sections.environment
+    stateful = config.sets_task
+    return Setup(
+        source={
+            "adapter": config.adapter,
+            "name": config.agent or config.factory,
+            "tools": config.tool_specs,
+            "max_turns": config.max_turns,
+            "options": config.options,
+        },
+        stateful=stateful,
+        snapshots=stateful and config.recovery == "resume",
+        max_chars=MAX_TOKEN_CHARS * config.max_observation_tokens,
+        rewards=[],
+        reward_context={
+            "seed": resolved.sections.rl.seed,
+            "model_path": str(model_folder(resolved)),
+            "args": {"num_rollout": resolved.get("training.steps")},
+        },
+    )

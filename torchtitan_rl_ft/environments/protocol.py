@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any, Protocol
 
 Message = dict[str, Any]
@@ -24,6 +25,10 @@ class Environment(Protocol):
         get_reward(): A last reward or None, once the episode is done or has reached a limit.
         close(): Ends an episode. The instance may be reset afterwards.
         state_dict(), load_state_dict(state): A snapshot, for `environment.recovery = "resume"`.
+
+    Optional attributes:
+        has_reward: False if neither `step` nor `get_reward` ever gives one.
+        exposed: What rewards get in `environments`, instead of this instance.
     """
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
@@ -39,3 +44,11 @@ class Environment(Protocol):
 
 class Busy(Exception):
     """`reset` raises this to be called again later, because other episodes hold a resource."""
+
+
+unsent_warnings: deque[str] = deque(maxlen=16)
+
+
+def warn(text: str) -> None:
+    """Show a warning on the job's console, once for each text. Any thread may call it."""
+    unsent_warnings.append(text)

@@ -26,20 +26,18 @@ from torchtitan_rl_ft.plugins.stacks import wrap_exit
 logger = logging.getLogger(__name__)
 
 
-def find(key: str, spec: str) -> Any:
-    """The function or class that `spec` names. `key` is for messages. Raises ConfigError."""
+def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
+    """The function, class or instance of `also` that `spec` names. `key` is for messages. Raises
+    ConfigError."""
     parsed, where = PluginSpec.parse(spec), f"{key} = {spec!r}"
     if not parsed.valid:
         raise ConfigError(f"{where} must be written {FORMS}")
-    try:
-        module = _import(parsed)
-    except (Exception, SystemExit) as e:  # an import runs the user's code
-        raise ConfigError(f"{where}: importing {parsed.location}: {describe_error(e)}") from e
+    module = import_module(where, parsed.location)
     found = getattr(module, parsed.name, None)
     if found is None:
         hint = near_miss(parsed.name, dir(module))
         raise ConfigError(f"{where}: {parsed.location} has no {parsed.name!r} to call{hint}")
-    if not callable(found):
+    if not (callable(found) or isinstance(found, also)):
         raise ConfigError(f"{where}: {parsed.name} is neither a function nor a class")
     return found
 
@@ -92,12 +90,16 @@ def _search_working_folder() -> None:
         sys.path.append(os.getcwd())
 
 
-def _import(spec: PluginSpec) -> ModuleType:
+def import_module(where: str, location: str) -> ModuleType:
+    """Import a module or a Python file. `where` is for messages. Raises ConfigError."""
     wrap_exit()
-    _search_working_folder()
-    if spec.is_file:
-        return _import_file(Path(spec.location).resolve())
-    return importlib.import_module(spec.location)
+    try:
+        _search_working_folder()
+        if location.endswith(".py"):
+            return _import_file(Path(location).resolve())
+        return importlib.import_module(location)
+    except (Exception, SystemExit) as e:  # an import runs the user's code
+        raise ConfigError(f"{where}: importing {location}: {describe_error(e)}") from e
 
 
 class _NameClashes:

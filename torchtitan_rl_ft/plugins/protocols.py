@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-from tokenizers import Tokenizer
+if TYPE_CHECKING:  # an environment's interpreter may lack it
+    from tokenizers import Tokenizer
 
 PROMPT_CHARS = 120
 

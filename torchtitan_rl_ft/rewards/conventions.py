@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import inspect
+import itertools
 import re
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import Enum
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Any
 
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import keeping_all
@@ -40,6 +43,8 @@ class Call:
     """Settings of the job under slime's names."""
 
     options: dict[str, Any]
+    environments: list[Any] | None = None
+    """The instance that played each response, in an environment's worker."""
 
 
 @dataclass(frozen=True)
@@ -63,13 +68,45 @@ def detect(function: Function) -> Convention | None:
         return NATIVE
     if {"data_source", "extra_info"} & set(names):
         return VERL
-    return TRL if "prompts" in names else None
+    return TRL if "prompts" in names or uses_environments(function) else None
+
+
+def uses_environments(function: Any) -> bool:
+    """True if a function takes TRL's `environments`, by name or from its `**kwargs`."""
+    if inspect.isclass(function):
+        function = function.__call__
+    parameters = _parameters(function)
+    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    return "environments" in parameters or (takes_all and _names_environments(function))
+
+
+def _names_environments(function: Any, depth: int = 3) -> bool:
+    """Looks at the code of `function`, and of the functions that it refers to."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    if not inspect.isroutine(function):
+        function = function.__call__
+    if not hasattr(function, "__code__"):
+        return False
+    codes = [function.__code__]
+    for code in codes:
+        codes += filter(inspect.iscode, code.co_consts)
+    if any("environments" in (*code.co_consts, *code.co_varnames) for code in codes):
+        return True
+    names = {name for code in codes for name in code.co_names}
+    used = [function.__globals__.get(name) for name in names]
+    owners = [*filter(inspect.ismodule, used), getattr(function, "__self__", None)]
+    used += [inspect.getattr_static(owner, name, None) for owner in owners for name in names]
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # it is empty
+            used.append(cell.cell_contents)
+    return depth > 0 and any(_names_environments(f, depth - 1) for f in used if callable(f))
 
 
 class _Text(str):
     """A string that also has the fields of a dataclass, the first of which is `text`."""
 
-    def __new__(cls, text: str, **fields: Any) -> Self:
+    def __new__(cls, text: str, **fields: Any) -> Any:
         return super().__new__(cls, text)
 
 
@@ -115,13 +152,16 @@ def _native(function: Function, call: Call) -> Any:
 
 
 def _verl(function: Function, call: Call) -> Any:
-    columns = dict(call.prompt.columns)
+    columns, response = dict(call.prompt.columns), call.responses[0]
     extra_info = columns.pop("extra_info", None) or {}
     if isinstance(extra_info, dict):
         extra_info = {"num_turns": None, "rollout_reward_scores": {}, **columns, **extra_info}
+        if response.messages:  # verl counts the prompt, the replies and what lies between them
+            turns = itertools.groupby(m["role"] == "assistant" for m in response.messages)
+            extra_info["num_turns"] = 1 + len(list(turns))
     arguments = {
         "data_source": columns.get("data_source", ""),
-        "solution_str": call.responses[0].text,
+        "solution_str": response.transcript or response.text,
         "ground_truth": call.prompt.answer,
         "extra_info": extra_info,
     }
@@ -165,7 +205,8 @@ def _call_trl(function: Function, call: Call) -> Any:
         **{k: [v] * n for k, v in prompt.columns.items() if k not in ("prompt", "completion")},
         "prompts": [prompt.raw or prompt.text] * n,
         "completions": [
-            [{"role": "assistant", "content": r.text}] if chat else r.text for r in call.responses
+            list(r.messages) or ([{"role": "assistant", "content": r.text}] if chat else r.text)
+            for r in call.responses
         ],
         "completion_ids": [list(r.token_ids) for r in call.responses],
         "trainer_state": SimpleNamespace(
@@ -174,6 +215,8 @@ def _call_trl(function: Function, call: Call) -> Any:
         "log_metric": lambda name, value: logged.update({name: value}),
         "log_extra": lambda column, values: None,
     }
+    if call.environments is not None:
+        arguments["environments"] = call.environments
     aliases = () if prompt.answer is None else ("answer", "ground_truth", "solution")
     answers = {name: [prompt.answer] * n for name in aliases}
     results = function(**_keywords(function, arguments, on_demand=answers) | call.options)
@@ -189,7 +232,9 @@ def _call_trl(function: Function, call: Call) -> Any:
     return awaited(results) if inspect.isawaitable(results) else checked(results)
 
 
-class _Status(StrEnum):
+class _Status(str, Enum):  # noqa: UP042 (an environment may run on Python 3.10)
+    __str__ = str.__str__
+
     COMPLETED = "completed"
     TRUNCATED = "truncated"
     ABORTED = "aborted"
@@ -202,7 +247,7 @@ def _slime(function: Function, call: Call) -> Any:
     status = slime.Sample.Status if slime else _Status
     fields = {
         "prompt": prompt.text,
-        "response": response.text,
+        "response": response.transcript or response.text,
         "label": prompt.answer,
         "metadata": prompt.columns.get("metadata") or {},
         "tokens": [*call.prompt_ids, *response.token_ids],

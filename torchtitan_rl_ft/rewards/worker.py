@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import faulthandler
 import inspect
 import json
@@ -17,8 +16,8 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import intercept_exit
 from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, Call, detect
@@ -32,8 +31,7 @@ DUMP_AT = 0.9
 class RewardWorker:
     def __init__(self, spec: str, seed: int, model_path: str, args: dict[str, Any]) -> None:
         """Raises ConfigError."""
-        self._loop = asyncio.new_event_loop()  # one for all calls: clients may be bound to it
-        asyncio.set_event_loop(self._loop)
+        event_loop()
         self._args = args
         self._function: Any = loading.find("rl.reward", spec)
         self._options = {k: _typed(v) for k, v in PluginSpec.parse(spec).options.items()}
@@ -55,16 +53,13 @@ class RewardWorker:
         request["prompt"] = Prompt.from_json(request["prompt"])
         request["responses"] = [Response(**response) for response in request["responses"]]
         call = Call(**request, args=self._args, options=self._options)
-        result = self._awaited(self.convention.call(self._function, call))
+        result = awaited(self.convention.call(self._function, call))
         results = result if self.convention.batched else [result]
         return {"scores": [asdict(Score.of(each)) for each in results]}
 
     def close(self) -> None:
         if callable(close := getattr(self._function, "close", None)):
-            self._awaited(close())
-
-    def _awaited(self, result: Any) -> Any:
-        return self._loop.run_until_complete(result) if inspect.isawaitable(result) else result
+            awaited(close())
 
 
 class FilterWorker:
@@ -81,6 +76,9 @@ class FilterWorker:
 
 
 def _context(seed: int, model_path: str) -> PluginContext:
+    # An environment's interpreter imports this module, and may lack the tokenizers library.
+    from torchtitan_rl_ft.models.tokenizer import load_tokenizer
+
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
 
 
@@ -89,10 +87,17 @@ def _answer(worker: RewardWorker | FilterWorker, line: str, timeout_s: float) ->
     try:
         return worker.answer(json.loads(line))
     except Exception as e:  # the user's code
-        error = f"raised {loading.describe_error(e)}"[:MAX_ERROR_CHARS]
-        return {"error": error, "traceback": traceback.format_exc()[-20 * MAX_ERROR_CHARS :]}
+        return failure(e)
     finally:
         faulthandler.cancel_dump_traceback_later()
+
+
+def failure(error: BaseException) -> dict[str, Any]:
+    """The answer to a call that raised."""
+    return {
+        "error": f"raised {loading.describe_error(error)}"[:MAX_ERROR_CHARS],
+        "traceback": "".join(traceback.format_exception(error))[-20 * MAX_ERROR_CHARS :],
+    }
 
 
 def _typed(option: str) -> Any:

@@ -1,0 +1,23 @@
+"""Puts other libraries' environments on our protocol (docs/environment-adapters.md).
+
+An adapter has `load(name, options)`. It imports the library, raises ConfigError, and returns a
+function that makes an instance in a worker.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable
+from typing import Any
+
+from torchtitan_rl_ft.environments.protocol import Environment
+
+
+def load(
+    adapter: str, name: str, options: dict[str, Any], tools: list[str], max_turns: int
+) -> Callable[[], Environment]:
+    """`adapter` is `EnvironmentSection.adapter`. Raises ConfigError."""
+    if adapter not in ("trl", "agent"):  # a module may have these names
+        name = name.removeprefix(f"{adapter}:")
+    extra = {"trl": [tools], "skyrl": [max_turns]}.get(adapter, [])
+    return importlib.import_module(f"{__name__}.{adapter}").load(name, options, *extra)

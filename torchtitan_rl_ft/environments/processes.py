@@ -1,0 +1,234 @@
+"""The pool's end of the template and of each worker: start, ask and kill them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import json
+import logging
+import os
+import shutil
+import signal
+import site
+import socket
+import sys
+import time
+from array import array
+from collections.abc import Callable, Collection
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.environments import boot, template
+from torchtitan_rl_ft.environments.hosting import Answer, Setup
+from torchtitan_rl_ft.environments.worker import DUMP_SIGNAL, MAX_ANSWER_BYTES
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.host.tasks import in_background
+from torchtitan_rl_ft.rewards.pool import EXIT_GRACE_S, WorkerDied, WorkerRefused, WorkerTimeout
+from torchtitan_rl_ft.run_folder import ProcessId
+
+logger = logging.getLogger(__name__)
+
+FORK_TIMEOUT_S = 30.0
+LARGE_IMPORT_BYTES = 200 << 20
+_WAITS = 10
+
+
+class Channel:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._reader, self._writer, self._warn = reader, writer, warn
+
+    async def ask(self, request: dict[str, Any] | None, timeout_s: float) -> Answer:
+        """Send the request, if any, and read one line. Raises WorkerTimeout, EOFError, OSError."""
+        if request is not None:
+            self._writer.write(json.dumps(request, default=array.tolist).encode() + b"\n")
+        for _ in range(_WAITS):  # a stall of this process uses up only one
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s / _WAITS):
+                    answer = json.loads(await self._reader.readuntil())
+                for text in answer.pop("warnings", ()):
+                    self._warn(text)
+                return answer
+        raise WorkerTimeout(f"no answer within {timeout_s:g} s")
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+class Worker:
+    def __init__(self, channel: Channel, pid: int) -> None:
+        self._channel, self.id = channel, ProcessId.of(pid)
+        self.ready = True
+        """False while a request has no answer, also if the caller has stopped waiting."""
+        self._exit = in_background(process.wait_gone(self.id))
+        self._exit.add_done_callback(lambda _: channel.close())  # a tool's fork may hold it open
+
+    async def ask(
+        self, method: str, timeout_s: float, job: ProcessId | None = None, **arguments: Any
+    ) -> Answer:
+        """Call a method of `Host`. With `job`, the call goes on if this process dies, as long as
+        that one lives. Raises WorkerTimeout, WorkerDied."""
+        request = {"method": method, "arguments": arguments, "timeout_s": timeout_s}
+        self.ready = False
+        try:
+            answer = await self._channel.ask({**request, "job": job and asdict(job)}, timeout_s)
+        except WorkerTimeout:
+            children = await asyncio.to_thread(process.descendants, self.id)
+            try:
+                await process.stop_alone(self.id, EXIT_GRACE_S, DUMP_SIGNAL)
+            finally:
+                await kill([self], children)
+            raise
+        except (EOFError, OSError) as e:
+            await kill([self])  # its subprocesses must not run beside a recovery
+            code = self._exit.result() if self._exit.done() else None
+            how = f" ({process.describe(code)})" if code else ""
+            raise WorkerDied(f"its process ended{how}") from e
+        self.ready = True
+        if "traceback" in answer:
+            logger.info("%s failed in the environment:\n%s", method, answer["traceback"])
+        return answer
+
+
+async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) -> None:
+    """Kill workers with their subprocesses."""
+    await process.kill_sessions([w.id for w in workers], time.monotonic() + EXIT_GRACE_S, others)
+
+
+class Template:
+    """Started when a worker is needed. Workers do not depend on it once they run."""
+
+    def __init__(
+        self, python: str, run: Path, setup: Setup, timeout_s: float, warn: Callable[[str], None]
+    ) -> None:
+        """`timeout_s` limits the import. Raises ConfigError."""
+        self._python, self._env = _interpreter(python)
+        self._run, self._setup, self._timeout_s = run, setup, timeout_s
+        self._warn = functools.lru_cache(warn)  # all workers send the same warnings
+        self._running: tuple[asyncio.subprocess.Process, socket.socket] | None = None
+        self._loaded: dict[str, Any] | None = None
+        self._shares_import = True
+        self._forking = asyncio.Lock()
+        self._importing = asyncio.Semaphore(2 * len(os.sched_getaffinity(0)))
+
+    async def fork(self, detach: bool) -> Worker:
+        """A worker that has imported the user's code. Raises WorkerDied, WorkerTimeout, OSError."""
+        async with self._forking:
+            was_running = self._running is not None
+            try:
+                worker = await self._fork(detach)
+            except (WorkerDied, WorkerTimeout) as e:
+                if not was_running:
+                    raise
+                logger.info("restarting the environment's template: %s", e)
+                worker = await self._fork(detach)
+        if not self._shares_import:
+            try:
+                async with self._importing:
+                    accepted(await worker.ask("load", self._timeout_s, **asdict(self._setup)))
+            except BaseException:
+                await kill([worker])
+                raise
+        return worker
+
+    async def close(self) -> int | None:
+        """Returns its return code."""
+        if self._running is None:
+            return None
+        (child, control), self._running, self._loaded = self._running, None, None
+        control.close()
+        try:
+            await asyncio.wait([in_background(child.wait())], timeout=EXIT_GRACE_S)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
+        return await child.wait()
+
+    async def _fork(self, detach: bool) -> Worker:
+        try:
+            if self._shares_import and self._loaded != asdict(self._setup):
+                await self._load()
+            kind = template.DETACH if detach else template.FORK
+            with contextlib.ExitStack() as stack:
+                channel = stack.enter_context(contextlib.closing(await self._request(kind)))
+                worker = Worker(channel, (await channel.ask(None, FORK_TIMEOUT_S))["pid"])
+                stack.pop_all()
+            return worker
+        except (EOFError, ConnectionError, ProcessLookupError) as e:
+            raise WorkerDied(
+                f"{self._python} ended ({process.describe(await self.close())})"
+            ) from e
+        except (WorkerTimeout, WorkerRefused):
+            await self.close()
+            raise
+
+    async def _load(self) -> None:
+        setup = asdict(self._setup)
+        with contextlib.closing(await self._request(template.LOAD)) as channel:
+            request = {"method": "load", "arguments": setup}
+            answer = accepted(await channel.ask(request, self._timeout_s))
+        self._loaded = setup
+        if answer["hazard"]:
+            self._shares_import = False
+            (self._warn if answer["bytes"] > LARGE_IMPORT_BYTES else logger.info)(
+                f"each worker imports the environment again ({answer['bytes'] >> 20} MiB), because "
+                f"after the import {answer['hazard']}. Set that up on first use, or lower "
+                "environment.workers"
+            )
+            await self.close()
+
+    async def _request(self, kind: bytes) -> Channel:
+        self._running = self._running or await self._start()
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            socket.send_fds(self._running[1], [kind], [theirs.fileno()])
+            streams = await asyncio.open_connection(sock=ours.dup(), limit=MAX_ANSWER_BYTES)
+        return Channel(*streams, self._warn)
+
+    async def _start(self) -> tuple[asyncio.subprocess.Process, socket.socket]:
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with theirs:
+            command = [self._python, "-u", boot.__file__, str(theirs.fileno()), str(self._run)]
+            child = await asyncio.create_subprocess_exec(
+                *process.bound_to_parent(command),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=2,
+                env=self._env,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        return child, ours
+
+
+def accepted(answer: Answer) -> Answer:
+    if "error" in answer:
+        raise WorkerRefused(answer["error"])
+    return answer
+
+
+def _interpreter(python: str) -> tuple[str, dict[str, str]]:
+    """The program and its variables. Raises ConfigError."""
+    env = {
+        "PYTHONHASHSEED": "0",  # a set has the same order after a restart
+        "PYTHONIOENCODING": "utf-8:backslashreplace",
+        "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's would forbid forks
+        **os.environ,
+        "OMP_NUM_THREADS": "1",
+    }
+    if not python:
+        return sys.executable, env
+    if (found := shutil.which(os.path.expanduser(python))) is None:
+        raise ConfigError(f"environment.python = {python!r} is not a program: name an interpreter")
+    found, ours = os.path.abspath(found), set(map(os.path.realpath, site.getsitepackages()))
+    path = env.get("PYTHONPATH", "").split(os.pathsep)
+    env["PYTHONPATH"] = os.pathsep.join(p for p in path if os.path.realpath(p) not in ours)
+    env["PATH"] = os.pathsep.join([os.path.dirname(found), *os.get_exec_path()])
+    return found, {k: v for k, v in env.items() if k not in ("PYTHONHOME", "VIRTUAL_ENV")}

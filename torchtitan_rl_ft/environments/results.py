@@ -1,0 +1,91 @@
+"""Checks what an environment returns, and makes it plain JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+import reprlib
+from typing import Any
+
+from torchtitan_rl_ft.environments.protocol import Message
+
+
+class BadResult(Exception):
+    def __init__(self, expected: str, value: Any) -> None:
+        super().__init__(f"expected {expected}, got {reprlib.repr(value)}")
+
+
+def of_reset(result: Any) -> dict[str, Any]:
+    messages, tools = _parts(result, "messages", "tools")
+    if not (prompt := _messages(messages)):
+        raise BadResult("a prompt from the data or from reset()", messages)
+    tools = _plain(tools or [])
+    if not isinstance(tools, list) or not all(map(_is_tool, tools)):
+        raise BadResult('tools as [{"type": "function", "function": {"name": ...}}]', tools)
+    return {"messages": prompt, "tools": tools}
+
+
+def of_step(result: Any, max_chars: int) -> dict[str, Any]:
+    messages, reward, done = _parts(result, "messages", "reward", "done")
+    if done not in (True, False):
+        raise BadResult("True or False for done", done)
+    if (value := number(reward)) is None and reward is not None:
+        raise BadResult("a finite reward or None", reward)
+    return {"messages": _messages(messages, max_chars), "reward": value, "done": bool(done)}
+
+
+def number(reward: Any) -> float | None:
+    try:
+        return float(reward) if reward is not None and math.isfinite(reward) else None
+    except (TypeError, ValueError) as e:
+        raise BadResult("a number or None as the reward", reward) from e
+
+
+def text(content: Any) -> str:
+    """Joins a list of content blocks. Any other value is printed."""
+    if not (isinstance(content, list) and content and all(map(_is_block, content))):
+        return str(content)
+    if any(block["type"] != "text" for block in content):
+        raise BadResult("text (images and audio are not supported)", content)
+    return "".join(block["text"] for block in content)
+
+
+def _is_block(value: Any) -> bool:
+    kinds = ("text", "image", "image_url", "audio", "video")
+    return isinstance(value, dict) and value.get("type") in kinds and value["type"] in value
+
+
+def _is_tool(tool: Any) -> bool:
+    function = tool.get("function") if isinstance(tool, dict) else None
+    return isinstance(function, dict) and isinstance(function.get("name"), str)
+
+
+def _parts(result: Any, *names: str) -> Any:
+    if not isinstance(result, tuple | list) or len(result) != len(names):
+        raise BadResult(f"({', '.join(names)})", result)
+    return result
+
+
+def _messages(messages: Any, max_chars: int = 0) -> list[Message]:
+    if not isinstance(messages, list | tuple):
+        raise BadResult("a list of messages", messages)
+    checked = []
+    for message in messages:
+        has_role = isinstance(message, dict) and isinstance(message.get("role"), str)
+        if not (has_role and message.keys() & {"content", "tool_calls"}):
+            raise BadResult('a message with "role" and "content"', message)
+        content = "" if message.get("content") is None else text(message["content"])
+        if 0 < max_chars < len(content):
+            content = f"{content[: max_chars // 2]}\n...\n{content[-max_chars // 2 :]}"
+        checked.append({**message, "content": content})
+    return _plain(checked)
+
+
+def _plain(value: Any) -> Any:
+    def convert(other: Any) -> Any:
+        return other.tolist() if hasattr(other, "tolist") else str(other)
+
+    try:
+        return json.loads(json.dumps(value, default=convert), parse_constant=str)
+    except (TypeError, ValueError) as e:
+        raise BadResult(f"JSON ({e})", value) from e

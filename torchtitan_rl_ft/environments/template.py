@@ -1,0 +1,96 @@
+"""The process that imports the user's code once, and forks the workers.
+
+Each request is one byte with the descriptor of a new channel, on which JSON lines follow.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import faulthandler
+import fcntl
+import gc
+import json
+import os
+import socket
+import stat
+import traceback
+from pathlib import Path
+from typing import Any, NoReturn
+
+from torchtitan_rl_ft.environments import names, worker
+from torchtitan_rl_ft.environments.hosting import Host
+from torchtitan_rl_ft.host.forking.safety import fork_hazard
+
+LOAD, FORK, DETACH = b"l", b"f", b"d"
+"""DETACH forks twice. The supervisor adopts that worker, and so does not kill it with rollout."""
+
+
+def serve(control_fd: int) -> None:
+    faulthandler.enable()
+    names.take(names.TEMPLATE)
+    os.set_inheritable(control_fd, False)
+    control, host = socket.socket(fileno=control_fd), Host()
+    while True:
+        request, fds, *_ = socket.recv_fds(control, 1, 1)
+        # Dead workers stay zombies until now, so that the pool can read their exit codes.
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        if not fds:
+            return
+        os.set_inheritable(fds[0], False)
+        with socket.socket(fileno=fds[0]) as channel:
+            channel.setblocking(True)  # the user's code may have set a default timeout
+            if request == LOAD:
+                with channel.makefile("rb") as lines:
+                    answer = worker.call(host, json.loads(lines.readline()))
+                channel.sendall(worker.encode(answer | _after_import({control_fd, *fds})))
+            elif os.fork() == 0:
+                control.close()
+                _become_worker(host, channel, detach=request == DETACH)
+
+
+def _after_import(own: set[int]) -> dict[str, Any]:
+    gc.collect()
+    gc.freeze()  # or each worker's collector would copy all pages
+    shared = [
+        f"{os.readlink(f'/proc/self/fd/{fd}')} is open"
+        for fd, use in _descriptors().items()
+        if use == "other" and fd not in own
+    ]
+    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    hazard = shared[0] if shared else fork_hazard()
+    return {"hazard": hazard, "bytes": pages * os.sysconf("SC_PAGE_SIZE")}
+
+
+def _descriptors() -> dict[int, str]:
+    """The use of each open descriptor, "read" or "other". Leaves out those that forks can share:
+    devices, the job's log, and files that are only appended to."""
+    found = {}
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # that of the listing
+            status = os.fstat(fd)
+            mode = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            is_log = mode == os.O_WRONLY | os.O_APPEND or os.path.sameopenfile(fd, 2)
+            if not (is_log or stat.S_ISCHR(status.st_mode)):
+                reads = stat.S_ISREG(status.st_mode) and mode == os.O_RDONLY
+                found[fd] = "read" if reads else "other"
+    return found
+
+
+def _become_worker(host: Host, channel: socket.socket, detach: bool) -> NoReturn:
+    try:
+        if detach and os.fork():
+            os._exit(0)
+        os.setsid()
+        atexit._clear()  # what the import has set up belongs to the template
+        for fd, use in _descriptors().items():
+            if use == "read":  # give it a position of its own
+                with open(f"/proc/self/fd/{fd}", "rb", buffering=0) as copy:
+                    copy.seek(os.lseek(fd, 0, os.SEEK_CUR))
+                    os.dup2(copy.fileno(), fd, os.get_inheritable(fd))
+        worker.serve(host, channel)
+    except BaseException:
+        traceback.print_exc()
+    os._exit(1)

@@ -1,0 +1,122 @@
+"""A worker process. It sends its pid, then answers each JSON line by calling a method of `Host`.
+It ends with its subprocesses when the pool is gone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import faulthandler
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.environments import names
+from torchtitan_rl_ft.environments.hosting import Host
+from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
+from torchtitan_rl_ft.environments.results import BadResult
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
+from torchtitan_rl_ft.plugins.stacks import intercept_exit
+from torchtitan_rl_ft.rewards.worker import DUMP_AT, failure
+from torchtitan_rl_ft.run_folder import ProcessId
+
+MAX_ANSWER_BYTES = 64 << 20
+DUMP_SIGNAL = signal.SIGRTMAX
+"""Makes a worker log its stack and end."""
+
+OVERTIME_S = 10.0
+"""A worker that nobody has killed ends this long after a call's timeout."""
+
+
+def call(host: Host, request: dict[str, Any]) -> dict[str, Any]:
+    try:
+        return getattr(host, request["method"])(**request["arguments"]) or {}
+    except (ConfigError, BadResult) as e:
+        return {"error": str(e)}
+    except BaseException as e:  # the user's code
+        if isinstance(e, Busy) and request["method"] == "reset":
+            return {"busy": str(e)}
+        return failure(e)
+
+
+def encode(answer: dict[str, Any]) -> bytes:
+    """A lone surrogate, which no tokenizer accepts, becomes a question mark."""
+    if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
+        answer = {**answer, "warnings": warnings}
+    line = json.dumps(answer, ensure_ascii=False).encode(errors="replace") + b"\n"
+    if len(line) > MAX_ANSWER_BYTES:
+        return encode({"error": f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"})
+    return line
+
+
+def serve(host: Host, channel: socket.socket) -> None:
+    names.take(names.IDLE)
+    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
+    pid, lines = os.getpid(), channel.makefile("rb")
+    running: dict[str, Any] = {}
+    threading.Thread(target=_watch, args=(channel, running), daemon=True).start()
+    with (
+        intercept_exit(lambda status: faulthandler.dump_traceback(2)),
+        contextlib.suppress(ConnectionError),
+    ):
+        channel.sendall(encode({"pid": pid}))
+        while _readable(channel) and (line := lines.readline()).endswith(b"\n"):
+            request = json.loads(line)
+            limit_s = min(request["timeout_s"], threading.TIMEOUT_MAX / 2)
+            running.update(job=request.get("job"), deadline_s=time.monotonic() + limit_s)
+            faulthandler.dump_traceback_later(limit_s + OVERTIME_S, exit=True, file=2)
+            dump = event_loop().call_later(DUMP_AT * limit_s, _dump_tasks)
+            answer = call(host, request)
+            if os.getpid() != pid:  # a tool's fork has returned
+                os._exit(0)
+            dump.cancel()
+            faulthandler.cancel_dump_traceback_later()
+            running["job"] = None
+            channel.sendall(encode(answer))
+    _end()
+
+
+def _readable(channel: socket.socket) -> bool:
+    """Waits on the event loop, so that the environment's tasks go on between calls."""
+    ready = asyncio.Event()
+    event_loop().add_reader(channel.fileno(), ready.set)
+    awaited(ready.wait())
+    return event_loop().remove_reader(channel.fileno())
+
+
+def _watch(channel: socket.socket, running: dict[str, Any]) -> None:
+    """A request with "job" may finish without the pool, as long as that process lives."""
+    hangup = select.poll()
+    hangup.register(channel, select.POLLRDHUP)
+    hangup.poll()
+    while job := running.get("job"):
+        if not ProcessId(**job).alive() or time.monotonic() > running["deadline_s"]:
+            break
+        time.sleep(0.1)
+    _end()
+
+
+def _end() -> None:
+    with contextlib.suppress(OSError):  # without children, it skips the search
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        for child in process.descendants():
+            process.kill(child)
+    os.killpg(0, signal.SIGKILL)
+
+
+def _dump_tasks() -> None:
+    """A thread's stack does not show where its coroutines wait."""
+    for task in asyncio.all_tasks():
+        print(f"{task.get_name()} is waiting at:", file=sys.stderr)
+        waiting: Any = task.get_coro()
+        while frame := getattr(waiting, "cr_frame", None):
+            traceback.print_stack(frame, limit=1)
+            waiting = waiting.cr_await
