@@ -17,6 +17,7 @@ from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
+from torchtitan_rl_ft.serving.sampling import affinity
 from torchtitan_rl_ft.serving.sampling.router import MAX_ABORTS, EngineGone, Router
 
 EOS = 2
@@ -130,6 +131,15 @@ class Bench:
         request = GenerateRequest("r", [1, 1], n, asked, seeds, 5.0, trace=trace)
         return await self.router.generate(request)
 
+    async def turn(self, key: str, *seeds: int, loads: tuple[int, ...] = ()) -> int:
+        """The slot that answers while the engines have `loads` other samples."""
+        for engine, load in zip(self.engines, loads or [0] * len(self.engines), strict=True):
+            engine.in_flight = load
+        asked = {"max_new_tokens": 2}
+        request = GenerateRequest("r", [1, 1], len(seeds), asked, list(seeds), 5.0, affinity=key)
+        samples = await self.router.generate(request, prefixes=affinity.prefixes_of(request))
+        return [engine.name for engine in self.engines].index(samples[0].engine)
+
     @property
     def counts(self) -> tuple[int, int]:
         return self.router.wasted_tokens, self.router.continued_tokens
@@ -193,6 +203,54 @@ async def test_a_request_with_little_time_leaves_the_line(monkeypatch) -> None:
     assert len(await hurried) == 1
     assert not patient.done()
     patient.cancel()
+
+
+# Affinity -------------------------------------------------------------------------------------
+
+
+async def test_later_turns_return_to_their_engine() -> None:
+    bench = Bench(answers, answers)
+    assert [await bench.turn(key, 1, 2) for key in "abcd"] == [0, 1, 0, 1]
+    assert await bench.turn("a", 2, loads=(9, 0)) == 0
+    assert await bench.turn("b", 1, loads=(0, 9)) == 1
+    assert await bench.turn("b", 3, loads=(0, 9)) == 1  # a late episode shares the prompt
+    assert [await bench.turn("", 1, loads=loads) for loads in ((0, 1), (1, 0))] == [0, 1]
+
+
+async def test_an_episode_leaves_an_overloaded_engine_without_its_group() -> None:
+    bench = Bench(answers, answers)
+    await bench.turn("a", 1, 2)
+    assert await bench.turn("a", 1, loads=(36, 10)) == 0
+    assert await bench.turn("a", 1, loads=(37, 10)) == 1
+    assert [await bench.turn("a", seed) for seed in (2, 1)] == [0, 1]
+
+
+async def test_the_episodes_of_a_lost_engine_meet_on_another() -> None:
+    bench = Bench(answers, answers, answers)
+    await bench.turn("a", 1, 2)
+    bench.engines[0].gone.set()
+    assert await bench.turn("a", 1, loads=(0, 1, 0)) == 2
+    assert await bench.turn("a", 2, loads=(0, 0, 5)) == 2
+
+
+async def test_an_install_frees_only_the_episodes_that_were_between_turns() -> None:
+    async def installs(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> None:
+        engine.version = 8
+        await answers(engine, body, take)
+
+    bench = Bench(answers, answers)
+    await bench.turn("between", 1)
+    bench.engines[0].script = installs
+    await bench.turn("during", 1, loads=(0, 1))
+    assert [await bench.turn(key, 1, loads=(1, 0)) for key in ("between", "during")] == [1, 0]
+
+
+async def test_the_least_recent_prefixes_are_forgotten(monkeypatch) -> None:
+    monkeypatch.setattr(affinity, "MAX_PREFIXES", 4)
+    bench = Bench(answers, answers)
+    for key in "abac":
+        await bench.turn(key, 1, loads=(0, 1))
+    assert [await bench.turn(key, 1, loads=(1, 0)) for key in "acb"] == [0, 0, 1]
 
 
 # Continued ------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import os
 import secrets
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -86,12 +87,14 @@ class Gateway(Sidecar):
         listed = self.listed
         return [e for e in engines if e.client.url in listed]
 
-    def route(self, listed: Sequence[Engine]) -> GatewayRoute:
-        """A route for one request to any engine in `listed`. All of them serve the same version."""
+    def route(self, listed: Sequence[Engine], prefix: int | None = None) -> GatewayRoute:
+        """A route for one request to any engine in `listed`. All of them serve the same version.
+        Requests with the same `prefix` get the same engine, until an install empties its cache."""
         assert self.client is not None
-        first = listed[0]
+        group, version = listed[0].group, listed[0].version or 0
+        key = uuid.uuid4().hex if prefix is None else f"{prefix}.{version}"
         return GatewayRoute(
-            self._http, self.client, first.version or 0, first.group, self._wanted, self._unrouted
+            self._http, self.client, version, group, self._wanted, self._unrouted, key
         )
 
     @property

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import uuid
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -37,11 +36,12 @@ class GatewayRoute(EngineClient):
         group: EngineGroup,
         engines: Callable[[], Iterable[Engine]],
         unrouted: set[GatewayRoute],
+        routing_key: str,
     ) -> None:
         """The route is in `unrouted` while its request runs on an engine that is not known yet."""
         super().__init__(http, gateway.url, NAME)
         self.version, self.group, self._engines = version, group, engines
-        self.stream_headers |= {**gateway.headers, ROUTING_KEY: uuid.uuid4().hex}
+        self.stream_headers |= {**gateway.headers, ROUTING_KEY: routing_key}
         self.gone = asyncio.Event()
         """Set when the chosen engine is retired."""
         self._chosen: Engine | None = None

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.stall_limit import stall_limit
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
+from torchtitan_rl_ft.serving.sampling.affinity import Affinity
 from torchtitan_rl_ft.serving.sampling.lanes import Attempt, Destination, Lane
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, Suspect
 
@@ -51,12 +52,18 @@ class Dispatcher:
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._lanes: dict[int | None, Lane] = defaultdict(Lane)  # by unit; None is the gateway
         self._reserved: dict[str, Lane] = {}  # runs empty, for a suspect of that group
+        self._affinity = Affinity()
         self.waiting: Counter[tuple[str, Isolation]] = Counter()
         self.heard_s: dict[str, float] = defaultdict(float)
         """The time of the last token for each group."""
 
     async def admit(
-        self, group: str, samples: int, suspect: Suspect | None, timeout_s: float
+        self,
+        group: str,
+        samples: int,
+        suspect: Suspect | None,
+        prefixes: Sequence[int],
+        timeout_s: float,
     ) -> Attempt | None:
         """Wait for room for some of `samples`, which is taken until `release`. Returns None once
         the group's engines have generated nothing for `timeout_s`."""
@@ -68,11 +75,13 @@ class Dispatcher:
                 while True:
                     servers = self._pool.servers(group)
                     grace_s = self._grace_s(group, servers)
-                    if not grace_s and (found := self._place(line, servers, samples, suspect)):
+                    if not grace_s and (
+                        found := self._place(line, servers, samples, suspect, prefixes)
+                    ):
                         return found
                     await self._changes.next(grace_s or math.inf)
         except TimeoutError:  # those before it may have had more time for the grace
-            return self._place(line, self._pool.servers(group), samples, suspect)
+            return self._place(line, self._pool.servers(group), samples, suspect, prefixes)
         finally:
             self.waiting[line] -= 1
             if isolation is not Isolation.NONE:
@@ -98,7 +107,12 @@ class Dispatcher:
 
     def release(self, attempt: Attempt) -> None:
         attempt.lane.remove(attempt)
+        self._remember(attempt)  # again: the engine may have installed a version since
         self._wake()
+
+    def _remember(self, attempt: Attempt) -> None:
+        if attempt.prefixes and (engines := attempt.destination.engines):
+            self._affinity.remember(attempt.prefixes, engines[-1])  # a pair has its decode slot
 
     def _lane(self, destination: Destination) -> Lane:
         engines = destination.engines
@@ -120,6 +134,7 @@ class Dispatcher:
         servers: Sequence[Server],
         samples: int,
         suspect: Suspect | None,
+        prefixes: Sequence[int],
     ) -> Attempt | None:
         (group, isolation), now_s = line, self._clock()
         avoid = suspect.slots if suspect else ()
@@ -137,7 +152,9 @@ class Dispatcher:
         if isolation is Isolation.NONE:
             if suspect is None and (gateway := self._usable_gateway(group, now_s)):
                 listed = gateway.listed_of(e for server in servers for e in server.engines)
-                found = gateway.route(listed) if listed else None
+                found = gateway.route(listed, *prefixes[-1:]) if listed else None
+            elif prefixes and suspect is None:
+                found = self._affinity.choose(prefixes, servers, has_room)
             else:
                 found = choose(servers, avoid, has_room) or choose(servers, (), has_room)
         elif any(lane.trial and lane.trial.suspect is suspect for lane in self._lanes.values()):
@@ -150,8 +167,11 @@ class Dispatcher:
             return None
         lane = self._lane(found)
         n = lane.room(samples, now_s)
-        attempt = Attempt(found, lane, n, suspect, isolation, now_s, now_s, n, lane.queued)
+        attempt = Attempt(
+            found, lane, n, suspect, isolation, now_s, now_s, n, lane.queued, prefixes
+        )
         lane.add(attempt)
+        self._remember(attempt)
         return attempt
 
     def _usable_gateway(self, group: str, now_s: float) -> Gateway | None:

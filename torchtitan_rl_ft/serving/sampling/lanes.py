@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.engines.pair import Server
@@ -32,6 +33,7 @@ class Attempt:
     queued: int
     """Its samples without a token yet."""
     queued_ahead: int
+    prefixes: Sequence[int]
 
 
 class Lane:

@@ -66,6 +66,7 @@ class Work:
     request: GenerateRequest
     progress: Progress
     prompt: Hashable
+    prefixes: Sequence[int]
     arrived_s: float
     failures: int = 0
     aborts: int = 0
@@ -134,12 +135,16 @@ class Router:
         """Received from an engine that did not finish the sample, and kept."""
 
     async def generate(
-        self, request: GenerateRequest, progress: Progress | None = None
+        self,
+        request: GenerateRequest,
+        progress: Progress | None = None,
+        prefixes: Sequence[int] = (),
     ) -> list[Sample]:
         """Return all samples in the order of the seeds. If an engine does not finish a sample,
-        another one resumes it. Raises RequestRejected, RequestFailed."""
+        another one resumes it. For `prefixes`, see affinity.py. Raises RequestRejected,
+        RequestFailed."""
         prompt = request.group, hash(tuple(request.input_ids))
-        work = Work(request, progress or Progress(request), prompt, self._clock())
+        work = Work(request, progress or Progress(request), prompt, prefixes, self._clock())
         try:
             await self._complete(work)
         except BaseException as e:
@@ -158,7 +163,9 @@ class Router:
             idle_s = self._clock() - max(work.arrived_s, dispatcher.heard_s[request.group])
             if idle_s >= request.timeout_s:
                 raise work.error(tried=False)
-            attempt = await dispatcher.admit(request.group, missing, suspect, request.timeout_s)
+            attempt = await dispatcher.admit(
+                request.group, missing, suspect, work.prefixes, request.timeout_s
+            )
             if attempt is None:
                 raise work.error(tried=False)
             try:

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.samples import GenerateRequest, RequestRejected, Sample
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
+from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
 from torchtitan_rl_ft.serving.sampling.continuation import can_continue, stop_tokens
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.router import Router
@@ -66,13 +67,14 @@ class Sampler:
             _check_tokens("held", sample.output_ids.bounds(), vocabulary)
         # Colocated engines may have freed their memory for a batch that the trainer then refused.
         self.pool.take_memory_back()
+        prefixes = prefixes_of(request)  # from the caller's seeds, which the engines may not get
         if not self._rollout.external_urls and not all(self._launcher.seeded(g) for g in groups):
             request = replace(request, seeds=None)
         elif request.seeds is None:
             # A deterministic engine, as external ones may be, uses one seed for unseeded requests.
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
-        return await self._router.generate(request, progress)
+        return await self._router.generate(request, progress, prefixes)
 
     def status(self) -> dict[str, int]:
         return {
