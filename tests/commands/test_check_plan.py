@@ -123,7 +123,7 @@ def test_torchtitan_and_config_json_agree_on_the_size(tmp_path):
 def test_the_gsm8k_recipe_reads_and_scores_its_layout(response, reward):
     tiny = ["--model.flavor", "tiny", "--model.hf_assets_path", ""]
     job = resolve(["--job.config_file", "qwen3_gsm8k_4gpu.toml", *LOCAL_DATA, *tiny])
-    found = preview(job, response, print)
+    found = preview(job, [response], print)
     assert (found["rows"], found["eval_prompts"], found["reward"]) == (3, 2, reward)
     assert "in 2 crates?" in found["prompt"] and r"\boxed{}" in found["prompt"]
 

@@ -54,7 +54,8 @@ def _with_response_attached(arguments: list[str]) -> list[str]:
     if "--response" not in arguments[:-1]:
         return arguments
     at = arguments.index("--response")
-    return [*arguments[:at], f"--response={arguments[at + 1]}", *arguments[at + 2 :]]
+    rest = _with_response_attached(arguments[at + 2 :])
+    return [*arguments[:at], f"--response={arguments[at + 1]}", *rest]
 
 
 class _PrintVersions(argparse.Action):
@@ -128,10 +129,17 @@ def _setup_commands(commands: Any) -> None:
         "preview",
         "show a job's data as the model sees it, and try its reward",
         "Show the number of rows, the first prompt after the chat template, and token lengths "
-        "against the limits. Starts no engine.",
+        "against the limits. With an environment, play one episode from the given replies; their "
+        "tool calls really run. Starts no engine.",
     )
     _add_file(preview)
-    preview.add_argument("--response", metavar="TEXT", help="score TEXT against the first row")
+    preview.add_argument(
+        "--response",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="score TEXT against the first row; with an environment, repeat it for each reply",
+    )
     _add_json(preview)
 
     check = _command(
@@ -140,7 +148,7 @@ def _setup_commands(commands: Any) -> None:
         "check a configuration without starting anything",
         "Print every value with its origin and check the values. Then build TorchTitan's config "
         "and the model (without weights), show each role's GPUs and estimated memory, open the "
-        "data, and call the reward once.",
+        "data, reset the environment, and call the reward once.",
     )
     _add_file(check)
     check.add_argument("--quick", action="store_true", help="check only the values")

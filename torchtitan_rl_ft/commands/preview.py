@@ -1,4 +1,4 @@
-"""Opens a job's data and rewards as the rollout role does, for `preview`, `check` and `run`."""
+"""Opens a job's inputs as the rollout role does, for `preview`, `check` and `run`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Generator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.commands import preview_episode
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
@@ -22,56 +25,72 @@ from torchtitan_rl_ft.plugins.protocols import (
     DataSource,
     PluginContext,
     Prompt,
+    Response,
 )
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
+from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.judging import Judge, open_environment
 from torchtitan_rl_ft.rollout.settings import load_codec
 
 
-def preview(resolved: Resolved, response: str | None, warn: Warn) -> dict[str, Any]:
+def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
     """The object that `--json` prints. Raises ConfigError."""
-    with _opened(resolved, warn) as inputs:
-        if response is not None:
-            return _facts(inputs) | asyncio.run(_reward(inputs, response, warn))
+    with _opened(resolved) as inputs:
+        if resolved.sections.environment.key:
+            found = asyncio.run(_episode(inputs, replies, warn))
+            turns = len(found.get("turns", ()))
+            preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
+            return found
+        found = _facts(inputs, warn)
+        if replies[1:]:
+            warn("the job has no environment, so only the last --response is scored")
+        if replies:
+            return found | asyncio.run(_reward(inputs, inputs.codec.as_sampled(replies[-1]), warn))
         try:
             asyncio.run(inputs.check_reward_in_worker(warn))
         except ConfigError as e:  # the data can be previewed before the reward works
             warn(f"the reward was not checked: {e}")
-        return _facts(inputs)
+        return found
 
 
 def check_inputs(resolved: Resolved, warn: Warn) -> str:
-    """Open the data and score its first reference answer. Returns a line for the user. Raises
-    ConfigError."""
-    with _opened(resolved, warn, may_be_missing=True) as inputs:
-        found = _facts(inputs)
-        _require_usable_prompts(inputs)
-        plugins.load_filter(resolved.sections.rl.filter, inputs.context)
-        answer = found["answer"]
+    """Open the data and score its first reference answer, as the one reply of an episode if there
+    is an environment. Returns a line for the user. Raises ConfigError."""
+    with _opened(resolved, may_be_missing=True) as inputs:
+        answer = inputs.prompts(1)[0].answer
         answer = answer[0] if answer and isinstance(answer, list) else answer
         response = "I do not know." if answer is None else str(answer)
-        reward = asyncio.run(_reward(inputs, response, warn))["reward"]
+        plays = resolved.sections.environment.key
+        found = asyncio.run(_episode(inputs, [response], warn)) if plays else _facts(inputs, warn)
+        _require_usable_prompts(resolved, found)
+        plugins.load_filter(resolved.sections.rl.filter, inputs.context)
+        if not plays:
+            found |= asyncio.run(_reward(inputs, inputs.codec.as_sampled(response), warn))
+    reset = f" ({len(found['prompt_ids'])} tokens; tools: {_tools(found)})" if plays else ""
+    if found.get("error"):
+        warn(preview_episode.printable(found["error"]))
     return (
-        f"data: {_rows(found)}; the response {response[:60]!r} to the first prompt gets reward "
-        f"{_number(reward)}"
+        f"data: {_rows(found)}; the response {response[:60]!r} to the first prompt{reset} gets "
+        f"reward {_number(found['reward'])}"
     )
 
 
 def check_data(resolved: Resolved, warn: Warn) -> None:
     """Refuse bad data before a run downloads weights or starts a role. This calls none of the
     user's code, which is left to the rollout role. Raises ConfigError."""
-    with _opened(resolved, warn) as inputs:
-        _require_usable_prompts(inputs)
+    with _opened(resolved) as inputs:
+        _require_usable_prompts(resolved, _facts(inputs, warn))
 
 
-def _require_usable_prompts(inputs: Inputs) -> None:
-    key, lengths = "rollout.max_prompt_tokens", inputs.lengths
-    if inputs.dataset is not None and min(lengths) > inputs.resolved.get(key):
+def _require_usable_prompts(resolved: Resolved, found: dict[str, Any]) -> None:
+    tokens = found["prompt_tokens"]
+    if (found["rows"] or "tools" in found) and tokens["min"] > tokens["limit"]:
         raise ConfigError(
-            f"the prompts are too long ({min(lengths)} to {max(lengths)} tokens): raise "
-            f"{inputs.resolved.where(key)}"
+            f"the prompts are too long ({tokens['min']} to {tokens['max']} tokens): raise "
+            f"{resolved.where('rollout.max_prompt_tokens')}"
         )
 
 
@@ -88,6 +107,11 @@ def render(found: dict[str, Any]) -> str:
     }
     if unknown := found["unknown_tokens"]:
         rows["unknown tokens"] = f"{unknown} in the first prompt; the model cannot read their text"
+    if "tools" in found:
+        rows["prompt tokens"] += ", if reset adds as much to each as to the first"
+        rows["tools"] = _tools(found)
+    if "turns" in found:
+        rows.update(preview_episode.episode_rows(found))
     if "reward" in found:
         terms = [
             f"{name} ({term['convention']} form): {_number(term['reward'])} x {term['weight']:g}"
@@ -97,14 +121,14 @@ def render(found: dict[str, Any]) -> str:
         rows["response tokens"] = str(found["response_tokens"])
         rows["reward"] = "\n".join([_number(found["reward"]), *terms])
     return "\n".join(
-        f"{label if i == 0 else '':<17}{_printable(line)}"
+        f"{label if i == 0 else '':<17}{preview_episode.printable(line)}"
         for label, text in rows.items()
         for i, line in enumerate(text.split("\n"))
     )
 
 
 @contextlib.contextmanager
-def _opened(resolved: Resolved, warn: Warn, *, may_be_missing: bool = False) -> Generator[Inputs]:
+def _opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inputs]:
     """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
     in for a model that is not on this machine."""
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
@@ -116,23 +140,38 @@ def _opened(resolved: Resolved, warn: Warn, *, may_be_missing: bool = False) -> 
         continues = resolved.sections.recovery.auto_continue_train
         source = plugins.open_source(resolved.sections, context, continues=continues)
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
-        inputs = Inputs(resolved, context, codec, source, drawn)
-        for warning in inputs.warnings():
-            warn(warning)
-        yield inputs
+        yield Inputs(resolved, context, codec, source, drawn)
 
 
-def _facts(inputs: Inputs) -> dict[str, Any]:
+async def _episode(inputs: Inputs, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
+    async with open_environment(inputs.resolved, inputs.context, inputs.codec, warn) as environment:
+        assert environment is not None
+        episode = await preview_episode.play(inputs, environment, replies)
+    start = episode.state.start
+    assert start is not None
+    found = _facts(replace(inputs, start=start), warn) | {"tools": start.tools}
+    if replies:
+        found |= preview_episode.episode_facts(inputs, episode, replies)
+        found |= await _reward(inputs, episode.response(), warn, episode, environment.rewards)
+    return found
+
+
+def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
+    for warning in inputs.warnings():
+        warn(warning)
     rl, rollout = inputs.resolved.sections.rl, inputs.resolved.sections.rollout
     data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
     (first,) = inputs.prompts(1)
-    ids, unknown = codec.encode(first.text), codec.unknown_tokens(first.text)
+    text, ids = first.text, codec.encode(first.text)
+    if start := inputs.start:
+        text, ids = "\n\n".join(str(m.get("content")) for m in start.messages), start.prompt_ids
+    unknown = codec.unknown_tokens(text)
     return {
         "rows": None if data is None else data.rows,
         "eval_prompts": sum(n <= rollout.max_prompt_tokens for n in inputs.held_out_lengths),
         "source": rl.data_source if data is None else data.description,
         # Decoded, the toy model's prompts would be little but its unknown token.
-        "prompt": first.text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
+        "prompt": text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
         "prompt_ids": ids,
         "unknown_tokens": unknown,
         "answer": first.answer,
@@ -159,19 +198,23 @@ def _first_batch(resolved: Resolved, source: DataSource) -> Sequence[Prompt]:
     return prompts
 
 
-async def _reward(inputs: Inputs, text: str, warn: Warn) -> dict[str, Any]:
-    """Score `text` as a response to the first prompt, then check the reference answers."""
-    resolved, (prompt,), response = (
-        inputs.resolved,
-        inputs.prompts(1),
-        inputs.codec.as_sampled(text),
-    )
+async def _reward(
+    inputs: Inputs,
+    response: Response,
+    warn: Warn,
+    episode: Episode | None = None,
+    given: Sequence[str] = (),
+) -> dict[str, Any]:
+    """Score a response to the first prompt, then check the reference answers. `given` names the
+    rewards that the `episode` already has."""
+    resolved, (prompt,) = inputs.resolved, inputs.prompts(1)
+    episode = episode or Episode(0, [], 0, inputs.codec)
     failures: list[str] = []
     async with contextlib.AsyncExitStack() as stack:
-        rewards = await open_rewards(resolved, inputs.context, failures.append)
+        rewards = await open_rewards(resolved, inputs.context, failures.append, given=given)
         stack.push_async_callback(rewards.close)
         try:
-            judged = await rewards.judge(prompt, [response])
+            judged = await Judge(rewards).score(prompt, [episode], [response])
         except RewardFailed as e:
             where = resolved.where("rl.reward")
             raise ConfigError(f"{where} failed on {describe_prompt(prompt)}: {e}") from e
@@ -190,12 +233,14 @@ async def _reward(inputs: Inputs, text: str, warn: Warn) -> dict[str, Any]:
                 "convention": term.function.convention,
             }
             for term in rewards.terms
+            if term.name in judged.scores
         },
     }
 
 
 def _rows(found: dict[str, Any]) -> str:
-    rows = "a plug-in" if found["rows"] is None else f"{found['rows']:,} rows"
+    source = "numbered rows" if found["source"] == NUMBERED_ROWS else "a plug-in"
+    rows = source if found["rows"] is None else f"{found['rows']:,} rows"
     return f"{rows}, {found['eval_prompts']} prompts for evaluation"
 
 
@@ -203,6 +248,6 @@ def _number(reward: float | None) -> str:
     return "none (unjudged)" if reward is None else f"{reward:g}"
 
 
-def _printable(line: str) -> str:
-    """Control characters in the data must not reach the terminal."""
-    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in line)
+def _tools(found: dict[str, Any]) -> str:
+    names = (tool.get("function", tool)["name"] for tool in found["tools"])
+    return preview_episode.printable(", ".join(names)) or "none"

@@ -93,6 +93,10 @@ class EnvironmentEpisode(Episode):
         self._called_s = 0.0  # in calls that no record accounts for yet
         self._act(None)
 
+    @property
+    def state(self) -> EpisodeState:
+        return self._state
+
     def input_ids(self) -> list[int]:
         return [*self.prompt_ids, *self._state.tokens(trailing=True).output_ids]
 

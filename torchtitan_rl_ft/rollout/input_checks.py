@@ -26,6 +26,7 @@ from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_refere
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
     from torchtitan_rl_ft.data.prompt_source import DatasetSource
+    from torchtitan_rl_ft.rollout.episode_state import Start
 
 Warn = Callable[[str], None]
 
@@ -36,6 +37,10 @@ MEASURED_ROWS = 1000
 
 CANDIDATE_ROWS = 25
 """The rows among which the reward check looks for reference answers."""
+
+SHORT_CALL = '<tool_call>\n{"name": "f", "arguments": {"a": 1}}\n</tool_call>'
+TOKENS_AFTER_CALL = 12
+"""The least for a result and a second reply, with the markup of their turns."""
 
 
 @dataclass
@@ -48,6 +53,9 @@ class Inputs:
     source: DataSource
     drawn: Sequence[Prompt] = ()
     """Training prompts of a plug-in source, which a running job cannot spare."""
+
+    start: Start | None = None
+    """The environment's reset on the first prompt, which a running job must not repeat."""
 
     @property
     def dataset(self) -> DatasetSource | None:
@@ -78,6 +86,7 @@ class Inputs:
         yield from self._tokenizer_warnings()
         yield from self._too_long("prompts", self.lengths)
         yield from self._too_long("evaluation prompts", self.held_out_lengths)
+        yield from self._no_room_for_a_call()
 
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         timeout_s = self.resolved.sections.rl.reward_timeout_s
@@ -86,8 +95,9 @@ class Inputs:
 
     async def check_reward_in_worker(self, warn: Warn) -> None:
         """These calls can neither end this process nor change the state of its rewards."""
-        specs = reward_specs(self.resolved.sections.rl.reward)
-        if any(map(self._may_share_state, specs)) or not self._probed:
+        config = self.resolved.sections
+        specs = reward_specs(config.rl.reward)
+        if config.environment.key or any(map(self._may_share_state, specs)) or not self._probed:
             return
         isolated = self.resolved.with_overrides([Override("rl.isolate_rewards", True)])
         rewards = await open_rewards(isolated, self.context, logger.info)
@@ -104,12 +114,39 @@ class Inputs:
 
     @functools.cached_property
     def _probed(self) -> list[Prompt]:
+        if self.resolved.sections.environment.key:  # a right answer alone may deserve nothing
+            return []
         limit = self.resolved.sections.rollout.max_prompt_tokens
         prompts = self.prompts(CANDIDATE_ROWS) or self.held_out[:CANDIDATE_ROWS]
         return with_reference([prompt for prompt in prompts if self._length(prompt) <= limit])
 
     def _length(self, prompt: Prompt) -> int:
-        return len(self.codec.encode(prompt.text))
+        return len(self.codec.encode(prompt.text)) + self._added_by_reset
+
+    @functools.cached_property
+    def _added_by_reset(self) -> int:
+        if self.start is None:
+            return 0
+        return len(self.start.prompt_ids) - len(self.codec.encode(self.prompts(1)[0].text))
+
+    def _no_room_for_a_call(self) -> Iterator[str]:
+        environment = self.resolved.sections.environment
+        if not (self.start or environment).tools or self.codec.unknown_tokens(SHORT_CALL):
+            return
+        call = len(self.codec.encode(SHORT_CALL))
+        for key, what, needed in (
+            ("environment.max_reply_tokens", "", call),
+            (
+                "rollout.max_response_tokens",
+                " with its result and a reply",
+                call + TOKENS_AFTER_CALL,
+            ),
+        ):
+            if 0 < self.resolved.get(key) < needed:
+                yield (
+                    f"even a short tool call{what} takes about {needed} tokens: raise "
+                    f"{self.resolved.where(key)}"
+                )
 
     def _too_long(self, what: str, lengths: Sequence[int]) -> Iterator[str]:
         key = "rollout.max_prompt_tokens"

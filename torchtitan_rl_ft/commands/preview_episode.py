@@ -1,0 +1,121 @@
+"""Plays one episode from given replies, with the code of a job, for `preview` and `check`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.plugins.protocols import describe_prompt
+from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode, JobEnvironment
+from torchtitan_rl_ft.rollout.episode_state import Turn
+from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
+
+_OUTCOMES = {
+    "unfinished": "scored as it stands; add a --response to go on",
+    "max_turns": "it reached environment.max_turns",
+    "length": "it reached rollout.max_response_tokens or environment.max_reply_tokens",
+}
+
+
+async def play(
+    inputs: Inputs, environment: JobEnvironment, replies: Sequence[str]
+) -> EnvironmentEpisode:
+    """On the first row. Without replies, the episode is only reset. Raises ConfigError."""
+    resolved, (prompt,) = inputs.resolved, inputs.prompts(1)
+    section = resolved.sections.environment
+    overrides = [
+        Override("environment.max_turns", min(section.max_turns, len(replies))),
+        Override("rl.max_prompt_failures", 1),  # no call is repeated
+        Override("rollout.max_prompt_tokens", sys.maxsize),  # the caller reports the length
+    ]
+    limited = replace(environment, config=resolved.with_overrides(overrides).sections)
+    episode = EnvironmentEpisode(limited, prompt, PartialGroup(1))
+    try:
+        while await episode.wants_reply() and replies:
+            written = inputs.codec.as_sampled(replies[episode.replies]).token_ids
+            ids = list(written[: episode.max_reply_tokens])
+            reason = "stop" if len(ids) == len(written) else "length"
+            episode.add_reply(Sample(ids, [0.0] * len(ids), [0] * len(ids), reason))
+    finally:
+        episode.close()
+    if (played := episode.transcript) and played.outcome == "failed":
+        after = f", after the reply {replies[played.turns - 1]!r:.60}" if played.turns else ""
+        where = f"{resolved.where(section.key)} failed on {describe_prompt(prompt)}"
+        raise ConfigError(printable(f"{where}{after}: {played.error}"))
+    return episode
+
+
+def episode_facts(
+    inputs: Inputs, episode: EnvironmentEpisode, replies: Sequence[str]
+) -> dict[str, Any]:
+    """Of a finished episode."""
+    played, turns, row = episode.transcript, episode.state.turns, episode.sample
+    assert played is not None
+    more_allowed = len(replies) < inputs.resolved.sections.environment.max_turns
+    return {
+        "turns": [_turn_facts(turn, inputs.codec) for turn in turns],
+        "outcome": "unfinished"
+        if played.outcome == "max_turns" and more_allowed
+        else played.outcome,
+        "error": played.error,
+        "response_ids": list(row.output_ids),
+        "loss_mask": [int(version != NOT_SAMPLED) for version in row.versions],
+    }
+
+
+def warn_of_lost_replies(codec: Codec, replies: Sequence[str], turns: int, warn: Warn) -> None:
+    if len(replies) > turns:
+        warn(f"the episode ended after {turns} of the {len(replies)} replies")
+    if any(map(codec.unknown_tokens, replies)):
+        warn(
+            "the model's vocabulary cannot spell these replies, so the environment got only a part"
+        )
+
+
+def _turn_facts(turn: Turn, codec: Codec) -> dict[str, Any]:
+    seen = turn.observation
+    reply, observed = list(turn.reply.output_ids), list(seen.ids if seen else ())
+    return {
+        "reply": codec.tokenizer.decode(reply, skip_special_tokens=False),
+        "reply_tokens": len(reply),
+        "calls": turn.message.get("tool_calls", []),
+        "messages": seen.messages if seen else [],
+        "observation": codec.tokenizer.decode(observed, skip_special_tokens=False),
+        "observation_tokens": len(observed),
+        "reward": seen.reward if seen else None,
+    }
+
+
+def episode_rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """`episode_facts` as labels and texts."""
+    for n, turn in enumerate(found["turns"], 1):
+        yield f"reply {n}", f"[{turn['reply_tokens']} tokens, with loss]\n{turn['reply']}"
+        if found["tools"]:
+            yield f"calls {n}", "\n".join(map(_call, turn["calls"])) or "none"
+        if tokens := turn["observation_tokens"]:
+            use = "no loss" if n < len(found["turns"]) else "left out because no reply follows"
+            yield f"observation {n}", f"[{tokens} tokens, {use}]\n{turn['observation']}"
+        if turn["reward"] is not None:
+            yield f"step reward {n}", f"{turn['reward']:g}"
+    why = found["error"] or _OUTCOMES.get(found["outcome"])
+    yield "outcome", found["outcome"] + (f": {why}" if why else "")
+
+
+def _call(call: dict[str, Any]) -> str:
+    if error := call.get("error"):
+        return f"not run: {error}"
+    function = call["function"]
+    return f"{function['name']} {json.dumps(function['arguments'], ensure_ascii=False)}"
+
+
+def printable(line: str) -> str:
+    """Control characters in data or tool output must not reach the terminal."""
+    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in line)
