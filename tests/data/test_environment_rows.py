@@ -96,6 +96,20 @@ def test_a_table_is_found_without_a_prompt_column(opened, name, text):
     assert [data.row(i).columns for i in range(data.rows)] == WORDS
 
 
+@pytest.mark.parametrize(
+    ("text", "first"),
+    [
+        ("Levels\nid,note,size\n1,,4\n2,,5\n", {"id": "1", "note": "", "size": "4"}),
+        ('id,board\n1,"a|b\nc|d\ne|f\ng|h"\n', {"id": "1", "board": "a|b\nc|d\ne|f\ng|h"}),
+        ("# Exported today\nword\nplum\npear\n", {"word": "plum"}),
+        ("My words\n\nword\nplum\npear\n", {"word": "plum"}),
+        ("word\nplum;tree\npear\nfig\n", {"word": "plum;tree"}),
+    ],
+)
+def test_a_header_is_found_without_a_prompt_column(opened, text, first):
+    assert opened(text, name="rows.csv").row(0).columns == first
+
+
 def test_only_a_named_answer_is_required(opened):
     rows = [PLAY | {"answer": "3"}, PLAY]
     assert opened(rows).row(1).answer is None

@@ -29,6 +29,10 @@ class _Header(NamedTuple):
     delimiter: str
     cells: list[str]
 
+    @property
+    def width(self) -> int:
+        return sum(bool(cell.strip()) for cell in self.cells)
+
 
 def read_csv(
     file: DataFile, text: IO[str], head: str, options: ReadOptions, warnings: list[str]
@@ -83,20 +87,33 @@ def _find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:
         for number, line in enumerate(lines, 1)
         for d in delimiters
     ]
-
-    def width(header: _Header) -> int:
-        return sum(bool(cell.strip()) for cell in header.cells)
-
     named = [h for h in candidates if _names_prompt(h, options)]
     if options.whole_rows:  # no header has to name one, and "text" may be a row's value
         named = [h for h in named if "prompt" in h.cells or not _has_rows_above(head, h)]
     if named:
         # A lone "Questions" is a title if a wider header follows; "a, question, b" is prose.
-        wide = (h for h in named if width(h) > 1)
+        wide = (h for h in named if h.width > 1)
         return next((h for h in wide if h.line == named[0].line or _plain(h)), named[0])
-    shapes = Counter((h.delimiter, width(h)) for h in candidates if width(h) > 1)
-    usual = max(shapes, key=shapes.__getitem__, default=None)
-    return next((h for h in candidates if (h.delimiter, width(h)) == usual), candidates[0])
+    return _first_table_line(candidates)
+
+
+def _first_table_line(candidates: list[_Header]) -> _Header:
+    """The first line with at least the usual number of values, which no title has."""
+    lines = [h for h in candidates if h.width and not h.cells[0].startswith(("# ", "```"))]
+    if not lines:
+        return candidates[0]
+    top = [h for h in lines if h.line == lines[0].line]
+    if (widest := max(top, key=lambda h: h.width)).width > 1 and all(
+        map(str.isidentifier, widest.cells)
+    ):
+        return widest  # whatever the cells below hold, such as boards with many lines
+    filled = {h.line for h in lines}
+    shapes = Counter((h.delimiter, h.width) for h in lines if h.width > 1)
+    if shapes.total() > len(filled) / 3:
+        delimiter, usual = max(shapes, key=shapes.__getitem__)
+        return next(h for h in lines if h.delimiter == delimiter and h.width >= usual)
+    is_title = widest.line + 1 not in filled and " " in widest.cells[0].strip()
+    return next((h for h in lines if is_title and h.line > widest.line), widest)
 
 
 def _names_prompt(header: _Header, options: ReadOptions) -> bool:
