@@ -137,10 +137,11 @@ def test_a_broken_environment_is_one_error(preview, name, message, made):
     assert (code, calls()) == (2, made) and message in error and "\x1b" not in error
 
 
-def test_check_resets_once_and_measures_that_prompt():
-    with pytest.raises(ConfigError, match=r"too long \(3\d\d to 3\d\d tokens\): raise rollout"):
-        check_inputs(job(*GAME, "--rollout.max_prompt_tokens", "100"), print)
-    assert calls() == ["reset"]
+def test_check_resets_once_and_measures_that_prompt(preview, codec):
+    n = len(codec.encode(json.loads(preview(*GAME, "--json")[1])["prompt"]))
+    with pytest.raises(ConfigError, match=rf"too long \({n} to {n} tokens\): raise rollout"):
+        check_inputs(job(*GAME, "--rollout.max_prompt_tokens", str(n - 1)), print)
+    assert calls() == ["reset", "reset"]
 
 
 def test_a_reward_may_require_a_call():
