@@ -11,6 +11,9 @@ from pathlib import Path
 
 # Left out of `make test`. The values are estimated seconds on two cores, which balance the shards.
 EXTENDED = {
+    # Optional libraries, each in its own interpreter.
+    "test_text_adapters.py": 60,
+    "test_openenv_adapter.py": 60,
     # Whole jobs.
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
     "test_against_reference.py": 330,

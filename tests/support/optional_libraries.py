@@ -24,7 +24,7 @@ def interpreter(name: str, *requirements: str) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (python.exists() and stamp.exists() and stamp.read_text() == wanted):
             _run("venv", "--clear", "--without-pip", str(venv))
-            _run("pip", "--python", str(python), "install", "--no-compile", *requirements)
+            _run("pip", "--python", str(python), "install", *requirements)
             stamp.write_text(wanted)
     return python
 

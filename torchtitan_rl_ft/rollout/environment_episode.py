@@ -227,7 +227,10 @@ class EnvironmentEpisode(Episode):
     async def _observe(self, instance: Instance, number: int) -> tuple[Observation, str | None]:
         state, turn = self._state, self._state.turns[number - 1]
         assert state.start is not None
-        step = await self._call(instance.step(turn.message, state.start.id, number))
+        message = turn.message
+        if "reasoning_content" in message:
+            message = message | {"text": self._codec.response_text(turn.reply.output_ids)}
+        step = await self._call(instance.step(message, state.start.id, number))
         messages, ids = [], []
         if step.messages or not step.done:
             messages, ids = state.dialogue.observe(turn.reply.output_ids, step.messages)

@@ -1,0 +1,29 @@
+"""What the adapters of optional libraries share."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.environments.protocol import Message
+
+
+def require(module: str, package: str) -> Any:
+    """Import `module`, which pip installs as `package`. Raises ConfigError."""
+    try:
+        return importlib.import_module(module)
+    except ImportError as e:
+        raise ConfigError(
+            f"environment.factory needs {package} ({e}): run `{sys.executable} -m pip install "
+            f"{package}`, or set environment.python to an interpreter that has it"
+        ) from e
+
+
+def opening(prompt: list[Message], text: str) -> list[Message]:
+    """The prompt with the first observation. Some templates refuse two user messages in a row."""
+    if not prompt or prompt[-1]["role"] != "user":
+        return [*prompt, {"role": "user", "content": text}]
+    content = "\n\n".join(filter(None, [prompt[-1]["content"], text]))
+    return [*prompt[:-1], {**prompt[-1], "content": content}]
