@@ -64,7 +64,9 @@ class OneSeat:
         self.seat.touch()
         return row["prompt"], []
 
-    step = None
+    def step(self, message):
+        time.sleep(0.1)
+        return [], None, False
 
     def close(self):
         if self.seat:
@@ -223,10 +225,20 @@ async def test_a_busy_environment_is_awaited_while_episodes_advance(tmp_path):
         seated = await started(pool)
         waiting = asyncio.create_task(started(pool))
         await until((tmp_path / "refused").exists)
+        for turn in range(20):  # longer than the timeout
+            await seated.step(reply(), "e", turn)
         seated.release()
         await waiting
         with pytest.raises(InstanceLost, match="stayed busy.*full"):
             await started(pool)
+    assert not (tmp_path / "seat").exists()  # the pool closes the episodes that still run
+
+
+async def test_a_kill_during_the_first_import_is_survived(tmp_path):
+    (tmp_path / "once").touch()
+    code = CODE + "if (HERE / 'once').exists(): os.remove(HERE / 'once'); os.kill(IMPORTER, 9)"
+    async with opened(tmp_path, code, tools="@run") as pool:
+        assert await run(await started(pool), "1") == "1"
 
 
 @pytest.mark.parametrize(
@@ -248,8 +260,8 @@ async def test_refusals_leave_no_process(tmp_path, code, keys, message):
 ROLE = """
 import asyncio, os, pathlib, sys
 from environment_pools import call, opened, reply, started
-async def main(folder, code, recovery):
-    async with opened(pathlib.Path(folder), code, factory="@Own", recovery=recovery) as pool:
+async def main(folder, code):
+    async with opened(pathlib.Path(folder), code, factory="@Own", recovery="resume") as pool:
         print(os.getpid(), flush=True)
         await started(pool)
         await (await started(pool)).step(reply(call("run", code="gated()")), "e", 1)
@@ -266,7 +278,7 @@ async def kill_role_in_a_step(tmp_path, monkeypatch):
     async def kill():
         shell = await asyncio.create_subprocess_exec(
             *("sh", "-c", '"$@"; read _', "sh", sys.executable, "-c", ROLE),
-            *(tmp_path, CODE, "resume"),
+            *(tmp_path, CODE),
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,

@@ -43,7 +43,7 @@ class Host:
         self._make: Any = None
         self._environment: Any = None
         self._rewards: dict[str, RewardWorker] = {}
-        self._seed = 0
+        self._seed, self._playing = 0, False
 
     def load(self, **setup: Any) -> None:
         """Import what is not imported yet. This alone also runs in the template."""
@@ -73,7 +73,7 @@ class Host:
 
     def reset(self, row: dict[str, Any], seed: int) -> Answer:
         names.take(names.PLAYING)
-        self._seed = seed
+        self._seed, self._playing = seed, True
         seeding.seed(seed, 0)
         return results.of_reset(awaited(self._environment.reset(row, seed)))
 
@@ -100,7 +100,10 @@ class Host:
         return {"reward": results.number(self._optional("get_reward"))}
 
     def score(self, spec: str, request: dict[str, Any]) -> Answer:
-        request["environments"] = [getattr(self._environment, "exposed", self._environment)]
+        played = self._environment
+        request["environments"] = [
+            played.exposed if isinstance(played, ToolEnvironment) else played
+        ]
         try:
             return {"score": self._reward(spec).answer(request)["scores"][0]}
         except (Exception, SystemExit) as e:  # the user's code; the episode must not run again
@@ -108,11 +111,14 @@ class Host:
             return {"score": {"error": failed["error"]}, "traceback": failed["traceback"]}
 
     def close(self) -> None:
-        self._optional("close")
+        if self._playing:
+            self._playing = False
+            self._optional("close")
         names.take(names.IDLE)
 
     def quit(self) -> None:
         """Run the clean-up of an interpreter that exits."""
+        self.close()
         for reward in self._rewards.values():
             reward.close()
         self._environment = None

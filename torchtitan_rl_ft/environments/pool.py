@@ -26,7 +26,7 @@ from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
-from torchtitan_rl_ft.rewards.pool import EXIT_GRACE_S, WorkerDied, WorkerTimeout
+from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerRefused, WorkerTimeout
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId
 
@@ -71,13 +71,12 @@ class Instance:
 
     def __init__(self, pool: EnvironmentPool, worker: Worker) -> None:
         self._pool, self._worker, self._timeout_s = pool, worker, pool._config.timeout_s
-        self._used = self._failed = self._released = False
+        self._failed = self._released = False
         self._file: Path | None = None
 
     async def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
         """Waits while the environment is busy."""
         pool, began_s, pause_s = self._pool, time.monotonic(), BUSY_RETRY_S
-        self._used = True
         try:
             while "busy" in (answer := await self._ask("reset", row=row, seed=seed)):
                 if time.monotonic() - max(began_s, pool._progress_s) > self._timeout_s:
@@ -143,7 +142,7 @@ class Instance:
 
     def release(self) -> None:
         """Close the episode in the background, then free the worker. Never raises."""
-        if not self._released and self._worker in self._pool._workers:
+        if not (self._released or self._pool._closed):
             self._released = True
             task = asyncio.create_task(self._close())
             self._pool._closing.add(task)
@@ -152,7 +151,7 @@ class Instance:
     async def _close(self) -> None:
         pool, worker = self._pool, self._worker
         try:
-            if self._used and worker.ready and worker.id.alive():
+            if worker.ready and worker.id.alive():
                 try:
                     await self._ask("close")
                 except InstanceLost as e:
@@ -196,6 +195,7 @@ class EnvironmentPool:
         self._config, self._warn, self._step = config, warn, step
         self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
+        self._grace_s = resolved.sections.rollout.cleanup_timeout / 4  # for each stage of `close`
         self._setup = _setup(resolved)
         automatic = "replay" if self._setup.stateful else "resume"
         self.recovery = automatic if config.recovery == "auto" else config.recovery
@@ -211,7 +211,7 @@ class EnvironmentPool:
         self._progress_s = 0.0
         self._failures: Counter[str] = Counter()
         self._succeeded: set[str] = set()
-        self._warned_of_close = False
+        self._warned_of_close = self._closed = False
         # Under a supervisor, a step outlives this process and is handed over to the next.
         hands_over = self.recovery == "resume" and ATTEMPT_ENV in os.environ
         self._job = ProcessId.of(os.getppid()) if hands_over else None
@@ -252,8 +252,9 @@ class EnvironmentPool:
             raise
 
     async def close(self) -> None:
+        self._closed = True
         if self._closing:
-            await asyncio.wait(self._closing, timeout=EXIT_GRACE_S)
+            await asyncio.wait(self._closing, timeout=self._grace_s)
         for task in self._closing:
             task.cancel()
         await self._retire(list(self._workers))
@@ -269,8 +270,12 @@ class EnvironmentPool:
             if self._setup.stateful
             and not PluginSpec.parse(spec).location.startswith("torchtitan_rl_ft.")
         ]
-        worker = await self._fork()
-        found = accepted(await worker.ask("describe", self._start_timeout_s, rewards=rewards))
+        try:
+            worker, found = await self._describe(rewards)
+        except WorkerRefused:
+            raise
+        except WorkerDied:  # it may have been killed from outside
+            worker, found = await self._describe(rewards)
         if self._setup.snapshots and not found["snapshots"]:
             raise ConfigError(
                 f"environment.recovery = 'resume' would lose the state of {self._config.key}, "
@@ -283,6 +288,11 @@ class EnvironmentPool:
             self._idle.append(worker)
         else:  # it has imported more than the other workers will
             await self._retire([worker])
+
+    async def _describe(self, rewards: list[str]) -> tuple[Worker, Answer]:
+        worker = await self._fork()
+        answer = await worker.ask("describe", self._start_timeout_s, rewards=rewards)
+        return worker, accepted(answer)
 
     async def _fork(self) -> Worker:
         worker = await self._template.fork(detach=self._job is not None)
@@ -301,7 +311,7 @@ class EnvironmentPool:
     async def _retire(self, workers: list[Worker]) -> None:
         quitting = [w.ask("quit", self._start_timeout_s) for w in workers if w.ready]
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(EXIT_GRACE_S):
+            async with asyncio.timeout(self._grace_s):
                 await asyncio.gather(*quitting, return_exceptions=True)
         await kill(workers)
         self._workers.difference_update(workers)

@@ -165,7 +165,9 @@ class Template:
             raise WorkerDied(
                 f"{self._python} ended ({process.describe(await self.close())})"
             ) from e
-        except (WorkerTimeout, WorkerRefused):
+        except (WorkerTimeout, WorkerRefused) as e:
+            if isinstance(e, WorkerTimeout) and self._running:
+                self._running[0].send_signal(DUMP_SIGNAL)
             await self.close()
             raise
 

@@ -26,9 +26,8 @@ class Environment(Protocol):
         close(): Ends an episode. The instance may be reset afterwards.
         state_dict(), load_state_dict(state): A snapshot, for `environment.recovery = "resume"`.
 
-    Optional attributes:
+    Optional attribute:
         has_reward: False if neither `step` nor `get_reward` ever gives one.
-        exposed: What rewards get in `environments`, instead of this instance.
     """
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:

@@ -28,6 +28,7 @@ LOAD, FORK, DETACH = b"l", b"f", b"d"
 
 def serve(control_fd: int) -> None:
     faulthandler.enable()
+    faulthandler.register(worker.DUMP_SIGNAL, file=2, chain=True)
     names.take(names.TEMPLATE)
     os.set_inheritable(control_fd, False)
     control, host = socket.socket(fileno=control_fd), Host()

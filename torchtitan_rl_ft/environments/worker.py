@@ -30,7 +30,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 
 MAX_ANSWER_BYTES = 64 << 20
 DUMP_SIGNAL = signal.SIGRTMAX
-"""Makes a worker log its stack and end."""
+"""Makes a worker or the template log its stack and end."""
 
 OVERTIME_S = 10.0
 """A worker that nobody has killed ends this long after a call's timeout."""
@@ -59,7 +59,6 @@ def encode(answer: dict[str, Any]) -> bytes:
 
 def serve(host: Host, channel: socket.socket) -> None:
     names.take(names.IDLE)
-    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
     pid, lines = os.getpid(), channel.makefile("rb")
     running: dict[str, Any] = {}
     threading.Thread(target=_watch, args=(channel, running), daemon=True).start()

@@ -86,7 +86,11 @@ def _names_environments(function: Any, depth: int = 3) -> bool:
         function = function.func
     if not inspect.isroutine(function):
         function = function.__call__
-    if not hasattr(function, "__code__"):
+    instance, function = (
+        getattr(function, "__self__", None),
+        getattr(function, "__func__", function),
+    )
+    if not inspect.isfunction(function):
         return False
     codes = [function.__code__]
     for code in codes:
@@ -95,7 +99,7 @@ def _names_environments(function: Any, depth: int = 3) -> bool:
         return True
     names = {name for code in codes for name in code.co_names}
     used = [function.__globals__.get(name) for name in names]
-    owners = [*filter(inspect.ismodule, used), getattr(function, "__self__", None)]
+    owners = [*filter(inspect.ismodule, used), instance]
     used += [inspect.getattr_static(owner, name, None) for owner in owners for name in names]
     for cell in function.__closure__ or ():
         with contextlib.suppress(ValueError):  # it is empty
