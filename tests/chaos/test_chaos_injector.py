@@ -20,7 +20,9 @@ from torchtitan_rl_ft.chaos.injector import Injector
 from torchtitan_rl_ft.chaos.plan import parse
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
 from torchtitan_rl_ft.chaos.targets import Targets
+from torchtitan_rl_ft.chaos.trace import load
 from torchtitan_rl_ft.config.sections import ChaosSection, Sections
+from torchtitan_rl_ft.environments import names as workers
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, read_events
 from torchtitan_rl_ft.roles.job import role_specs
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
@@ -49,8 +51,10 @@ class Run:
     def start(self) -> None:
         self.log.emit(Kind.RUN, phase="start")
 
-    def spawn(self, name: str, script: str = ENGINE) -> ProcessId:
-        started = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE)
+    def spawn(self, name: str, script: str = ENGINE, *arguments: str) -> ProcessId:
+        started = subprocess.Popen(
+            [sys.executable, "-c", script, *arguments], stdout=subprocess.PIPE
+        )
         assert started.stdout is not None
         started.stdout.readline()
         found = ProcessId.of(started.pid)
@@ -313,3 +317,21 @@ def test_the_injector_is_one_more_role_of_a_job_that_asks_for_it(tmp_path: Path)
     [spec] = [s for s in role_specs(sections, folder) if s.name == "chaos"]
     assert spec.argv[-4:] == ("--role", "chaos", "--run-folder", str(folder.path))
     assert "chaos" not in [s.name for s in role_specs(Sections(), folder)]
+
+
+def test_an_environment_fault_hits_only_this_runs_episodes(run: Run) -> None:
+    def worker(name: str, folder: Path = run.folder.path) -> ProcessId:
+        script = f"import os; os.setsid(); open('/proc/self/comm', 'w').write({name!r}); {RELAY}"
+        return run.spawn(name, script, str(folder))
+
+    run.start()
+    playing, stepping = worker(workers.PLAYING), worker(workers.STEPPING)
+    spared = worker(workers.IDLE), worker(workers.STEPPING, run.folder.path / "other")
+    injector = run.injector(*(f"kill environment at step {step}" for step in (1, 2, 3)))
+    for step, victim in enumerate((stepping, playing, playing), 1):
+        run.log.emit(Kind.COMMIT, step=step)
+        injector.tick()
+        until(lambda victim=victim: not victim.alive())
+    assert [event.data["pid"] for event in run.seen()] == [stepping.pid, playing.pid]
+    assert all(process.alive() for process in spared)
+    assert [f.fault("step").target for f in load(run.folder.events)] == ["environment"] * 2

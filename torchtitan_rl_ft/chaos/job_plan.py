@@ -25,7 +25,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
 
 LEFT_OUT = {
-    DebugMode.TRAIN_ONLY: ("engine", "serving", "gateway", "relay", "source"),
+    DebugMode.TRAIN_ONLY: ("engine", "serving", "gateway", "relay", "source", "environment"),
     DebugMode.ROLLOUT_ONLY: ("trainer", "standby", "lighthouse", "source"),
 }
 """The kinds of process that each debug mode does not start."""
@@ -164,6 +164,8 @@ def _absent(kind: str, target: str, resolved: Resolved) -> str | None:
         return "this job has no lighthouse (fault_tolerance.enable = false)"
     if kind == "gateway" and rollout.router != "smg":
         return f'this job has no gateway (rollout.router = "{rollout.router}")'
+    if kind == "environment" and not resolved.sections.environment.key:
+        return "this job has no environment (environment.tools, factory and agent are empty)"
     if kind == "inspector" and not recovery.run_workload_inspector_server:
         return "this job has no inspector (recovery.run_workload_inspector_server = false)"
     return None

@@ -7,7 +7,7 @@ ACTION = "kill" TARGET
        | "fail" TARGET "all-reduce" ["for" SECONDS "s"]
        | "fill" "disk" "of" TARGET "for" SECONDS "s"
 TARGET = "supervisor" | "lighthouse" | "serving" | "gateway" | "rollout" | "inspector"
-       | "trainer-" G | "standby-" N | "relay-" N | "engine-" N ["." PART]
+       | "trainer-" G | "standby-" N | "relay-" N | "engine-" N ["." PART] | "environment"
        | "any engine" | "any trainer" | "any standby" | "any relay"
        | "source of" ("trainer-" G ["." RANK] | "any trainer")
 PART   = "server" | "scheduler" | "detokenizer"
@@ -15,6 +15,7 @@ MOMENT = ("at step" K | "at rollout" K | "at phase" NAME ["of" WHO]) ["plus" SEC
        | "after" SECONDS "s" ["of training"]
 
 A "relay" is a weight server, and the "source of" a rank is the weight server that it writes to.
+The "environment" is one worker that runs an episode.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Literal
 from torchtitan_rl_ft.config.errors import near_miss
 
 EXAMPLE = "kill engine-1 at step 2"
-ROLES = ("supervisor", "lighthouse", "serving", "gateway", "rollout", "inspector")
+ROLES = ("supervisor", "lighthouse", "serving", "gateway", "rollout", "inspector", "environment")
 NUMBERED = ("engine", "trainer", "standby", "relay")
 SOURCE_OF = "source of "
 ANY = tuple(f"any {kind}" for kind in NUMBERED)

@@ -1,5 +1,5 @@
 """Resolves the target of a fault to a process, at the moment of the injection. It uses only what
-any observer can see: events, serving's status and the run folder."""
+any observer can see: events, serving's status, the run folder and the names of processes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import psutil
 
 from torchtitan_rl_ft.chaos.plan import SOURCE_OF
+from torchtitan_rl_ft.environments.names import PLAYING, STEPPING, find
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
@@ -81,12 +82,16 @@ class Targets:
         if target.startswith(SOURCE_OF):
             trainer = self.resolve(target.removeprefix(SOURCE_OF), key)
             return self._source(trainer) if trainer is not None else None
+        draw = random.Random(f"{self._seed} {key}")
+        if target == "environment":  # a worker has the most to lose in the middle of a call
+            workers = find(self._folder.path, STEPPING) or find(self._folder.path, PLAYING)
+            return Victim(target, draw.choice(workers), False) if workers else None
         if not target.startswith("any "):
             return self._named(target)
         prefix = target.removeprefix("any ") + "-"
         order = [n for n in self._names if n.startswith(prefix)]
         order = order or sorted(n for n in self._spawned if n.startswith(prefix))
-        random.Random(f"{self._seed} {key}").shuffle(order)
+        draw.shuffle(order)
         found = (self._named(name) for name in order)
         return next((victim for victim in found if victim is not None), None)
 
