@@ -180,8 +180,11 @@ def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
     resolved = _resolve(args.file, None, overrides, command="preview")
-    if problems := checks.check_inputs(resolved):
-        raise ConfigError(problems)
+    report = checks.check_inputs(resolved)
+    if report.problems:
+        raise ConfigError(report.problems)
+    for warning in report.warnings:
+        _warn(warning)
     from torchtitan_rl_ft.commands.preview import preview, render
 
     found = preview(resolved, args.response, _warn)

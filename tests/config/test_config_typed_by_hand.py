@@ -66,5 +66,5 @@ def test_values_are_listed_in_an_ascii_locale(tmp_path, terminal):
     ],
 )
 def test_rules_of_the_data_section(tmp_path, line, message):
-    (problem,) = check_inputs(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}'))
+    (problem,) = check_inputs(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}')).problems
     assert message in problem and "job.toml:3" in problem

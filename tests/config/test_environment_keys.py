@@ -10,6 +10,7 @@ from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 
 GAME = "--environment.factory game.py:Game"
@@ -64,6 +65,13 @@ def test_a_factory_brings_its_own_rows_and_reward(with_flags):
 )
 def test_token_limits_fit_one_another(with_flags, flags, sizes):
     assert list(map(with_flags(f"{GAME} {flags}").get, SIZES)) == sizes
+
+
+def test_token_limits_fit_the_context_of_the_model(with_flags, tmp_path):
+    flags = f"{GAME} --model.hf_assets_path {make_tiny_model(tmp_path / 'model', 0)}"
+    assert list(map(with_flags(flags).get, SIZES)) == [170, 341, 512]
+    (problem,) = check(with_flags(f"{flags} --training.seq_len 640")).problems
+    assert "a context of 512 tokens: lower training.seq_len" in problem
 
 
 def test_paths_are_relative_to_the_job_file_and_keep_symlinks(tmp_path):
@@ -125,6 +133,8 @@ def test_a_doubtful_value_gets_one_warning(with_flags, flags, warning):
 def test_values_that_would_be_lost_are_refused(with_flags, tmp_path):
     with pytest.raises(ConfigError, match="given twice; list the tools"):
         with_flags(f"{TOOLS} --environment.tools game.py:walk")
+    with pytest.raises(ConfigError, match=r"""as JSON: --environment.options '{"size": """):
+        with_flags(f"{GAME} --environment.options.size 4")
     with pytest.raises(ConfigError, match=r"job.toml:2: environment.options: .* a date"):
         job(tmp_path, "[environment]\noptions = {today = 2024-01-31}")
 

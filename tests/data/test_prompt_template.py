@@ -95,7 +95,7 @@ def test_a_likely_mistake_gets_a_warning(tmp_path, template, changes, warning):
 )
 def test_rules_of_the_key(tmp_path, lines, message):
     job = write(tmp_path / "job.toml", f'[data]\npath = "a.csv"\n{lines}')
-    (problem,) = check_inputs(resolve(["--job.config_file", str(job)]))
+    (problem,) = check_inputs(resolve(["--job.config_file", str(job)])).problems
     assert message in str(problem)
 
 

@@ -8,9 +8,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode, JobEnvironment
 from torchtitan_rl_ft.rollout.episode_state import Turn
@@ -47,9 +48,11 @@ async def play(
     finally:
         episode.close()
     if (played := episode.transcript) and played.outcome == "failed":
-        after = f", after the reply {replies[played.turns - 1]!r:.60}" if played.turns else ""
+        detail = f", with the columns {listed(list(prompt.columns))}" if prompt.columns else ""
+        if played.turns:
+            detail = f", after the reply {excerpt(replies[played.turns - 1])}"
         where = f"{resolved.where(section.key)} failed on {describe_prompt(prompt)}"
-        raise ConfigError(printable(f"{where}{after}: {played.error}"))
+        raise ConfigError(printable(f"{where}{detail}: {played.error}"))
     return episode
 
 

@@ -86,11 +86,12 @@ def check_trainer_host(resolved: Resolved) -> list[str]:
     return list(replica_groups.nccl_devices(Job(resolved, Machine())))
 
 
-def check_inputs(resolved: Resolved) -> list[str]:
-    """The problems in the model, the data and the plug-ins, for `torchtitan preview`."""
+def check_inputs(resolved: Resolved) -> Report:
+    """Checks the model, the data, the environment and the plug-ins, for `torchtitan preview`."""
     job = Job(resolved, Machine())
     ranges = job.declared_ranges("data", "rl", "environment")
-    return [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
+    problems = [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
+    return Report(problems, list(environment.warnings(job)))
 
 
 def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool = False) -> Report:

@@ -6,6 +6,7 @@ python -m torchtitan_rl_ft.config.reference docs/configuration.md
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 from torchtitan_rl_ft.config.listing import shown
@@ -33,7 +34,7 @@ def tables() -> str:
     return "\n\n".join([*map(_table, own), *defaults])
 
 
-def _rows(defaults: dict[str, object]) -> list[str]:
+def _rows(defaults: Mapping[str, object]) -> list[str]:
     rows = [f"| `{path}` | `{shown(value)}` |" for path, value in defaults.items()]
     return ["", "| key | default |", "|---|---|", *rows]
 

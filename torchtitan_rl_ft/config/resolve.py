@@ -45,6 +45,7 @@ from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import EnvironmentSection, Sections
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, integer, read_hf_config
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
@@ -324,14 +325,24 @@ class _Draft:
         self.put_seq_len(ENVIRONMENT_DEFAULT)
 
     def episode_limits(self) -> dict[str, int]:
-        """The token limits that are not set. They shrink to fit a `training.seq_len` that is."""
+        """The token limits that are not set. They shrink to fit `longest_row`."""
         limits = EPISODE_LIMITS if self.get("model.hf_assets_path") else TINY_MODEL_EPISODE_LIMITS
         unset = {path: n for path, n in limits.items() if self.origins[path] in _PLAIN}
         wanted = sum(unset.values())
-        room = self.get("training.seq_len") - sum(map(self.get, limits.keys() - unset.keys()))
-        if self.origins["training.seq_len"] in _PLAIN or not 0 < room < wanted:
+        room = self.longest_row() - sum(map(self.get, limits.keys() - unset.keys()))
+        if not 0 < room < wanted:
             return unset
         return {path: n * room // wanted for path, n in unset.items()}
+
+    def longest_row(self) -> int:
+        """A `training.seq_len` that is set, or else the context of a local model. 0: unknown."""
+        if self.origins["training.seq_len"] not in _PLAIN:
+            return self.get("training.seq_len")
+        with contextlib.suppress(ModelConfigError):  # a hub name, or the rules report it
+            if model := self.get("model.hf_assets_path"):
+                positions = integer(read_hf_config(model), "max_position_embeddings")
+                return positions - positions % ROW_MULTIPLE
+        return 0
 
     def put_seq_len(self, origin: str) -> None:
         rollout = self.values["rollout"]

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_errors
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
@@ -83,6 +84,10 @@ class Inputs:
         """All that need no call of the reward."""
         if self.dataset is not None:
             yield from self.dataset.warnings
+        elif (data := self.resolved.sections.data).chat_template_kwargs:
+            used = Renderer(data, self.context).chat.variables(data.chat_template_kwargs)
+            for name in sorted(data.chat_template_kwargs.keys() - used):
+                yield f"data.chat_template_kwargs: the model's chat template does not use '{name}'"
         yield from self._tokenizer_warnings()
         yield from self._too_long("prompts", self.lengths)
         yield from self._too_long("evaluation prompts", self.held_out_lengths)

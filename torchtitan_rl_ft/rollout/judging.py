@@ -179,7 +179,8 @@ async def open_judge(
 def _recover(resolved: Resolved, warn: Callable[[str], None]) -> PluginHistory:
     """The stored history, updated with the crash of the previous process."""
     rl, run = resolved.sections.rl, resolved.run_folder
-    code = loading.fingerprint([*reward_specs(rl.reward), rl.filter])
+    environment = [spec for _, spec in resolved.sections.environment.plugins]
+    code = loading.fingerprint([*reward_specs(rl.reward), rl.filter, *environment])
     history = PluginHistory(plugins_folder(run) / "history.json", code)
     for crash in take_crashes(run):
         if crash.dump:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import check_no_adapter, check_tokenizer, check_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
@@ -78,10 +79,20 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
         hf = read_hf_config(folder)
         if field := next((name for name in _EXPERT_FIELDS if hf.get(name)), None):
             raise ModelConfigError(f"config.json has {field} = {hf[field]}: {NO_MOE}")
-        read_architecture(folder)
+        _check_room_for_episodes(resolved, read_architecture(folder))
         if weights:
             check_weights(folder)
     check_tokenizer(folder)
+
+
+def _check_room_for_episodes(resolved: Resolved, model: Architecture) -> None:
+    """The default limits of an episode are chosen before a hub model's context is known."""
+    fits = resolved.get("training.seq_len") <= model.max_positions
+    if resolved.sections.environment.key and model.rope.scaling == "default" and not fits:
+        raise ModelConfigError(
+            f"the model has a context of {model.max_positions} tokens: lower "
+            f"{resolved.where('training.seq_len')} to that"
+        )
 
 
 def has_trainers(resolved: Resolved) -> bool:

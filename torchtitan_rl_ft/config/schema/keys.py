@@ -68,6 +68,9 @@ class Schema:
         return keys[name]
 
     def _hint(self, section: str, name: str) -> str:
+        table, _, field = name.partition(".")
+        if (key := self.sections[section].keys.get(table)) and key.type.base == "table":
+            return f"""; give the table as JSON: --{key.path} '{{"{field}": ...}}'"""
         if hint := near_miss(name, self.sections[section].keys):
             return hint.replace("mean '", f"mean '{section}.")
         others = [s for s, found in self.sections.items() if name in found.keys]
