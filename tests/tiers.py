@@ -129,6 +129,10 @@ EXTENDED = {
     "test_nixl_frozen.py": 30,
     "test_status_page_real.py": 60,
     # The slowest unit tests.
+    "test_environment_pool.py::test_a_busy_environment_is_awaited_while_episodes_advance": 4,
+    "test_environment_pool.py::test_an_import_that_forks_cannot_share_is_repeated": 2,
+    "test_environment_pool.py::test_refusals_leave_no_process": 2,
+    "test_trl_adapter.py::test_schemas_equal_those_of_transformers": 3,
     "test_checkpoint_saves.py": 40,
     "test_engine_arguments.py::test_every_spelling_means_what_it_means_to_sglang": 10,
     "test_config_resolve.py::test_the_functions_of_another_module_are_called_in_a_child": 10,
@@ -169,6 +173,8 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_environment_pool.py",
+    "test_trl_adapter.py",
     "test_upkeep.py",
     "test_batch_wait.py",
     "test_benchmark_soak.py",
