@@ -158,6 +158,14 @@ class RunFolder:
         return self.path / "metrics.jsonl"
 
     @property
+    def transcripts(self) -> Path:
+        return self.path / "transcripts.jsonl"
+
+    @property
+    def older_transcripts(self) -> Path:
+        return self.path / "transcripts.jsonl.1"
+
+    @property
     def latest_evaluation(self) -> Path:
         return self.path / "eval.json"
 

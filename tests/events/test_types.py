@@ -27,7 +27,8 @@ OPTIONAL = {
     Kind.CHAOS: {"fault"},
     Kind.MOVE: {"refusals"},
     Kind.STOP: {"replica_id"},
-    Kind.DROP: {"group", "groups", "batch"},
+    Kind.DROP: {"group", "groups", "batch", "episodes"},
+    Kind.PARTIAL: {"tokens", "group", "recovery", "took_s", "lost_worker"},
     Kind.PUBLISH: {"transport"},
 }
 """Fields that only some emitters of a kind pass."""

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.protocols import PluginContext
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavailable
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
+from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.version import Version
@@ -184,7 +185,9 @@ class Host:
         batches = BatchBuilder(shared, steps, evaluations, dumps and DumpWriter(shared, dumps))
         self.loop = RolloutLoop(
             shared,
-            GroupPool(shared, source, rollout, batches),
+            GroupPool(
+                shared, source, rollout, batches, TranscriptLog(RunFolder(folder), 0, shared.events)
+            ),
             batches,
             Evaluator(shared, source, rollout, evaluations, exports=None),
             ExitNote(folder / "drain.json", attempt),

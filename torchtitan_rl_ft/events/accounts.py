@@ -14,7 +14,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import Durations
 from torchtitan_rl_ft.events.delay import Delay
 from torchtitan_rl_ft.events.outage import Outage
-from torchtitan_rl_ft.events.slot_time import CAUSES, Entry, Verdict, judge
+from torchtitan_rl_ft.events.slot_time import CAUSES, IN_TOOLS, Entry, Verdict, judge
 from torchtitan_rl_ft.events.slots import Slots
 from torchtitan_rl_ft.events.tracks import Interval, union
 
@@ -50,9 +50,13 @@ class Ettr:
     delay_s: float | None = None  # wall time lost to faults; None if no step was undisturbed
     throughput_kept: float | None = None  # the share of the time after start-up that was not lost
     standby_slot_s: float = 0.0  # held by standbys, besides `slot_s`
+    tool_slot_s: float = 0.0  # the part of `slot_s` that counts only because an environment worked
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self) | {"outages": [o.to_json() for o in self.outages]}
+        found = asdict(self) | {"outages": [o.to_json() for o in self.outages]}
+        if not self.tool_slot_s:
+            del found["tool_slot_s"]
+        return found
 
 
 @dataclass(frozen=True)
@@ -104,6 +108,8 @@ class Accounts:
             self._commits_s.append(event.mono_s)
         elif isinstance(event, ev.Refuse | ev.Heal | ev.Supersede) and self._commits_s:
             self._disturbances_s.append(event.mono_s)
+        elif isinstance(event, ev.Partial) and event.phase == "recover":
+            self._disturbances_s += [event.mono_s - event.took_s, event.mono_s]
 
     def balance(self, until_s: float | None = None) -> Balance | None:
         """Account for all time so far, or only from the last compaction to `until_s`. None before
@@ -227,6 +233,7 @@ class Balance:
             delay_s=delay_s,
             throughput_kept=kept,
             standby_slot_s=self._standby_slot_s,
+            tool_slot_s=math.fsum(e.slot_s for e in self.entries if e.verdict == IN_TOOLS),
         )
 
     @property

@@ -71,6 +71,8 @@ class Delay:
                 self._run(event)
             case ev.Refuse() if self._highest_step >= 0:
                 self._disturbances.append(Interval(at_s, math.nextafter(at_s, math.inf)))
+            case ev.Partial(phase="recover"):
+                self._disturbances.append(Interval(at_s - event.took_s, at_s))
             case ev.Promote(standby=str(standby)):
                 self._lost.add(standby)
             case ev.Spawn() if subject in self._lost:

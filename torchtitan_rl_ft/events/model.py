@@ -19,6 +19,7 @@ from torchtitan_rl_ft.events import history, jsonl
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.accounts import Accounts, Balance, Ettr, EttrSample
 from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
+from torchtitan_rl_ft.events.episodes import EpisodeSums, total
 from torchtitan_rl_ft.events.history import Rewards, Segment
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
@@ -48,6 +49,7 @@ DROP_LABELS = {
     "filtered": "filter",
     "generation_failed": "generation failed N times, the last one",
     "reward_failed": "reward failed N times, the last one",
+    "environment_failed": "environment failed",
     "crashed": "crashed N times, the last one",
     "refused": "batch N was refused N times on numeric grounds",
 }
@@ -103,6 +105,8 @@ class RunModel:
         self.published: ev.TypedEvent | None = None  # has the newest version and its step
         self.groups_issued = self.quorum_changes = 0
         self.dropped: Counter[str] = Counter()  # prompt groups by DROP_LABELS
+        self.episodes: EpisodeSums = {}  # of accepted and dropped groups
+        self.replaced_workers = 0  # of the environment
         self.metrics: Row = {}
         self.metric_keys: Recent[str, None] = Recent()  # of all rows, in order of appearance
         self.curves = {name: Curve() for name in CURVES}
@@ -188,7 +192,11 @@ class RunModel:
             self.last_mono_s = event.mono_s
         if isinstance(event, _PROGRESS):
             self.progress_mono_s = event.mono_s
+        if isinstance(event, ev.Accept | ev.Drop) and event.episodes:
+            self.episodes = total([self.episodes, event.episodes])
         match event:
+            case ev.Partial(lost_worker=True):
+                self.replaced_workers += 1
             case ev.Run(phase="end"):
                 self.outcome = str(event.cause)
             case ev.Issue():

@@ -30,6 +30,7 @@ class SampleCosts:
         self._samples_of_batch: Recent[int, int] = Recent()
         self._samples_per_group = 0
         self._in_flight: set[int] = set()  # prompt groups
+        self._interrupted: Recent[int, Outage] = Recent()  # groups charged to rollout's outage
         self._committed_step = 0
         self._refused: set[int] = set()  # batches refused since then, before any outage was known
         self._charged: set[int] = set()  # batches charged since then
@@ -45,6 +46,9 @@ class SampleCosts:
                 self._in_flight.clear()
             case ev.Accept():
                 self._in_flight.discard(event.group)
+                if (outage := self._interrupted.pop(event.group, None)) and event.episodes:
+                    kept = max(0, self._samples_per_group - int(event.episodes.get("restarts", 0)))
+                    outage.samples_replayed = max(0, outage.samples_replayed - kept)
             case ev.Seal():
                 self._batch_of_step[event.step] = event.batch
                 self._samples_of_batch[event.batch] = event.samples
@@ -71,6 +75,7 @@ class SampleCosts:
                 del self._moved[event.subject]
             case ev.Partial(phase="resume") if event.tokens and "rollout" in open_:
                 outage = open_["rollout"]
+                self._interrupted.pop(event.group or 0, None)
                 outage.samples_replayed = max(0, outage.samples_replayed - self._samples_per_group)
             case ev.Drop():
                 self._in_flight.difference_update(event.group_ids)
@@ -90,6 +95,7 @@ class SampleCosts:
         """Charge a new outage with the work in flight. A trainer was computing `step`."""
         if outage.role == "rollout":
             outage.samples_replayed += self._samples_per_group * len(self._in_flight)
+            self._interrupted.update(dict.fromkeys(self._in_flight, outage))
         elif outage.role == "engine":
             outage.samples_replayed += self._moved.pop(outage.name, 0)
         elif outage.role == "trainer":

@@ -40,6 +40,12 @@ class Verdict(NamedTuple):
     cause: str = ""
 
 
+IN_TOOLS = Verdict(True, True, "environment")
+"""An engine has nothing to generate, because its episodes are in their environment."""
+
+REPLAYS = Verdict(False, False, "environment", "redo")
+
+
 class Entry(NamedTuple):
     """A stretch of a slot's time with one verdict."""
 
@@ -66,11 +72,14 @@ class _Moment(NamedTuple):
     absent: bool | None
     useful: bool | None  # working, and the output is in the committed history
     lost: bool | None  # working, but the output was refused, superseded or dropped
+    in_tools: bool | None  # holds an episode whose call is in the committed history
+    replays: bool | None  # holds an episode whose call was lost or is repeated
     phase: str | None
     own: _Down | None
     undetected: _Down | None  # the loss of another trainer group
     startup: bool | None
     stalled: bool | None
+    any_replays: bool | None
     newest: _Down | None  # of any process
     trainer: _Down | None
     rollout: _Down | None
@@ -98,13 +107,16 @@ def judge(
     generated = [
         _by_engine(generations, unobserved)
         for generations in (
-            [g for g in slots.accepted if g.kept],
+            [g for g in slots.accepted if g.kept and not g.in_tool],
             slots.lost,
+            [g for g in slots.accepted if g.kept and g.in_tool],
+            slots.replays,
             [*slots.accepted, *slots.lost],
         )
     ]
     work = {name: _work(slots, slot, generated, end_s) for name, slot in slots.slots.items()}
-    progress = union(interval for _, _, running in work.values() for interval in running)
+    calls = (Interval(g.start_s, g.end_s) for g in slots.accepted if g.in_tool)  # need no engine
+    progress = union([*calls, *(interval for tracks in work.values() for interval in tracks[-1])])
     pauses = difference(union([Interval(max(start_s, startup_end_s), end_s)]), progress)
     whole_pauses = set(pauses)
     usual = [p for p in intersection(pauses, union(undisturbed)) if p in whole_pauses]
@@ -113,6 +125,7 @@ def judge(
     job_tracks = [
         union([Interval(start_s, startup_end_s)]),
         [p for p in pauses if p.end_s - p.start_s > usual_s],
+        union(Interval(g.start_s, g.end_s) for g in slots.replays),
         _downs(outages),
         *(
             _downs(o for o in outages if o.role in roles)
@@ -121,9 +134,8 @@ def judge(
     ]
     entries = []
     for slot in slots.slots.values():
-        useful, lost, _ = work[slot.name]
         own = _downs(o for o in outages if _is_own(slot, o))
-        tracks = [slot.absences_until(end_s), useful, lost, slot.phases_until(end_s), own]
+        tracks = [slot.absences_until(end_s), *work[slot.name][:-1], slot.phases_until(end_s), own]
         tracks += [_undetected(outages, slot), *job_tracks]
         for a_s, b_s, values in overlay(max(start_s, slot.since_s), min(end_s, until_s), tracks):
             if not (moment := _Moment(*values)).absent:
@@ -141,6 +153,8 @@ def _verdict(slot: Slot, now: _Moment) -> Verdict:
         return _charge(blocker)
     if now.useful:
         return Verdict(True, True)
+    if now.in_tools:
+        return IN_TOOLS
     if now.lost:
         down = own or now.newest
         return Verdict(
@@ -148,6 +162,8 @@ def _verdict(slot: Slot, now: _Moment) -> Verdict:
         )
     if (down := own or _keeps_idle(slot, now)) is not None:
         return _charge(down)
+    if now.replays or (now.stalled and now.any_replays):
+        return REPLAYS
     return Verdict(False, True, slot.role, "wait")
 
 
@@ -217,7 +233,7 @@ def _by_engine(generations: Iterable[Generation], unobserved: Track) -> _ByEngin
 
 
 def _work(slots: Slots, slot: Slot, generated: Sequence[_ByEngine], end_s: float) -> list[Track]:
-    """When the slot did useful work, lost work, and any work that advances the job."""
+    """The tracks of `_Moment` from `useful` to `replays`, and any work that advances the job."""
     if slot.role == "engine":
         active = [p for p in slot.phases_until(end_s) if p.value in HOLDS_REQUESTS]
         return [intersection(active, union(g[slot.name] + g[None])) for g in generated]
@@ -227,4 +243,4 @@ def _work(slots: Slots, slot: Slot, generated: Sequence[_ByEngine], end_s: float
             useful.append(Interval(attempt.start_s, min(attempt.end_s, end_s)))
         elif attempt.end_s <= end_s:
             lost.append(Interval(attempt.start_s, attempt.end_s))
-    return [union(useful), union(lost), union(useful)]
+    return [union(useful), union(lost), [], [], union(useful)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
@@ -40,6 +41,7 @@ class Generation:
     end_s: float
     engine: str | None = None  # None if unknown: charged to every engine that was serving
     kept: bool = False  # its samples are in a committed batch
+    in_tool: bool = False  # the engine held an episode while the environment worked on it
 
 
 @dataclass
@@ -92,11 +94,13 @@ class Slots:
         self.slots: dict[str, Slot] = {}
         self.accepted: list[Generation] = []
         self.lost: list[Generation] = []
+        self.replays: list[Generation] = []  # and calls of the environment that were lost
         self.steps = StepSet()  # committed and not superseded
         self._start_s: float | None = start_s  # until the first commit
         self._ranks: dict[str, float] = {}
         self._issued_s: dict[int, float] = {}  # prompt groups in flight
         self._moved: defaultdict[int, list[ev.Move]] = defaultdict(list)  # by prompt group
+        self._interrupted: dict[int, list[Generation]] = {}  # by prompt group; also in `lost`
         self._unsealed: dict[int, list[Generation]] = {}  # by prompt group
         self._sealed: dict[int, list[Generation]] = {}  # by step
         self._trained: dict[int, list[Generation]] = {}  # by step
@@ -197,7 +201,9 @@ class Slots:
             case ev.Supersede():
                 self._supersede(event.to_step)
             case ev.Exit(subject="rollout"):  # the groups in flight are generated again
-                self.lost += [Generation(t, event.mono_s) for t in self._issued_s.values()]
+                for group, issued_s in self._issued_s.items():
+                    self.lost.append(Generation(issued_s, event.mono_s))
+                    self._interrupted.setdefault(group, []).append(self.lost[-1])
                 self._issued_s = dict.fromkeys(self._issued_s, event.mono_s)
             case ev.Exit(subject="serving"):
                 for slot in self.slots.values():
@@ -209,7 +215,7 @@ class Slots:
         issued_s = self._issued_s.pop(event.group, at_s)
         moves = self._moved.pop(event.group, [])
         useful = self._unsealed[event.group] = []
-        if trace is not None and any(trace.legs):
+        if trace is not None and any([*trace.legs, *trace.calls]):
             asked_s = trace.started_s + trace.at_ms[0] / 1e3
             spans: defaultdict[tuple[str, bool], list[Interval]] = defaultdict(list)
             for leg in (leg for sample in trace.legs for leg in sample):
@@ -219,10 +225,17 @@ class Slots:
             for (engine, has_tokens), of_engine in spans.items():  # a group's samples overlap
                 merged = (Generation(a, b, engine) for a, b, _ in union(of_engine))
                 (useful if has_tokens else self.lost).extend(merged)
+            for (engine, lost), of_engine in _calls_by_engine(trace).items():
+                merged = (Generation(a, b, engine, in_tool=True) for a, b, _ in union(of_engine))
+                (self.replays if lost else useful).extend(merged)
         else:
             start_s = issued_s if event.took_s is None else at_s - event.took_s
             useful.append(Generation(min(start_s, at_s), at_s))
             self.lost += [Generation(min(start_s, m.mono_s), m.mono_s, m.subject) for m in moves]
+        earlier = self._interrupted.pop(event.group, [])
+        if earlier and event.episodes and not event.episodes.get("restarts"):  # turns are kept
+            self.lost = [g for g in self.lost if not any(g is kept for kept in earlier)]
+            useful += earlier
         self.accepted += useful
 
     def _drop(self, event: ev.Drop) -> None:
@@ -231,6 +244,7 @@ class Slots:
             self._sealed = without_step(self._sealed, event.step)
         for group in event.group_ids:
             self._moved.pop(group, None)
+            self._interrupted.pop(group, None)
             if (issued_s := self._issued_s.pop(group, None)) is not None:
                 self.lost.append(Generation(issued_s, event.mono_s))
             self.lost += self._unsealed.pop(group, [])
@@ -249,6 +263,7 @@ class Slots:
         """Drop what ended by `until_s`. A takeover matters for as long as its outage does."""
         self.accepted = [g for g in self.accepted if g.end_s > until_s]
         self.lost = [g for g in self.lost if g.end_s > until_s]
+        self.replays = [g for g in self.replays if g.end_s > until_s]
         trained = self._trained.items()
         self._trained = {s: gs for s, gs in trained if any(g.end_s > until_s for g in gs)}
         for slot in self.slots.values():
@@ -258,3 +273,16 @@ class Slots:
             slot.took_over = [t for t in slot.took_over if t[1] >= oldest_outage_s]
         attempted = {a.step for slot in self.slots.values() for a in slot.attempts}
         self._trained_by = {s: by for s, by in self._trained_by.items() if s in attempted}
+
+
+def _calls_by_engine(trace: ev.GroupTrace) -> dict[tuple[str | None, bool], list[Interval]]:
+    """By engine, and by whether they were lost. A call belongs to the engine of the reply before
+    it, or else of the first reply."""
+    found, start_s = defaultdict(list), trace.started_s
+    for legs, calls in zip(trace.legs, trace.calls, strict=False):
+        for call in calls:
+            before = bisect.bisect(legs, call.start_ms, key=lambda leg: leg.sent_ms)
+            engine = legs[max(0, before - 1)].engine if legs else None
+            span = Interval(start_s + call.start_ms / 1e3, start_s + call.end_ms / 1e3)
+            found[engine, call.lost].append(span)
+    return found

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import Event, Kind, parse_event
 from torchtitan_rl_ft.events.released_logs import upgrade
 
@@ -163,9 +164,14 @@ class Issue(TypedEvent, frozen=True):
 
 
 class Partial(TypedEvent, frozen=True):
-    """Unfinished samples were found after a restart. Phase: resume, discard."""
+    """Unfinished samples were found after a restart. Phase: resume, discard. With the phase
+    "recover", an episode of the subject has a new instance of its environment."""
 
     tokens: int = 0
+    group: int | None = None
+    recovery: str = ""  # replay, resume or restart
+    took_s: float = 0.0  # in lost calls and the replay
+    lost_worker: bool = False  # otherwise, the rollout role was restarted
 
 
 class Move(TypedEvent, frozen=True):
@@ -194,6 +200,14 @@ class Leg(msgspec.Struct, frozen=True, array_like=True):
     queue_ms: float | None
 
 
+class Call(msgspec.Struct, frozen=True, array_like=True):
+    """One call of an episode's environment. Times count like those of a leg."""
+
+    start_ms: float
+    end_ms: float
+    lost: bool  # its result was lost, or it was part of a replay
+
+
 class GroupTrace(msgspec.Struct, frozen=True):
     """The timing of a prompt group, recorded with `observability.trace_samples`."""
 
@@ -202,6 +216,7 @@ class GroupTrace(msgspec.Struct, frozen=True):
     failed: int  # earlier tries
     rewards: list[float | None]
     legs: list[list[Leg]]  # per sample
+    calls: list[list[Call]] = []  # per sample, with an environment
 
 
 class Accept(TypedEvent, frozen=True):
@@ -210,6 +225,7 @@ class Accept(TypedEvent, frozen=True):
     group: int = 0
     took_s: float | None = None
     trace: GroupTrace | None = None
+    episodes: EpisodeSums = {}
 
 
 class Drop(TypedEvent, frozen=True):
@@ -219,6 +235,7 @@ class Drop(TypedEvent, frozen=True):
     group: int | None = None
     batch: int | None = None
     groups: list[int] = []
+    episodes: EpisodeSums = {}
 
     @property
     def group_ids(self) -> list[int]:

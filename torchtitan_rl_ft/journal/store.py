@@ -269,12 +269,12 @@ class Journal(History, Partials, Turns):
                 for key, prompt, samples, meta, low, high in self._db.all(row, i)
             ]
 
-    def drop(self, group_id: int, reason: str) -> None:
+    def drop(self, group_id: int, reason: str, **event_data: Any) -> None:
         """Drop a pending or accepted group permanently."""
         if not reason:
             raise JournalStateError(f"group {group_id}: a drop needs a reason")
         with self._change(), self._db.write() as db:
-            self._drop(db, group_id, reason)
+            self._drop(db, group_id, reason, **event_data)
 
     def reissue(self, group_id: int, reason: str) -> PromptGroup:
         """Like `drop`, and issue the group's prompt as a new group in the same transaction."""
@@ -285,7 +285,7 @@ class Journal(History, Partials, Turns):
             again = NewGroup(json.loads(prompt), f"{key}{REISSUED}")
             return PromptGroup(_insert_group(db, again, self._wall_s()), again.key, again.prompt)
 
-    def _drop(self, db: sqlite3.Connection, group_id: int, reason: str) -> None:
+    def _drop(self, db: sqlite3.Connection, group_id: int, reason: str, **data: Any) -> None:
         _require(db, group_id, "pending", "accepted")
         db.execute(
             "UPDATE groups SET state = 'dropped', reason = ?, samples = NULL,"
@@ -295,7 +295,7 @@ class Journal(History, Partials, Turns):
         forget(db, group_id)
         drop_kinds.count(db, reason, 1)
         self._outbox.put(
-            db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason)
+            db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason), **data
         )
 
     # Batches --------------------------------------------------------------------------------

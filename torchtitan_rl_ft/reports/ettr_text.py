@@ -24,7 +24,7 @@ def ettr_rows(ettr: Ettr | None) -> list[tuple[str, str]]:
         ("throughput", _throughput_text(ettr)),
         ("ETTR", f"strict {_figure_text(ettr.strict)}; {step}"),
         ("", f"paper {_figure_text(ettr.paper)}"),
-        *labeled("slot time", _lost_lines(ettr.strict, ettr.slot_s)),
+        *labeled("slot time", _slot_time_lines(ettr)),
         *labeled("outages", longest_outages(ettr.outages)),
     ]
 
@@ -47,8 +47,9 @@ def _figure_text(figure: Figure) -> str:
     return f"{figure.ratio:.3f} ({notes})"
 
 
-def _lost_lines(figure: Figure, slot_s: float) -> list[str]:
-    faults, waits = [], []
+def _slot_time_lines(ettr: Ettr) -> list[str]:
+    figure, faults, waits = ettr.strict, [], []
+    tools = f"in tools: {ettr.tool_slot_s:.1f}, which count as work"
     for role, causes in sorted(figure.lost_s.items(), key=lambda item: -sum(item[1].values())):
         shown = {cause: s for cause, s in causes.items() if s >= MIN_SHOWN_S}
         if (wait_s := shown.pop("wait", None)) is not None:
@@ -56,9 +57,10 @@ def _lost_lines(figure: Figure, slot_s: float) -> list[str]:
         if shown:
             faults.append(f"{role} ({', '.join(f'{c} {s:.1f}' for c, s in shown.items())})")
     return [
-        f"of {slot_s:.1f} slot-seconds, by the strict definition",
+        f"of {ettr.slot_s:.1f} slot-seconds, by the strict definition",
         f"to faults: {', '.join(faults) or 'none'}",
         f"to waiting: {', '.join(waits) or 'none'}",
+        *([tools] if ettr.tool_slot_s else []),
     ]
 
 

@@ -18,9 +18,9 @@ def eval_samples(path: Path) -> dict[str, Any]:
         return {"answers": []}
     answers = [
         {
-            "prompt": _shortened(answer.get("question", answer["prompt"])),
-            "response": _shortened(answer.get("response", answer.get("failed"))),
-            "answer": _shortened(answer["answer"]),
+            "prompt": shortened(_question(answer)),
+            "response": shortened(answer.get("response", answer.get("failed"))),
+            "answer": shortened(answer["answer"]),
             "reward": answer.get("reward"),
         }
         for answer in record["answers"][:MAX_ANSWERS]
@@ -28,7 +28,13 @@ def eval_samples(path: Path) -> dict[str, Any]:
     return {**record, "answers": answers}
 
 
-def _shortened(value: Any) -> str:
+def _question(answer: dict[str, Any]) -> Any:
+    if messages := answer.get("episode", {}).get("prompt"):  # the environment may have written it
+        return messages[-1].get("content")
+    return answer.get("question", answer["prompt"])
+
+
+def shortened(value: Any) -> str:
     """Keeps both ends: a final answer is at the end."""
     if value is None:
         return ""

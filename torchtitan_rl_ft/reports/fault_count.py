@@ -25,6 +25,7 @@ class FaultCount:
         # A crash without an outage is that of a process that stops no work, such as a standby.
         stopped_work = {o.name for o in outages}
         survived = Counter(role_of(name) for name in crashes if name not in stopped_work)
+        survived += Counter(environment=model.replaced_workers)
         unrecovered: Counter[str] = Counter()
         down = _still_down(model)
         faults = [o for o in outages if _is_fault(o, crashes)]

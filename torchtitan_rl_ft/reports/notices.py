@@ -52,6 +52,8 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"evaluation at step {event.step}: {right}reward {reward:.3f} on {prompts}"
         case ev.Chaos():
             return f"chaos: {event.phase}: {cause} ({subject}{where})"
+        case ev.Partial(lost_worker=True):
+            return f"an episode of {subject} has recovered by {event.recovery}: {cause}"
         case ev.Refuse():
             lost = f" after losing {', '.join(event.failing)}" if event.failing else ""
             return f"step {event.step} refused by {event.name}{lost}: {cause}"
@@ -111,10 +113,12 @@ class Notices:
             case ev.Warn(shared=True):
                 pattern = _without_numbers(first_line(event.cause))
                 topic = ("shared", pattern)
+            case ev.Partial():
+                topic, pattern = ("step", str(event.kind)), _without_numbers(text)
             case _:
                 topic, pattern = ("process", event.subject), _without_numbers(text)
         last = self._last.get(topic)
-        may_repeat = isinstance(event, ev.Refuse | ev.Quorum | ev.Warn | ev.Fault)
+        may_repeat = isinstance(event, ev.Refuse | ev.Quorum | ev.Warn | ev.Fault | ev.Partial)
         if may_repeat and last is not None and last.pattern == pattern:
             last.repeats += 1
             return []

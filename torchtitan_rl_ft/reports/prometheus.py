@@ -14,11 +14,12 @@ from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from torchtitan_rl_ft.events.episodes import MEASURES, OUTCOMES
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.outage import PHASES
 from torchtitan_rl_ft.events.processes import role_of
-from torchtitan_rl_ft.reports.metric_names import PREFIX, MetricNames
+from torchtitan_rl_ft.reports.metric_names import PREFIX, MetricNames, exported_name
 
 MAX_ROW_KEYS = 300
 
@@ -78,6 +79,11 @@ def _counters(model: RunModel) -> Iterator[Spec]:
     yield "outage_seconds role cause", "Duration of outages that have ended", outage_s
     if model.nodes.states:
         yield "node_losses", "Nodes lost", model.nodes.total_losses
+    if sums := model.episodes:
+        yield "episodes outcome", "Finished episodes", {name: sums[name] for name in OUTCOMES}
+        for key, text in MEASURES.items():
+            name = exported_name(f"episode_{key}").removeprefix(PREFIX)
+            yield name, f"{text}, of finished episodes", sums[key]
 
 
 def _node_gauges(model: RunModel) -> Iterator[Spec]:

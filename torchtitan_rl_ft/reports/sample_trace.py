@@ -1,12 +1,13 @@
-"""The stages of each sample in the trace: queue, prefill, decode, reward, buffer, training.
+"""Each sample in the trace: queue, prefill, decode, environment, reward, buffer, training.
 
 ACCEPT carries a prompt group's timing, SEAL names its batch, and COMMIT or DROP ends it.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.events import types as ev
@@ -82,16 +83,29 @@ class SampleTrace:
             self._spans.open(start_us, "sample", key, about)
             if trace.failed:
                 self._spans.span(start_us, asked_us, "failed tries", key)
-            self._draw_legs(key, trace.legs[i], asked_us, generated_us)
+            calls = trace.calls[i] if i < len(trace.calls) else []
+            work = heapq.merge(calls, trace.legs[i], key=lambda part: part.end_ms)
+            self._draw_work(key, work, asked_us, generated_us)
             self._spans.span(generated_us, rewarded_us, "reward", key)
 
-    def _draw_legs(self, key: str, legs: Sequence[ev.Leg], asked_us: int, limit_us: int) -> None:
-        span, done_us = self._spans.span, asked_us
-        for n, leg in enumerate(legs):
+    def _draw_work(
+        self, key: str, work: Iterable[ev.Leg | ev.Call], asked_us: int, limit_us: int
+    ) -> None:
+        span, done_us, after_leg = self._spans.span, asked_us, False
+
+        def at_us(ms: float, earliest_us: int) -> int:
+            return min(limit_us, max(earliest_us, asked_us + _us(ms)))
+
+        for leg in work:
+            if isinstance(leg, ev.Call):
+                start_us = at_us(leg.start_ms, done_us)
+                done_us, after_leg = at_us(leg.end_ms, start_us), False
+                span(start_us, done_us, "recovery" if leg.lost else "environment", key)
+                continue
             engine = text(leg.engine)[1:-1]
-            begun_us = sent_us = min(limit_us, max(done_us, asked_us + _us(leg.sent_ms)))
-            end_us = min(limit_us, max(sent_us, asked_us + _us(leg.end_ms)))
-            if n:
+            begun_us = sent_us = at_us(leg.sent_ms, done_us)
+            end_us = at_us(leg.end_ms, sent_us)
+            if after_leg:
                 span(done_us, sent_us, "moved", key)
             self._spans.open(sent_us, engine, key, f'{{"tokens":{leg.tokens}}}')
             if leg.queue_ms is not None:
@@ -104,7 +118,7 @@ class SampleTrace:
                 span(begun_us, first_us, "prefill", key)
                 span(first_us, end_us, "decode", key)
             self._spans.close(end_us, engine, key)
-            done_us = end_us
+            done_us, after_leg = end_us, True
 
     def seal(self, event: ev.Seal) -> None:
         batch = self._batches[event.batch] = _Batch(self._timeline.us(event.mono_s))

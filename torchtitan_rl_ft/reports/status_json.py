@@ -71,6 +71,7 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         "heals": model.totals[Kind.HEAL],
         "quorum_changes": model.quorum_changes,
         "dropped": dict(model.dropped),
+        **({"episodes": model.episodes} if model.episodes else {}),
         "metrics": model.metrics,
         "curves": {name: curve.points for name, curve in model.curves.items()},
         "eval_curve": model.eval_curve.points,

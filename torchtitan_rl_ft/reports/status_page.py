@@ -6,6 +6,7 @@ that a page of another origin cannot reach it by DNS rebinding. An error never e
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import dataclasses
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.log import EventSink, warn
 from torchtitan_rl_ft.events.model import Measured
+from torchtitan_rl_ft.reports.episodes import episode_lines, recent_transcripts
 from torchtitan_rl_ft.reports.ettr_metrics import REST
 from torchtitan_rl_ft.reports.eval_samples import eval_samples
 from torchtitan_rl_ft.reports.health import Health, HealthLimits, health
@@ -69,6 +71,7 @@ class StatusPage:
             "/api/status": self._status,
             "/api/events": self._recent_events,
             "/api/evaluation": self._evaluation,
+            "/api/transcripts": self._transcripts,
             "/metrics": self._metrics,
             "/health": self._health,
         }.items():
@@ -102,7 +105,7 @@ class StatusPage:
         return web.Response(text=text, content_type="text/html", headers=headers)
 
     async def _status(self, request: web.Request) -> web.Response:
-        """Everything that the page shows, except events and evaluation answers."""
+        """Everything that the page shows, except events, evaluation answers and transcripts."""
         verdict, path = self._check(), self._follower.folder.path
         return _json(
             {
@@ -125,6 +128,11 @@ class StatusPage:
 
     async def _evaluation(self, request: web.Request) -> web.Response:
         return _json(eval_samples(self._follower.folder.latest_evaluation))
+
+    async def _transcripts(self, request: web.Request) -> web.Response:
+        transcripts = await asyncio.to_thread(recent_transcripts, self._follower.folder)
+        self._follower.poll()
+        return _json({"summary": episode_lines(self._model.episodes), "transcripts": transcripts})
 
     async def _metrics(self, request: web.Request) -> web.Response:
         from torchtitan_rl_ft.reports.prometheus import exposition  # few jobs are scraped
@@ -198,6 +206,8 @@ def _text(status: int, text: str) -> web.Response:
 def page_of(resolved: Resolved, follower: RunFollower, events: EventSink) -> StatusPage:
     recovery = resolved.sections.recovery
     stall_s = max(recovery.batch_wait_timeout_s, recovery.phase_timeout_s)
+    if (environment := resolved.sections.environment).key:  # a turn leaves no event
+        stall_s += environment.max_turns * environment.timeout_s
     limits = HealthLimits(resolved.sections.rollout.engine_start_timeout_s + stall_s, stall_s)
     return StatusPage(follower, limits, events)
 

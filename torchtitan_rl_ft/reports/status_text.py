@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import Process
+from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import labeled
 from torchtitan_rl_ft.reports.health import activity
 from torchtitan_rl_ft.reports.reward_curve import sparkline
@@ -22,6 +23,7 @@ def run_rows(model: RunModel, measured: Measured, now_mono_s: float) -> list[tup
     rows = [
         ("run", _progress(model, now_mono_s)),
         ("reward", f"{rewards[-1]:.3f}  {sparkline(rewards, CURVE_WIDTH)}" if rewards else ""),
+        *labeled("episodes", episode_lines(model.episodes)),
         ("versions", _versions(model)),
         (
             "quorum",

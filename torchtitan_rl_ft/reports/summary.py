@@ -9,10 +9,12 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from torchtitan_rl_ft.events.accounts import Ettr
+from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.history import Recovery, Segment
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
+from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
 from torchtitan_rl_ft.reports.fault_count import FaultCount
 from torchtitan_rl_ft.reports.held_out import Evaluation, evaluations_of, held_out_rows
@@ -51,6 +53,7 @@ class Summary:
     evaluations: list[tuple[int, float]]  # step and held-out reward
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
     task_changed: bool  # the evaluations belong to several series
+    episodes: EpisodeSums
     fault_count: FaultCount
     heals_without_restart: int
     time_lost: TimeLost | None
@@ -75,6 +78,8 @@ class Summary:
 
     def to_json(self) -> dict[str, Any]:
         found = asdict(self) | {"first_reward": self.first_reward, "last_reward": self.last_reward}
+        if not self.episodes:
+            del found["episodes"]
         if self.saving is not None:
             found |= {"mtbf_s": self.saving.mtbf_s, "save_interval_s": self.saving.interval_s}
         ettr = None if self.ettr is None else self.ettr.to_json()
@@ -125,6 +130,7 @@ def summarise(
         evaluations=[(e.step, e.reward) for e in evaluations],
         held_out=evaluations[:1] + evaluations[1:][-1:],
         task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
+        episodes=model.episodes,
         fault_count=FaultCount.of(model),
         heals_without_restart=sum(s.heals_without_restart for s in model.segments),
         time_lost=TimeLost.of(model),
@@ -214,6 +220,7 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
     course = [
         (unit, f"{done} of {summary.total_steps} in {summary.wall_s:.0f} s"),
         ("reward", _reward_text(summary, unit)),
+        *labeled("episodes", episode_lines(summary.episodes)),
         *labeled("incidents", _some(incidents[:MAX_FAULT_LINES], incidents)),
         ("overload", _overload_text(summary.overload_refusals)),
         *more,

@@ -62,6 +62,7 @@ from torchtitan_rl_ft.rollout.settings import (
     model_identity,
 )
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, serving_timeout_s
+from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import Owner
@@ -282,8 +283,10 @@ def _loop(
     dumps = DumpWriter(context, settings) if settings is not None else None
     batches = BatchBuilder(context, int(resolved.get("training.steps")), evaluations, dumps)
     rollout = GroupRollout(context, plugged.judge)
+    log_mb = resolved.sections.observability.log_mb
+    transcripts = TranscriptLog(resolved.run_folder, log_mb, context.events)
     try:
-        groups = GroupPool(context, plugged.source, rollout, batches)
+        groups = GroupPool(context, plugged.source, rollout, batches, transcripts)
     except ValueError as e:
         key = "data.path" if resolved.sections.data.path else "rl.data_source"
         raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e

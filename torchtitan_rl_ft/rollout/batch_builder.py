@@ -149,6 +149,7 @@ class BatchBuilder:
         batch.meta["rollout/span_s"] = now_s - min(g.started_s or now_s for g in groups)
         batch.meta["rollout/engine_check_s"] = self.engine_check.took_s
         batch.meta.update(context.metrics.take(len(self.accepted), self._journal.sealed_ahead + 1))
+        batch.meta.update(context.metrics.take_episodes(g.episodes for g in groups))
         written = await asyncio.to_thread(self._journal.write_batch, batch)
         sealed = self._journal.seal(written, group_ids)
         if self.dumps is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.rollout.background import Background
@@ -41,6 +42,7 @@ class RolloutContext:
             self.journal.add_published(policy.version, policy.state)
         self.background.wake()
 
-    def drop_group(self, group_id: int, reason: str) -> None:
-        self.journal.drop(group_id, reason)
+    def drop_group(self, group_id: int, reason: str, episodes: EpisodeSums | None = None) -> None:
+        self.journal.drop(group_id, reason, **({"episodes": episodes} if episodes else {}))
+        self.metrics.dropped(episodes or {})
         self.starvation.dropped(reason)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.data.codec import Codec
@@ -27,6 +28,7 @@ from torchtitan_rl_ft.journal.dump_files import (
 from torchtitan_rl_ft.journal.records import ARRAYS, SealedBatch, digest
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
+from torchtitan_rl_ft.samples import NOT_SAMPLED
 
 KIND = "rollout"
 _GROUPS, _RESPONSES = "groups_json", "responses_json"
@@ -65,7 +67,8 @@ class Origin:
 
 @dataclass(frozen=True)
 class DumpedSample:
-    """One sample of a dump. Lists are per output token; `mask` is 1 where it is trained on."""
+    """One sample of a dump. Lists are per token after the prompt; `mask` is 1 where it is trained
+    on, and observations have the version -1. `response` has only the replies."""
 
     index: int
     group_id: int
@@ -131,10 +134,16 @@ def make_dump(
     a = batch.arrays
     starts = a["sample_offsets"][:-1] + a["prompt_lens"]
     responses = [
-        codec.response_text(a["tokens"][start:end].tolist())
+        _replies_text(a["tokens"][start:end], a["versions"][start:end], codec)
         for start, end in zip(starts, a["sample_offsets"][1:], strict=True)
     ]
     return RolloutDump(batch, prompts, responses, origin)
+
+
+def _replies_text(tokens: np.ndarray, versions: np.ndarray, codec: Codec) -> str:
+    """A blank line stands for each observation."""
+    edges = np.flatnonzero(np.diff(versions != NOT_SAMPLED, prepend=False, append=False))
+    return "\n\n".join(codec.response_text(ids.tolist()) for ids in np.split(tokens, edges)[1::2])
 
 
 def save_dump(path: Path, dump: RolloutDump) -> None:

@@ -160,6 +160,8 @@ class EnvironmentEpisode(Episode):
         ends_reply = isinstance(record, Start | Reply)
         row = TurnRow(self.index, encode(record, packed=True), snapshot, ends_reply)
         self._state.apply(record, snapshot)
+        gives_up = isinstance(record, End) and record.outcome in ("failed", "abandoned")
+        self.times.settle(lost=gives_up or isinstance(record, Recovery))
         await self._partial.keep_turn(row)
 
     async def _connect(self) -> None:
@@ -177,11 +179,17 @@ class EnvironmentEpisode(Episode):
         cause = f"{self._loss}, and {difference}" if difference else self._loss
         how = "restart" if difference else pool.recovery
         self._on_recovery(
-            sample=self.index, recovery=how, turns=turns, took_s=round(took_s, 3), cause=cause
+            sample=self.index,
+            recovery=how,
+            turns=turns,
+            took_s=round(took_s, 3),
+            cause=cause,
+            lost_worker=self._loss != ROLE_RESTARTED,
         )
         if difference and state.restarts >= self._config.rl.max_prompt_failures:
             await self._end("failed", f"{cause}, after {state.restarts} restarts")
         elif difference:
+            self.times.restart()
             self._release()
             instance = self._instance = await pool.acquire()
             await self._begin(await self._reset(instance))
@@ -273,6 +281,7 @@ class EnvironmentEpisode(Episode):
             return await call
         finally:
             self._environment.calls -= 1
+            self.times.called(started_s)
             self._called_s += time.monotonic() - started_s
 
     def _take_called_s(self) -> float:

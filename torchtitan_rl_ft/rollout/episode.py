@@ -11,6 +11,7 @@ import asyncio
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import Response
 from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rollout.sample_times import EpisodeTimes
 from torchtitan_rl_ft.rollout.transcript import Transcript
 from torchtitan_rl_ft.samples import Sample
 
@@ -30,6 +31,7 @@ class Episode:
         """Tells the next request from the group's others."""
         self.acting: asyncio.Task[None] | None = None
         """The environment's work between two replies."""
+        self.times = EpisodeTimes()
         self.over = False
         """The attributes below are valid once this is set."""
         self.sample = Sample()
@@ -40,6 +42,8 @@ class Episode:
         """The rewards that the environment's worker computed, by spec."""
         self.fixed_reward: float | None = None
         """Replaces all rewards. NaN leaves the episode unjudged."""
+        self.reward: float | None = None
+        """Once its group is scored, without the overlong penalty."""
 
     async def wants_reply(self) -> bool:
         """If the caller is cancelled, the environment goes on. Raises GroupDropped."""

@@ -12,6 +12,7 @@ from itertools import accumulate
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG
 from torchtitan_rl_ft.journal.errors import JournalError
@@ -26,6 +27,8 @@ from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
+from torchtitan_rl_ft.rollout.transcript import sums_of
+from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 
 logger = logging.getLogger(__name__)
 
@@ -52,11 +55,13 @@ class GroupPool:
         source: DataSource,
         rollout: GroupRollout,
         batches: BatchBuilder,
+        transcripts: TranscriptLog,
     ) -> None:
         """Restores the source's position and the pending prompts from the journal. Raises
         ValueError if the position belongs to another source."""
         self._context, self._journal, self._config = context, context.journal, context.config
         self._source, self._rollout, self._batches = source, rollout, batches
+        self._transcripts = transcripts
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
         self.queue: deque[PromptGroup] = deque(self._journal.pending())
@@ -108,8 +113,8 @@ class GroupPool:
                 if group.reissued or self._rollout.environment:
                     self._batches.reserve(group.group_id)
 
-    def _drop(self, group_id: int, reason: str) -> None:
-        self._context.drop_group(group_id, reason)
+    def _drop(self, group_id: int, reason: str, episodes: EpisodeSums | None = None) -> None:
+        self._context.drop_group(group_id, reason, episodes)
         if reason.startswith(TOO_LONG) and not self._warned_too_long:
             self._warned_too_long = True
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
@@ -177,7 +182,7 @@ class GroupPool:
                 FinishedGroup(
                     group.group_id,
                     group.arrays,
-                    meta={"reward_log": group.reward_log},
+                    meta={"reward_log": group.reward_log, "episodes": group.episodes},
                     min_version=group.min_version,
                     max_version=group.max_version,
                     event_data={"took_s": round(now_s - (group.started_s or now_s), 3), **data},
@@ -222,7 +227,10 @@ class GroupPool:
                 f"group-{group_id}", prompt, partial, self._batches.why_too_old
             )
         except GroupDropped as e:
-            return self._drop(group_id, str(e))
+            sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
+            await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
+            return self._drop(group_id, str(e), sums)
+        await self._transcripts.add(group_id, prompt, partial.episodes)
         group = AcceptedGroup(
             group_id,
             group_arrays(scored.prompts, scored.samples, scored.rewards),
@@ -230,11 +238,13 @@ class GroupPool:
             max(sample.max_version for sample in scored.samples),
             scored.reward_log,
             started_s,
+            sums_of(scored.transcripts),
         )
         if not self._finished:
             self._commit_due_s = time.monotonic() + COMMIT_DELAY_S
             asyncio.get_running_loop().call_later(COMMIT_DELAY_S, self._context.background.wake)
-        self._finished.append((group, {} if scored.trace is None else {"trace": scored.trace}))
+        data = {"trace": scored.trace, "episodes": group.episodes}
+        self._finished.append((group, {key: value for key, value in data.items() if value}))
 
     def _retry_or_drop(self, group: PromptGroup, error: BaseException) -> None:
         """Handle a crashed task. Its prompt is still pending in the journal."""

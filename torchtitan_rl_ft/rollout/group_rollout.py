@@ -10,7 +10,6 @@ reply ends them.
 from __future__ import annotations
 
 import asyncio
-import functools
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -110,7 +109,7 @@ class GroupRollout:
         if config.observability.trace_samples and not held_out:
             at_s = started_s, replies.asked_s, played_s, time.monotonic()
             times = GroupTimes(*at_s, replies.retries, [s.legs for s in group.samples])
-            group.trace = times.to_json(group.rewards)
+            group.trace = times.to_json(group.rewards, [e.times for e in episodes if e.transcript])
         return group
 
     def _start(
@@ -120,7 +119,10 @@ class GroupRollout:
         if self.environment is None:
             ids, limit = self.encode(prompt), context.config.rollout.max_response_tokens
             return [Episode(i, ids, limit, context.codec) for i in indices]
-        emit = functools.partial(context.events.emit, Kind.PARTIAL, phase="recover", subject=name)
+
+        def emit(**fields: Any) -> None:
+            context.events.emit(Kind.PARTIAL, phase="recover", subject=name, **fields)
+
         return [
             EnvironmentEpisode(
                 self.environment, prompt, partial, i, held_out=held_out, on_recovery=emit
@@ -159,6 +161,8 @@ class GroupRollout:
                 await turn(len(episode.sample.output_ids))
                 responses.append(episode.response())
         judged = await self._judge.score(prompt, episodes, responses, held_out=held_out)
+        for episode, reward in zip(episodes, judged.rewards, strict=True):
+            episode.reward = reward
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
         group = ScoredGroup(
             [e.prompt_ids or any_prompt for e in episodes],  # a failed reset leaves none

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
+
+from torchtitan_rl_ft.events.episodes import EpisodeSums, total
 
 BLOCKED = frozenset({"waiting_for_policy", "waiting_for_trainers"})
 """Phases in which nothing can be rolled out."""
@@ -16,6 +18,7 @@ class PipelineMetrics:
         self.phase = ""
         self.failures = 0
         """Failed or crashed attempts to roll out a group since the last batch."""
+        self._dropped: EpisodeSums = {}
         self._entered_s = self._counted_s = mono_s()
         self._blocked_s = 0.0
         self._published: dict[int, tuple[float, float]] = {}  # version -> (push_s, when)
@@ -60,6 +63,16 @@ class PipelineMetrics:
         }
         self.failures, self._blocked_s = 0, 0.0
         return values
+
+    def dropped(self, episodes: EpisodeSums) -> None:
+        self._dropped = total([self._dropped, episodes])
+
+    def take_episodes(self, of_batch: Iterable[EpisodeSums]) -> dict[str, float]:
+        """Like `take`, for a batch's episodes and those of the groups dropped since the last."""
+        sums, self._dropped = total([*of_batch, self._dropped]), {}
+        if sums:
+            sums["turns/mean"] = sums["turns"] / sums["finished"]
+        return {f"episodes/{key}": value for key, value in sums.items()}
 
     def _count_blocked_time(self) -> None:
         since_s, self._counted_s = self._counted_s, self._mono_s()

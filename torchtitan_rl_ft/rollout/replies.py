@@ -72,6 +72,8 @@ class Replies:
                 context.starvation.available()
                 if template.affinity:  # short turns stream no chunks
                     context.starvation.working()
+                    for episode, sample in zip(episodes, samples, strict=True):
+                        episode.times.replied(sample, samples)
                 _require_version(samples, self._eval_version)
                 return samples
             except ServingUnavailable as e:

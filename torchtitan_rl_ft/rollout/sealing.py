@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
@@ -62,13 +63,16 @@ class AcceptedGroup:
     max_version: int
     reward_log: RewardLog = field(default_factory=dict)
     started_s: float | None = None  # monotonic; None if an earlier process rolled it out
+    episodes: EpisodeSums = field(default_factory=dict)
 
     @classmethod
     def restore(cls, group: PromptGroup) -> AcceptedGroup:
         """The group as the journal stores it."""
         assert group.min_version is not None and group.max_version is not None
-        log = group.meta.get("reward_log", {})
-        return cls(group.group_id, group.samples, group.min_version, group.max_version, log)
+        log, sums = group.meta.get("reward_log", {}), group.meta.get("episodes", {})
+        return cls(
+            group.group_id, group.samples, group.min_version, group.max_version, log, episodes=sums
+        )
 
     @cached_property
     def versions(self) -> set[int]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal
 
 from msgspec import Struct
 
 from torchtitan_rl_ft.environments.protocol import Message
+from torchtitan_rl_ft.events.episodes import MEASURES, EpisodeSums, total
 
 Outcome = Literal["done", "max_turns", "length", "timeout", "failed", "abandoned"]
 """An episode that has failed or was abandoned is unjudged."""
@@ -35,3 +37,10 @@ class Transcript(Struct):
 
     recovery_s: float
     """Time in calls that a lost worker did not finish, and in replays."""
+
+
+def sums_of(transcripts: Iterable[Transcript]) -> EpisodeSums:
+    return total(
+        {"finished": 1, t.outcome: 1} | {name: getattr(t, name) for name in MEASURES}
+        for t in transcripts
+    )

@@ -85,7 +85,7 @@ class Evaluator:
         if reward is None:
             why = (
                 "no answer could be judged"
-                if prompts
+                if record["prompts"]
                 else "no prompts are held out, or all are too long"
             )
             why = next((a["failed"] for a in record["answers"] if "failed" in a), why)

@@ -1,0 +1,65 @@
+"""Episodes as text: their sums, and the newest transcripts for the status page."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from torchtitan_rl_ft.events.episodes import OUTCOMES, EpisodeSums
+from torchtitan_rl_ft.events.jsonl import JsonlTail
+from torchtitan_rl_ft.reports.eval_samples import shortened
+from torchtitan_rl_ft.run_folder import RunFolder
+
+MAX_TRANSCRIPTS, MAX_MESSAGES = 10, 40
+
+
+def episode_lines(sums: EpisodeSums) -> list[str]:
+    if not (n := sums.get("finished")):
+        return []
+    outcomes = ", ".join(f"{name} {sums[name]:.0f}" for name in OUTCOMES if sums[name])
+    lines = [
+        f"{n:.0f} finished ({outcomes}), {sums['turns'] / n:.1f} turns each",
+        f"calls {sums['calls']:.0f}, errors {sums['call_errors']:.0f}, "
+        f"{sums['tool_s']:.1f} s in the environment",
+    ]
+    if sums["recoveries"] or sums["recovery_s"]:
+        lines.append(
+            f"recoveries {sums['recoveries']:.0f}, restarts {sums['restarts']:.0f}, "
+            f"{sums['recovery_s']:.1f} s in lost calls and replays"
+        )
+    return lines
+
+
+def recent_transcripts(folder: RunFolder) -> list[dict[str, Any]]:
+    """Newest first, and shortened."""
+    lines: list[dict[str, Any]] = []
+    for path in (folder.transcripts, folder.older_transcripts):
+        lines += reversed(JsonlTail(path).last(MAX_TRANSCRIPTS - len(lines)))
+    return [
+        line
+        | {key: _as_texts(line[key]) for key in ("prompt", "messages")}
+        | {key: shortened(line[key]) for key in ("error", "dropped")}
+        for line in lines
+    ]
+
+
+def _as_texts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    if (extra := len(messages) - MAX_MESSAGES) > 0:
+        half, gap = MAX_MESSAGES // 2, {"role": "", "content": f"[{extra} more messages]"}
+        messages = [*messages[:half], gap, *messages[-half:]]
+    return [
+        {"role": shortened(m.get("role")), "text": _text(m), "error": bool(m.get("error"))}
+        for m in messages
+    ]
+
+
+def _text(message: dict[str, Any]) -> str:
+    thinking = message.get("reasoning_content")
+    parts = [thinking and f"<think>{thinking}</think>", message.get("content")]
+    for call in message.get("tool_calls") or ():
+        match call:
+            case {"function": {"name": name, "arguments": arguments}}:
+                parts.append(f"{name}({json.dumps(arguments, ensure_ascii=False)})")
+            case _:  # a worked example in the data may have any form
+                parts.append(call)
+    return shortened("\n".join(shortened(part) for part in parts if part))

@@ -1,0 +1,76 @@
+"""`transcripts.jsonl`: one line for each episode of a finished prompt group."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import asdict
+
+from torchtitan_rl_ft.events.json_text import text_of
+from torchtitan_rl_ft.events.log import EventSink, warn
+from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.rollout.episode import Episode
+from torchtitan_rl_ft.run_folder import RunFolder
+
+
+class TranscriptLog:
+    def __init__(self, folder: RunFolder, limit_mb: float, events: EventSink) -> None:
+        """A file that has reached `limit_mb` becomes the older one. 0 keeps all."""
+        self._folder, self._limit_bytes, self._events = folder, limit_mb * 2**20, events
+        self._queue = asyncio.Lock()  # or many groups would take all threads
+        self._writing = threading.Lock()  # a cancelled caller's thread goes on
+        self._warned = False
+
+    async def add(
+        self, group_id: int, prompt: Prompt, episodes: Sequence[Episode], dropped: str | None = None
+    ) -> None:
+        """A disk error is only a warning."""
+        lines = [
+            {
+                "wall_s": round(time.time(), 3),
+                "group": group_id,
+                "sample": episode.index,
+                "origin": prompt.origin or f"number {prompt.index}",
+                "epoch": prompt.epoch,
+                "min_version": episode.sample.min_version or None,
+                "max_version": episode.sample.max_version or None,
+                "reward": episode.reward,
+                "dropped": dropped,
+                **asdict(episode.transcript),
+            }
+            for episode in episodes
+            if episode.transcript
+        ]
+        if not lines:
+            return
+        try:
+            async with self._queue:
+                await asyncio.to_thread(self._append, lines)
+        except OSError as e:
+            if not self._warned:
+                self._warned = True
+                warn(self._events, f"cannot write {self._folder.transcripts}: {e.strerror}")
+
+    def _append(self, lines: Sequence[dict[str, Any]]) -> None:
+        path = self._folder.transcripts
+        with self._writing:
+            if path.exists() and 0 < self._limit_bytes <= path.stat().st_size:
+                path.replace(self._folder.older_transcripts)
+            with open(path, "a+b") as f:
+                f.truncate(_end_of_last_line(f.fileno(), f.tell()))
+                f.writelines(text_of(line, compact=True).encode() + b"\n" for line in lines)
+
+
+def _end_of_last_line(fd: int, end: int) -> int:
+    """A killed writer or a full disk can leave a part of a line after it."""
+    while end:
+        start = max(0, end - 4096)
+        if (newline := os.pread(fd, end - start, start).rfind(b"\n")) >= 0:
+            return start + newline + 1
+        end = start
+    return 0
