@@ -69,6 +69,11 @@ class BatchBuilder:
         """Keep a place in a batch for a group that starts now, however long it takes."""
         self.reserved.setdefault(group_id, self._policy().step)
 
+    def started_later(self, group_id: int) -> bool:
+        """Whether the served policy is too old for the group's reserved place, after a rewind."""
+        step = self.reserved.get(group_id)
+        return step is not None and self._policy().step < min(step, len(self._journal.plan))
+
     def why_too_old(self, version: int) -> str | None:
         """Why tokens sampled by `version` cannot go into the next batch, or None if they can."""
         age = self._age(version)

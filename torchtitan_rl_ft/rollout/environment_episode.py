@@ -141,7 +141,7 @@ class EnvironmentEpisode(Episode):
             except InstanceLost as e:
                 self._release()
                 self._loss, losses = str(e), losses + 1
-                if losses >= self._config.rl.max_prompt_failures:
+                if losses >= max(2, self._config.rl.max_prompt_failures):
                     await self._end("failed", str(e))
                 elif losses > 1:
                     await pause(losses)

@@ -102,6 +102,8 @@ class GroupPool:
         max_tokens = self._config.rollout.max_prompt_tokens
         limit = min(wanted, self._config.rollout.max_concurrent_groups)
         while self.queue and len(self._tasks) < limit:
+            if self._batches.started_later(self.queue[0].group_id):
+                break
             group = self.queue.popleft()
             prompt = Prompt.from_json(group.prompt)
             if (length := len(self._rollout.encode(prompt))) > max_tokens:

@@ -133,6 +133,8 @@ class PartialWriter:
 
         group = PartialGroup(n, write_later, write)
         if policy_step is not None:
+            for written in [written for row, written in self._turns if row[0] == group_id]:
+                await written.wait()  # from an attempt that crashed
             for row in await asyncio.to_thread(self._journal.turns, group_id):
                 group.turns.setdefault(row.sample, []).append(row)
         if self._interval_tokens and (chunks := self._journal.partial_count(group_id)):
@@ -150,12 +152,13 @@ class PartialWriter:
             for group_id, chunk in self._unwritten[:CHUNKS_PER_WRITE]:
                 chunks.setdefault(group_id, []).append(chunk)
             del self._unwritten[:CHUNKS_PER_WRITE]
-            turns, self._turns = self._turns[:TURNS_PER_WRITE], self._turns[TURNS_PER_WRITE:]
-            if not self._unwritten and not self._turns:
+            turns = self._turns[:TURNS_PER_WRITE]
+            if not self._unwritten and len(turns) == len(self._turns):
                 self._arrived.clear()
             if chunks:
                 await asyncio.to_thread(self._journal.keep_partials, chunks)
             if turns:
                 await asyncio.to_thread(self._journal.keep_turns, [row for row, _ in turns])
+            del self._turns[: len(turns)]
             for _, written in turns:
                 written.set()

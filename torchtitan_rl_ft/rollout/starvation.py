@@ -85,14 +85,14 @@ class Starvation:
         self._unavailable_since_s = None
 
     def advanced(self) -> None:
-        """Samples have grown."""
+        """Samples have grown. A long answer is no silence, unless attempts fail meanwhile."""
         self.available()
-        self.working()
+        if not self._failure and not self._drops:
+            self.working()
 
     def working(self) -> None:
-        """A long answer or tool call is no silence, unless attempts fail meanwhile."""
-        if not self._failure and not self._drops:
-            self._silent_since_s = None
+        """Episodes advance, or their environments are within a call's time limit."""
+        self._silent_since_s = None
 
     def dropped(self, reason: str) -> None:
         if reason == FLAT_GROUP:
