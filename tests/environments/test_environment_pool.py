@@ -246,9 +246,10 @@ async def test_a_kill_during_the_first_import_is_survived(tmp_path):
     [
         (CODE, {"factory": "@OneSeat", "recovery": "resume"}, "lacks state_dict"),
         (CODE, {"factory": "@Own", "tools": "@run"}, "cannot use environment.tools"),
+        (CODE, {"factory": "@run"}, "'code'; .* belongs in environment.tools"),
         ("import os; os._exit(3)", {"tools": "@run"}, "environment.tools.*exit code 3"),
     ],
-    ids=["resume", "tools", "exit"],
+    ids=["resume", "tools", "arguments", "exit"],
 )
 async def test_refusals_leave_no_process(tmp_path, code, keys, message):
     with pytest.raises(ConfigError, match=message):

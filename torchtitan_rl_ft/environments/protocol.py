@@ -10,6 +10,7 @@ Message = dict[str, Any]
 
     "tool_calls": [{"id": ..., "type": "function", "function": {"name": ..., "arguments": {...}}}]
 
+With "reasoning_content", it also has "text", the reply before parsing.
 A call's id is unique, and stays the same if a recovery repeats the call. A call that must not run
 has "error", the text to answer it with. An observation that reports an error has "error": True."""
 

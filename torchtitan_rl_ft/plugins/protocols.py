@@ -57,7 +57,8 @@ class Prompt:
 def describe_prompt(prompt: Prompt) -> str:
     text = prompt.question
     shown = text if len(text) <= PROMPT_CHARS else f"{text[:PROMPT_CHARS]}..."
-    return f"prompt {shown!r} ({prompt.origin or f'number {prompt.index}'})"
+    what = f"prompt {shown!r}" if text else "row"
+    return f"{what} ({prompt.origin or f'number {prompt.index}'})"
 
 
 @dataclass(frozen=True)

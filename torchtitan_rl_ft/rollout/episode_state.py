@@ -96,7 +96,9 @@ class EpisodeState:
                 self._tool_s = record.took_s
             case Reply(sample):
                 cut = sample.finish_reason == "length"
-                message = self.dialogue.parse(sample.output_ids, truncated=cut, first=not self.turns)
+                message = self.dialogue.parse(
+                    sample.output_ids, truncated=cut, first=not self.turns
+                )
                 self.turns.append(Turn(sample, message))
             case Observation():
                 self.turns[-1].observation, self.snapshot = record, snapshot

@@ -28,6 +28,9 @@ def load(name: str, options: dict[str, Any], tools: Sequence[str]) -> Callable[[
     factory = loading.find("environment.factory", name, also=(dict,)) if name else _NoState
     if factory == {}:
         raise ConfigError(f"environment.factory = {name!r} is an empty dict")
+    for each in factory.values() if isinstance(factory, dict) else [factory]:
+        remedy = "environment.options has its arguments, and a tool belongs in environment.tools"
+        _check_arguments(each, options, remedy)
 
     def make() -> Environment:
         if isinstance(factory, dict):
@@ -61,6 +64,15 @@ def _accepted(function: Any, row: dict[str, Any]) -> dict[str, Any]:
     parameters = inspect.signature(function).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     return {key: value for key, value in row.items() if takes_all or key in parameters}
+
+
+def _check_arguments(function: Any, arguments: dict[str, Any], remedy: str) -> None:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(**arguments)
+    except TypeError as e:
+        raise ConfigError(f"{e}; {remedy}") from e
+    except ValueError:  # compiled code has no signature
+        pass
 
 
 class _NoState:
@@ -107,8 +119,10 @@ class ToolEnvironment:
         self.exposed, self._tools = self._instance(key)
         if all(message["role"] == "system" for message in prompt):
             prompt.append({"role": "user", "content": ""})
-        reset = self.exposed.reset
-        if (added := awaited(reset(**_accepted(reset, row | {"prompt": prompt})))) is not None:
+        reset, row["prompt"] = self.exposed.reset, prompt
+        arguments = _accepted(reset, row)
+        _check_arguments(reset, arguments, f"the row's columns are {listed(list(row))}")
+        if (added := awaited(reset(**arguments))) is not None:
             if not isinstance(added, str | list):
                 raise results.BadResult("text or None, or else a method reset(row, seed)", added)
             content = results.text(prompt[-1]["content"]) + results.text(added)
