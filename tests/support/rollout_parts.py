@@ -142,7 +142,10 @@ class Host:
         attempt: str = "job",
         trace: bool = False,
         limits: Mapping[str, float] | None = None,
+        config: Sections | None = None,
+        codec: Codec = CODEC,
     ) -> None:
+        """A whole `config` replaces the single settings."""
         self.serving = serving
         self.events = EventList()
         self.journal = Journal.open(folder / "journal", events=self.events, durable=durable)
@@ -155,7 +158,7 @@ class Host:
             evaluations=evaluations,
         )
         self.eval_path = folder / "eval.json"
-        config = Sections(
+        config = config or Sections(
             rl=RLSection(
                 mode=mode,
                 start_fraction=start_fraction,
@@ -179,7 +182,7 @@ class Host:
             ),
             observability=ObservabilitySection(trace_samples=trace),
         )
-        self.context = shared = RolloutContext(config, self.ledger, serving, CODEC, self.events)
+        self.context = shared = RolloutContext(config, self.ledger, serving, codec, self.events)
         source = source or SortDigits(context())
         rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0))
         batches = BatchBuilder(shared, steps, evaluations, dumps and DumpWriter(shared, dumps))

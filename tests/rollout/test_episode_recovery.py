@@ -1,0 +1,122 @@
+"""What an episode repeats after each kind of loss."""
+
+import asyncio
+import os
+import signal
+
+import numpy as np
+import pytest
+from episode_hosts import EpisodeJob
+from test_episodes import ONCE, assert_trains_what_the_model_saw
+
+from torchtitan_rl_ft.environments import names
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.005)
+
+
+def never(request, turn):
+    return False
+
+
+async def lose(job, what, meanwhile=lambda: None):
+    """Lose `what` while all episodes write their third reply. Returns the batch and the events."""
+    job.model.stalls = lambda request, turn: turn == 3
+    async with job.running() as host:
+        await until(lambda: job.model.stalled == 3 == host.journal.partial_count(1))
+        meanwhile()
+        if what == "workers":
+            for worker in names.find(job.folder, names.PLAYING):
+                os.kill(worker.pid, signal.SIGKILL)
+            job.model.stalls = never
+            return await host.batch(30), host.kinds
+    job.model.stalls = never
+    async with job.running() as host:
+        return await host.batch(30), host.kinds
+
+
+@pytest.mark.parametrize(
+    ("source", "recovery", "runs"),
+    [
+        ("add", "auto", ONCE),
+        ("Game", "resume", ONCE),
+        ("Game", "auto", {(1, 2): 3, (2, 2): 3, (3, 1): 3}),
+    ],
+)
+async def test_a_recovery_leaves_no_trace(tmp_path, source, recovery, runs):
+    calm = await EpisodeJob(tmp_path / "calm", source, environment__recovery=recovery).batch()
+    for what in ("workers", "rollout"):
+        job = EpisodeJob(tmp_path / what, source, environment__recovery=recovery)
+        batch, events = await lose(job, what)
+        np.testing.assert_equal(batch.arrays, calm.arrays)
+        assert_trains_what_the_model_saw(batch, job.model)  # so no token was generated twice
+        assert job.runs() == runs and not job.warnings
+        assert [e["phase"] for e in events("partial")].count("recover") == 3
+
+
+@pytest.mark.parametrize("what", ["workers", "rollout"])
+async def test_an_abandoned_episode_repeats_nothing_and_is_not_trained(tmp_path, what):
+    job = EpisodeJob(tmp_path, environment__recovery="abandon", rl__max_reward_failures=1)
+    batch, events = await lose(job, what)
+    assert set(batch.arrays["group_ids"]) == {2} and len(events("drop")) == 1
+    assert job.runs() == {(1, 1): 6, (2, 1): 6, (3, 1): 3}
+
+
+@pytest.mark.parametrize("what", ["workers", "rollout"])
+async def test_a_replay_that_differs_restarts_the_episode(tmp_path, what):
+    calm, job = EpisodeJob(tmp_path / "calm"), EpisodeJob(tmp_path / what)
+    (calm.folder / "salt").write_text("new")
+    batch, _ = await lose(job, what, lambda: (job.folder / "salt").write_text("new"))
+    np.testing.assert_equal(batch.arrays, (await calm.batch()).arrays)
+    assert job.runs() == {(1, 2): 3, (1, 1): 3, (2, 1): 6, (3, 1): 3}
+
+
+async def test_a_job_that_resumes_without_its_environment_starts_its_groups_over(tmp_path):
+    job = EpisodeJob(tmp_path, "add")
+    await lose(job, "rollout", lambda: job.keys.pop("environment__tools"))
+    assert job.model.requests[-1].n == 3 and job.model.requests[-1].held is None
+
+
+@pytest.mark.parametrize("error", [ServingUnavailable, GenerationFailed])
+async def test_a_failure_of_every_request_repeats_nothing(tmp_path, error):
+    job = EpisodeJob(tmp_path)
+    job.model.fail = lambda request: None if request.held else error("an engine died")
+    assert_trains_what_the_model_saw(await job.batch(), job.model)
+    assert job.runs() == ONCE
+
+
+async def test_episodes_keep_their_environments_while_steps_are_replayed(tmp_path):
+    job = EpisodeJob(tmp_path)
+    job.model.stalls = lambda request, turn: (request.affinity, turn) == ("group-2", 3)
+    async with job.running(steps=2) as host:
+        await host.batch(30)
+        await host.train()
+        await until(lambda: job.model.stalled == 3)
+        host.journal.rewind(0, reason="all trainers died", member="uuid-0")
+        host.publish()
+        await until(lambda: job.model.stalled == 0)
+        job.model.stalls = never
+        await host.train()
+        batch = await host.batch(30)
+    assert set(batch.arrays["versions"]) == {-1, 2, 4} and batch.meta["policy_age/max"] == 0
+    assert job.runs() == {key: 6 for key in ONCE}
+
+
+async def test_a_batch_waits_for_a_long_episode_even_after_a_restart(tmp_path):
+    job = EpisodeJob(tmp_path, "add", rl__mode="async", rl__max_policy_age=1)
+    job.model.stalls = lambda request, turn: (request.affinity, turn) == ("group-2", 3)
+    async with job.running(steps=3) as host:
+        await host.batch(30)
+        await host.train()
+        await until(lambda: job.model.stalled == 3 and host.journal.accepted())
+    async with job.running(steps=3) as host:
+        await until(lambda: job.model.stalled == 3)
+        assert host.journal.head() is None
+        job.model.stalls = never
+        batch = await host.batch(30)
+    assert set(batch.arrays["group_ids"]) == {2} and set(batch.arrays["versions"]) == {-1, 1, 2}
+    assert batch.meta["policy_age/max"] == 1 and job.runs() == {key: 9 for key in ONCE}
