@@ -114,6 +114,14 @@ async def test_an_environment_that_always_fails_stops_the_job(tmp_path, recovery
         assert host.journal.head() is None
 
 
+async def test_tools_that_always_raise_stop_the_job(tmp_path):
+    job = EpisodeJob(tmp_path, "add", rl__max_reward_failures=1, rl__groups_per_step=4)
+    (tmp_path / "raise").touch()
+    async with job.running() as host:
+        with pytest.raises(ConfigError, match="no call has succeeded; the tool add .*API_KEY"):
+            await host.task
+
+
 FAILED = set()
 
 

@@ -35,6 +35,8 @@ def add(sample: int, turn: int, call_id: str) -> str:
         print(call_id, turn, file=file)
     if (HERE / f"exit-{sample}").exists():
         os._exit(3)
+    if (HERE / "raise").exists():
+        raise KeyError("API_KEY")
     while (HERE / f"hang-{sample}").exists():
         time.sleep(0.01)
     salt = (HERE / "salt").read_text() if (HERE / "salt").exists() else ""

@@ -188,6 +188,9 @@ class EnvironmentPool:
     hosted_rewards: list[str]
     """The specs in rl.reward that take `environments`, and so run in these workers."""
 
+    tools_broken = ""
+    """The last error, if many calls have raised and no tool has ever returned."""
+
     def __init__(
         self, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
     ) -> None:
@@ -319,9 +322,12 @@ class EnvironmentPool:
     def _count_call(self, tool: str, failure: Answer | None) -> None:
         if failure is None:
             self._succeeded.add(tool)
+            self.tools_broken = ""
             return
         self._failures[tool] += 1
         count, error = self._failures[tool], failure["error"]
+        if count >= NEVER_SUCCEEDS_CALLS and not self._succeeded:
+            self.tools_broken = f"no call has succeeded; the tool {tool} {error}"
         if count == 1:
             logger.info("the tool %s failed:\n%s", tool, failure["traceback"])
             self._warn(f"the tool {tool} {error}. The model gets such errors as the result")

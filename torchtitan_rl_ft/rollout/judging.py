@@ -84,7 +84,7 @@ class Judge:
         """Play a group, and report the failures of its environment."""
         if self.environment is None or self.limit is None:
             return await play()
-        section = self.environment.config.environment
+        section, pool = self.environment.config.environment, self.environment.pool
 
         def error_of(_: None) -> str | None:
             errors, works = [], False
@@ -101,7 +101,7 @@ class Judge:
                     errors.append(played.error)
             if errors:
                 self.rewards.report(section.key, prompt, errors[0])
-            return None if works else next(iter(errors), "")
+            return None if works else next(iter(errors), pool.tools_broken)
 
         await self.limit.watch(
             section.key, prompt, play, error_of=error_of, held_out=held_out, slow=True
