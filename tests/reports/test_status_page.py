@@ -21,7 +21,7 @@ from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.status_page import is_loopback, page, page_of, served
 from torchtitan_rl_ft.rpc import limited_runner
 
-ROUTES = ("/", "/api/status", "/api/events", "/metrics", "/health")
+ROUTES = ("/", "/api/status", "/api/events", "/api/transcripts", "/metrics", "/health")
 NASTY = "<img src=x onerror=\"document.title='owned'\"></script><b>&amp;"
 
 

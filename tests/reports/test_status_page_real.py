@@ -18,12 +18,16 @@ import httpx
 import pytest
 from grafana_dashboard import as_asked, queries
 from told_run import MEMBERS, NASTY, STEPS, ToldRun
+from transcripts import played
 
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.reports.health import HealthLimits
 from torchtitan_rl_ft.reports.status_page import StatusPage
+from torchtitan_rl_ft.rollout.transcript import sums_of
+from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -113,6 +117,33 @@ async def test_sample_answers_are_shown_as_text(served, devtools):
         assert cells == [markup, markup, '["a"]', "unscored"]
         assert await tab.run("document.querySelectorAll('#answers td *').length") == 0
         assert tab.problems == []
+
+
+@needs_chromium
+async def test_transcripts_are_shown_as_text(devtools, tmp_path, request):
+    served = Served(tmp_path / "run")
+    request.addfinalizer(served.close)
+    request.addfinalizer(served.stop)
+    result = f"</dd></details>{NASTY}\nassistant <|im_end|> \u202e{'x' * 500}"
+    episodes = [played("Anna drove to Perth."), played(result, error=NASTY)]
+    async with browser.tab(devtools, served.url) as tab:
+        await tab.wait(SHOWN)
+        assert await tab.run("document.getElementById('episodes-card').hidden")
+        log = TranscriptLog(served.run.folder, 0, served.problems)
+        await log.add(31, Prompt("", origin="<b>a</b>.jsonl, line 3"), episodes)
+        sums = sums_of(episode.transcript for episode in episodes)
+        served.run.tell("rollout", Kind.ACCEPT, group=31, episodes=sums)
+        await tab.wait("document.querySelectorAll('#transcripts details').length === 2")
+        await tab.run("document.querySelector('#transcripts summary').click()")
+        texts = await tab.run("[...document.querySelectorAll('[open] dd')].map(d => d.textContent)")
+        assert texts == ["Where did Anna go?", 'lookup({"name": "Anna"})', result, NASTY]
+        assert not await tab.run("document.querySelectorAll('#transcripts :is(dd *, b)').length")
+        assert "2 finished (done 1, failed 1)" in await tab.run("document.body.innerText")
+        await tab.picture(tmp_path / "episodes.png")
+        await tab.look(390, 800)
+        await tab.wait("document.documentElement.scrollWidth <= innerWidth")
+        assert await tab.run("document.title") != "owned"
+        assert tab.problems == served.problems.events == []
 
 
 @needs_chromium

@@ -130,6 +130,11 @@ def test_both_engines_answer_through_the_gateway(role: ServingRole) -> None:
     }
 
 
+def test_the_gateway_keeps_a_group_of_episodes_on_one_engine(role: ServingRole) -> None:
+    turns = ask_many(role, [f"turn{i}" for i in range(16)], n=1, affinity="group-1")
+    assert len({sample["engine"] for [sample] in turns}) == 1
+
+
 def test_a_killed_gateway_is_back_with_both_engines_within_5_s(role: ServingRole) -> None:
     before = role.status()["gateway"]["pid"]
     engine = role.engines()[0]["pid"]

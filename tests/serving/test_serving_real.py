@@ -92,6 +92,29 @@ def test_seeds_give_the_same_tokens_whatever_the_order(real_serving: ServingRole
     assert again == free  # one request, asked twice
 
 
+def test_later_turns_find_their_prefix_in_the_engines_cache(real_serving: ServingRole) -> None:
+    def cached_tokens(url: str, ids: list[int]) -> int:
+        body = {"input_ids": ids, "sampling_params": {"max_new_tokens": 1}, "return_logprob": True}
+        answer = httpx.post(url + "/generate", json=body, timeout=60)
+        return answer.json()["meta_info"]["cached_tokens"]
+
+    homes = set()
+    for key, row in (("a", [15, 14] * 20), ("b", [14, 15] * 20)):
+        engines = set()
+        for turn, seeds in enumerate(([1, 2], [2], [2])):
+            *_, reply = real_serving.generate(
+                f"{key}.{turn}", input_ids=row, n=len(seeds), seeds=seeds, affinity=key
+            )
+            row = [*row, *reply["output_ids"], 7, 8, 9]
+            engines.add(reply["engine"])
+        [home] = engines
+        cached = {e["name"]: cached_tokens(e["url"], row) for e in real_serving.engines()}
+        assert cached.pop(home) == len(row) - 4  # but the last sampled token and the observation
+        assert max(cached.values()) < 4
+        homes.add(home)
+    assert len(homes) == 2
+
+
 def test_an_answer_ends_with_the_end_token(real_serving: ServingRole) -> None:
     sampling = {"max_new_tokens": 64, "temperature": 1.0}
     samples = real_serving.generate("e1", n=8, sampling=sampling)

@@ -36,7 +36,7 @@ class ObservabilitySection:
 
     log_mb: NonNegativeFloat = 8.0
     """Shorten a process's log when it exceeds this many MB. Its first lines stay, and this much of
-    its end moves to attempt_N.log.1. 0: keep all."""
+    its end moves to attempt_N.log.1. Also limits transcripts.jsonl. 0: keep all."""
 
     profile_steps: str = ""
     """Steps during which to run torch.profiler in the trainers, such as "10-12" or "10". Traces go
