@@ -4,11 +4,15 @@ that downloads NLTK data or asks a hosted model."""
 import contextlib
 import json
 import sqlite3
+from pathlib import Path
 
+import pyarrow.parquet
 import pytest
-from config_jobs import job
+from config_jobs import job, write
 from optional_libraries import INSTALL_S, interpreter
+from tool_models import save_tool_model
 
+from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
@@ -20,8 +24,24 @@ GSM8K = {"prompt": QUESTION, "reward_spec": {"method": "rule", "ground_truth": "
 
 
 @pytest.fixture
-async def open_pool(tmp_path):
-    python = interpreter("games", "textarena==0.7.4", "skyrl-gym==0.4.0")
+def python():
+    return interpreter("games", "textarena==0.7.4", "skyrl-gym==0.4.0")
+
+
+@pytest.fixture
+def preview(python, tmp_path, capfd):
+    def preview(*arguments, replies):
+        model = save_tool_model(tmp_path / "model")
+        keys = [f"--model.hf_assets_path={model}", f"--environment.python={python}"]
+        keys += [f"--response={reply}" for reply in replies]
+        assert cli.main(["preview", *arguments, *keys, "--json"]) == 0
+        return json.loads(capfd.readouterr().out)
+
+    return preview
+
+
+@pytest.fixture
+async def open_pool(python, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
 
         async def open_pool(factory, **options):
@@ -97,6 +117,22 @@ async def test_a_file_registers_a_game(open_pool, tmp_path):
     (prompt,), _, _ = await play(await open_pool("textarena:mine.py:Mine-v0"), prompt=QUESTION)
     assert prompt["content"].startswith("What is 6 x 7?\n\nYou are Player 0")
     assert "between 7 and 8" in prompt["content"]
+
+
+def test_the_example_plays(preview):
+    example = Path(__file__).parents[2] / "examples" / "textarena" / "job.toml"
+    limit = "--rollout.max_prompt_tokens=1000"  # the test's tokenizer is small
+    found = preview(str(example), limit, replies=["[5]", "[8]"])
+    assert (found["outcome"], found["reward"]) == ("done", 1)
+
+
+def test_skyrl_reads_its_own_layout_and_gets_the_thinking(preview, tmp_path):
+    path = tmp_path / "train.parquet"
+    row = {**GSM8K, "env_class": "gsm8k", "data_source": "mine", "extra_info": {"index": 0}}
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist([row]), path)
+    keys = [f"--data.path={path}", "--rl.eval_prompts=0", "--environment.factory=skyrl:gsm8k"]
+    found = preview(write(tmp_path, ""), *keys, replies=["<think>#### 42</think>So."])
+    assert (found["outcome"], found["reward"]) == ("done", 1)
 
 
 async def test_skyrl_knows_its_last_turn(open_pool):
