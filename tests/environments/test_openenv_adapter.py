@@ -103,6 +103,15 @@ async def test_an_invalid_action_is_an_observation(url, connect, message, text):
     assert (await walk.step(move("right")))[0][0]["content"].startswith("position: 1")
 
 
+async def test_only_an_unfinished_episode_gets_that_reward(url, connect):
+    walk = connect(f"{url}/walk", unfinished_reward=-5)
+    for steps, expected in [(2, None), (0, -5), (1, -5)]:
+        await walk.reset(ROW, 0)
+        for _ in range(steps):
+            await walk.step(move("right"))
+        assert walk.get_reward() == expected
+
+
 async def test_an_action_of_one_string_is_the_reply(url, connect):
     quiz = connect(f"{url}/quiz/")
     assert await quiz.reset(ROW, 0) == ([{"role": "user", "content": "What is 2 + 2?"}], [])

@@ -53,8 +53,9 @@ def load(name: str, options: Json) -> Callable[[], Session]:
             f"environment.options: fields = {fields!r} must be a list of the observation's "
             f"fields, which are {listed(known)}"
         )
-    if not isinstance(options.get("invalid_reward", 0), int | float):
-        raise ConfigError("environment.options: invalid_reward must be a number")
+    for key in ("invalid_reward", "unfinished_reward"):
+        if not isinstance(options.get(key, 0), int | float):
+            raise ConfigError(f"environment.options: {key} must be a number")
     return functools.partial(Session, _route(name, "ws"), action, options)
 
 
@@ -74,6 +75,8 @@ class Session:
         self._arguments = dict(options)
         self._fields = self._arguments.pop("fields", [])
         self._invalid_reward = self._arguments.pop("invalid_reward", 0.0)
+        self._unfinished_reward = self._arguments.pop("unfinished_reward", 0.0)
+        self._done = False
         self._socket: Any = None
         self._frames: asyncio.Queue[Any] = asyncio.Queue()
         self._open = contextlib.AsyncExitStack()
@@ -88,6 +91,7 @@ class Session:
     async def reset(self, row: Json, seed: int) -> tuple[list[Message], list[Tool]]:
         await self.close()  # after Busy
         await self._connect()
+        self._done = False
         columns = {k: v for k, v in row.items() if k != "prompt" and v is not None}
         # Servers pass the seed to libraries that take 32 bits.
         result = await self._ask("reset", {"seed": seed % 2**31, **columns, **self._arguments})
@@ -98,8 +102,9 @@ class Session:
     async def step(self, message: Message) -> tuple[list[Message], float | None, bool]:
         calls = message.get("tool_calls")
         if self._is_mcp and not calls:
+            self._done = True
             return [], 0.0, True
-        observations, reward, done = [], 0.0, False
+        observations, reward = [], 0.0
         for call in calls or [None]:
             seen: Message = {"role": "user"}
             if call:
@@ -113,11 +118,14 @@ class Session:
                 seen |= self._observe(result)
                 default = self._invalid_reward if "error" in seen else 0.0
                 reward += default if result.get("reward") is None else result["reward"]
-                done = bool(result.get("done"))
+                self._done = bool(result.get("done"))
             observations.append(seen)
-            if done:
+            if self._done:
                 break
-        return observations, reward, done
+        return observations, reward, self._done
+
+    def get_reward(self) -> float | None:
+        return None if self._done else self._unfinished_reward
 
     async def close(self) -> None:
         await self._open.aclose()
