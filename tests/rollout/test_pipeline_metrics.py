@@ -49,6 +49,8 @@ async def test_trained_and_dropped_groups_are_those_that_were_admitted(tmp_path:
         await ended
         counts = host.journal.counts()
     assert all(set(REQUIRED) <= set(row) for row in rows(tmp_path))
+    assert not any(key.startswith("episodes/") for row in rows(tmp_path) for key in row)
+    assert not (tmp_path / "transcripts.jsonl").exists()
     dropped = {k: sum(m[drop_kinds.PREFIX + k] for m in metas) for k in drop_kinds.KINDS}
     assert dropped["generation_failed"] == 2 and dropped["filtered"] == 1
     assert dropped["refused"] == 3

@@ -41,8 +41,10 @@ from torchtitan_rl_ft.rollout.dumps import (
     save_dump,
 )
 from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
+from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays, seal
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.rollout.subsampling import subsample
+from torchtitan_rl_ft.samples import Sample
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.initial import release_directory
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, read_and_verify
@@ -90,6 +92,22 @@ def path(folder: Path, step: int) -> Path:
 
 
 # Format -------------------------------------------------------------------------------------
+
+
+def test_a_dump_tells_replies_from_observations(tmp_path):
+    played = Sample(TOKENIZER.encode("12993").ids, [-1, -1, 0, 0, -1], [1, 1, -1, -1, 2], "stop")
+    arrays = group_arrays([[3], [3, 4]], [played, Sample()], [1.0, np.nan])
+    groups = [AcceptedGroup(i, arrays, 1, 2) for i in (1, 2)]
+    sealed = seal(groups, version=2, age_of=lambda v: 0, advantage_norm="std", loss_norm="sample")
+    payload = b"".join(map(bytes, sealed.chunks(1)))
+    prompts = {i: {"epoch": 0, "index": i} for i in (1, 2)}
+    origin = Origin(1, digest(payload), "journal", MODEL, 0)
+    save_dump(path(tmp_path, 1), make_dump(origin, payload, prompts, CODEC))
+    dump = load_dump(path(tmp_path, 1))
+    found = [(sample.response, sample.mask) for sample in dump.samples()]
+    assert found == [("12\n\n3", [1, 1, 0, 0, 1]), ("", [])] * 2
+    half = subsample(dump.batch, 0.5, seed=0, step=1, loss_norm="sample")
+    assert (3 * half.arrays["weights"]).tolist() == [0, 1, 1, 0, 0, 1, 0, 0]
 
 
 async def test_a_loaded_batch_is_bitwise_the_live_one(tmp_path):

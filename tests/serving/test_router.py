@@ -245,6 +245,28 @@ async def test_an_install_frees_only_the_episodes_that_were_between_turns() -> N
     assert [await bench.turn(key, 1, loads=(1, 0)) for key in ("between", "during")] == [1, 0]
 
 
+async def test_engines_that_die_under_many_short_turns_convict_none() -> None:
+    async def dies_later(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> None:
+        if len(engine.asked) == (100, 200, None)[engine.slot]:
+            engine.incident.fatal = True
+            engine.gone.set()
+        await asyncio.sleep(0)
+        await answers(engine, body, take)
+
+    async def episode(seed: int) -> None:
+        for turn in range(10):
+            asked, key = {"max_new_tokens": 2}, str(seed // 8)
+            request = GenerateRequest("r", [seed, turn], 1, asked, [seed], 60.0, affinity=key)
+            [reply] = await bench.router.generate(request, prefixes=affinity.prefixes_of(request))
+            assert list(reply.output_ids) == whole(seed, 2)
+
+    bench = Bench(dies_later, dies_later, dies_later)
+    await asyncio.gather(*map(episode, range(96)))
+    assert [engine.gone.is_set() for engine in bench.engines] == [True, True, False]
+    assert 0 < len(bench.moves) == len(bench.events.events) <= 2 * 96
+    assert not bench.router._suspects
+
+
 async def test_the_least_recent_prefixes_are_forgotten(monkeypatch) -> None:
     monkeypatch.setattr(affinity, "MAX_PREFIXES", 4)
     bench = Bench(answers, answers)
