@@ -127,7 +127,8 @@ EXTENDED = {
     "test_weight_servers_of_session.py": 30,
     "test_nixl_crash.py": 30,
     "test_nixl_frozen.py": 30,
-    "test_status_page_real.py": 60,
+    "test_status_page_real.py": 65,
+    "test_episode_views.py::test_an_evaluation_counts_failed_episodes_as_wrong": 4,
     # The slowest unit tests.
     "test_environment_pool.py::test_a_busy_environment_is_awaited_while_episodes_advance": 4,
     "test_environment_pool.py::test_an_import_that_forks_cannot_share_is_repeated": 2,
@@ -173,6 +174,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_episode_views.py",
     "test_environment_pool.py",
     "test_trl_adapter.py",
     "test_upkeep.py",

@@ -39,7 +39,8 @@ class GenerateRoute:
         When the last caller disconnects, the request is cancelled, in the engine too.
         """
         request = await read_body(http_request, GenerateRequest)
-        await turn(count_tokens(request.held))
+        earlier_turns = len(request.input_ids) if request.affinity else 0
+        await turn(count_tokens(request.held) + earlier_turns)
         admission = self._admission
         if not await admission.opened(request.timeout_s):
             raise RequestError(503, f"serving accepts no requests: {admission.closed}")
