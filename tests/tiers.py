@@ -14,6 +14,7 @@ EXTENDED = {
     # Optional libraries, each in its own interpreter.
     "test_text_adapters.py": 60,
     "test_openenv_adapter.py": 60,
+    "test_verifiers.py": 120,
     # Whole jobs.
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
     "test_against_reference.py": 330,
@@ -174,6 +175,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_agent.py",
     "test_episode_views.py",
     "test_environment_pool.py",
     "test_trl_adapter.py",

@@ -173,7 +173,7 @@ def _meaning(message: Message) -> dict[str, str]:
 
 def completion(reply: Message, finish_reason: str, stream: bool) -> str:
     """The body of the answer. A stream has the whole reply in its first chunk."""
-    message = {"role": "assistant", "content": reply["content"] or ""}
+    message: Message = {"role": "assistant", "content": reply["content"] or ""}
     if reply.get("reasoning_content"):
         message["reasoning_content"] = reply["reasoning_content"]
     for index, call in enumerate(reply.get("tool_calls", ())):

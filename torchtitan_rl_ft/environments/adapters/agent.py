@@ -41,7 +41,7 @@ def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
         values = own | dict(zip(GIVEN, given, strict=True))
         return function(**{key: values[key] for key in wanted})
 
-    return lambda: Agent(play, reply_at_limit={"role": "assistant", "content": ""})
+    return lambda: Agent(play)
 
 
 def _wanted(where: str, function: Callable[..., Any], options: dict[str, Any]) -> set[str]:
@@ -68,9 +68,8 @@ def _wanted(where: str, function: Callable[..., Any], options: dict[str, Any]) -
 
 
 class Agent:
-    def __init__(self, play: Play, reply_at_limit: Message | None = None) -> None:
-        """`reply_at_limit` answers the request that waits at a limit. None: it gets an error."""
-        self._play, self._reply_at_limit = play, reply_at_limit
+    def __init__(self, play: Play) -> None:
+        self._play = play
         self._run: _Run | None = None
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
@@ -103,7 +102,8 @@ class Agent:
         run = self._run
         assert run is not None
         if run.next_request():
-            run.endpoint.end(self._reply_at_limit)
+            # Unlike an error, an empty reply ends a plain tool loop, which then scores itself.
+            run.endpoint.end({"role": "assistant", "content": ""})
             run.endpoint.next_request()
             if run.error or not run.ended:
                 how = f"raised {describe_error(run.error)}" if run.error else "did not stop"

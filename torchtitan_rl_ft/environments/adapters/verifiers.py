@@ -1,0 +1,167 @@
+"""An environment of verifiers, played as an agent. It uses no hosted service unless asked to."""
+
+from __future__ import annotations
+
+import copy
+import os
+import random
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from typing import Any
+
+from torchtitan_rl_ft.config.errors import ConfigError, listed
+from torchtitan_rl_ft.environments.adapters.agent import Agent
+from torchtitan_rl_ft.environments.adapters.libraries import require
+from torchtitan_rl_ft.environments.endpoint import Endpoint
+from torchtitan_rl_ft.environments.openai_format import MODEL
+from torchtitan_rl_ft.environments.protocol import Environment, warn
+from torchtitan_rl_ft.plugins.loading import describe_error
+
+OPTIONS = "environment.options"
+ENDLESS_TASKS = 10_000
+KEY_VARIABLE = "TORCHTITAN_EPISODE_API_KEY"
+NO_URL = "unset:"
+"""Replaces the hosted default of judges, including those that a task builds as it runs."""
+
+
+def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
+    os.environ.setdefault("PRIME_INFERENCE_URL", NO_URL)
+    vf = require("verifiers.v1", "verifiers")
+    _install_nothing()
+    options = dict(options)
+    eval_every, max_tasks = _count(options, "eval_every", 10), _count(options, "max_tasks", 0)
+    where = f"environment.factory = 'verifiers:{name}'"
+    try:
+        config, policy = _configure(vf, name, options)
+        env = vf.load_environment(config)
+        limit = max_tasks or (None if env.taskset.bounded else ENDLESS_TASKS)
+        tasks = _split(list(env.taskset.take(limit)), eval_every)
+    except ConfigError as e:
+        raise ConfigError(f"{where}: {problem}" for problem in e.problems) from e
+    except Exception as e:  # the environment's code, or verifiers' checks of the options
+        raise ConfigError(f"{where}: {' '.join(describe_error(e).split())}") from e
+
+    async def play(endpoint: Endpoint, row: dict[str, Any], seed: int) -> float | None:
+        task = _task(tasks, row)
+        os.environ[KEY_VARIABLE] = endpoint.api_key
+        client = vf.EvalClientConfig(base_url=endpoint.base_url, api_key_var=KEY_VARIABLE)
+        async with env.serving():
+            return _reward(await env.run_episode(task, vf.ModelContext(MODEL, client)), policy)
+
+    return lambda: Agent(play)
+
+
+def _count(options: dict[str, Any], key: str, default: int) -> int:
+    value = options.pop(key, default)
+    if type(value) is not int or value < 0:
+        raise ConfigError(f"{OPTIONS}.{key} must be an integer of at least 0, not {value!r}")
+    return value
+
+
+def _configure(vf: Any, name: str, options: dict[str, Any]) -> tuple[Any, str]:
+    """verifiers' `[env]` block with local defaults, and the role that the policy plays."""
+    block = options | {"taskset": {**options.get("taskset", {}), "id": name}}
+    config = vf.resolve_env_config(copy.deepcopy(block))
+    harnesses = config.agent_harnesses()
+    players = [role for role in harnesses if getattr(config, role).client is None]
+    if len(players) != 1:
+        raise ConfigError(
+            f"the model can play one of the roles {listed(list(harnesses))}: set "
+            f"{OPTIONS}.ROLE.client for all others"
+        )
+    for role, harness in harnesses.items():
+        agent, chosen = getattr(config, role), dict(options.get(role, {}))
+        if agent.harness is None and harness.id == "bash":
+            chosen["harness"] = {"id": "null"}
+        elif vf.load_harness(harness).EXECUTES_CODE and "runtime" not in chosen:
+            raise ConfigError(
+                f"the harness {harness.id!r} runs the model's code: choose where with "
+                f"{OPTIONS}.{role}.runtime.type"
+            )
+        if agent.runtime.type == "prime":
+            chosen.setdefault("runtime", {"type": "subprocess"})
+        block[role] = chosen
+    config = vf.resolve_env_config(copy.deepcopy(block))
+    if problems := list(_hosted(vf, config, options, OPTIONS)):
+        raise ConfigError(problems)
+    for key in ("max_input_tokens", "max_output_tokens", "max_total_tokens"):
+        if getattr(getattr(config, players[0]), key) is not None:
+            warn(f"verifiers' {key} has no effect: set rollout.max_response_tokens instead")
+    if "retries" in options:
+        warn(f"{OPTIONS}.retries has no effect: set environment.recovery instead")
+    return config, players[0]
+
+
+def _hosted(vf: Any, config: Any, chosen: Any, key: str) -> Iterator[str]:
+    """A problem for each hosted service in `config` that the user has not `chosen`."""
+    chosen = _children(chosen)
+    if isinstance(config, vf.BaseClientConfig) and "base_url" not in chosen:
+        url = config.base_url
+        if url == NO_URL or ("pinference.ai" in url and url != os.environ["PRIME_INFERENCE_URL"]):
+            yield f"it would call a hosted model: set {key}.base_url"
+    if key.endswith(".runtime") and "type" not in chosen:
+        kind = getattr(config, "type", None)
+        if kind in ("prime", "modal", "e2b"):
+            yield f"it would start a hosted sandbox ({kind}): set {key}.type"
+    for name, child in _children(config).items():
+        yield from _hosted(vf, child, chosen.get(name), f"{key}.{name}")
+
+
+def _children(value: Any) -> dict[Any, Any]:
+    if isinstance(value, list):
+        return dict(enumerate(value))
+    return dict(value) if isinstance(value, dict) or hasattr(value, "model_dump") else {}
+
+
+def _install_nothing() -> None:
+    """verifiers would download uv into the home folder, and then packages for its chat program.
+    This interpreter has those packages."""
+    chat = import_module("verifiers.v1.harnesses.utils.launch").CHAT_PROGRAM_SOURCE
+    runtime = import_module("verifiers.v1.runtimes.subprocess").SubprocessRuntime
+    with_uv = runtime.prepare_uv_script
+
+    async def prepare(self: Any, script: str | bytes, *args: Any, **kwargs: Any) -> list[str]:
+        if script == chat:
+            await self.write(".chat.py", chat.encode())
+            return [sys.executable, "-P", ".chat.py"]
+        if not shutil.which("uv"):
+            raise RuntimeError("the environment runs a script with uv: install uv on the PATH")
+        return await with_uv(self, script, *args, **kwargs)
+
+    runtime.prepare_uv_script = prepare
+
+
+def _split(tasks: list[Any], eval_every: int) -> dict[str, list[Any]]:
+    splits: dict[str, list[Any]] = {"train": [], "eval": []}
+    for place, task in enumerate(tasks):
+        splits["eval" if eval_every and place % eval_every == 0 else "train"].append(task)
+    if not splits["train"]:
+        remedy = f": set {OPTIONS}.eval_every = 0" if tasks else ""
+        raise ConfigError(f"none of its {len(tasks)} tasks is left for training{remedy}")
+    for split in splits.values():
+        random.Random(0).shuffle(split)
+    return splits
+
+
+def _task(tasks: dict[str, list[Any]], row: dict[str, Any]) -> Any:
+    if row.get("split") not in tasks or not isinstance(row.get("index"), int):
+        raise ValueError("a verifiers environment brings its own tasks: remove the job's data")
+    if row["prompt"]:
+        warn(f"verifiers does not see the job's prompt: set {OPTIONS}.taskset.system_prompt")
+    split = tasks[row["split"]]
+    if not split:
+        raise ValueError(f"no task is held out for evaluation: set {OPTIONS}.eval_every above 0")
+    return split[row["index"] % len(split)]
+
+
+def _reward(episode: Any, policy: str) -> float | None:
+    """verifiers reports a failure as data, with a reward of 0."""
+    if not episode.ok:
+        errors = [error for part in (*episode.traces, episode) for error in part.errors]
+        raise RuntimeError("; ".join(f"{error.type}: {error.message}" for error in errors))
+    trace = next(trace for trace in episode.traces if trace.agent.name == policy)
+    if trace.is_timeout:
+        raise RuntimeError(f"verifiers stopped the episode: {trace.stop_condition}")
+    return trace.reward if any(each is not None for each in trace.rewards.values()) else None
