@@ -34,10 +34,10 @@ async def play(
     section = resolved.sections.environment
     overrides = [
         Override("environment.max_turns", min(section.max_turns, len(replies))),
-        Override("rl.max_prompt_failures", 1),  # no call is repeated
         Override("rollout.max_prompt_tokens", sys.maxsize),  # the caller reports the length
     ]
-    limited = replace(environment, config=resolved.with_overrides(overrides).sections)
+    config = resolved.with_overrides(overrides).sections
+    limited = replace(environment, config=config, recovers=False)
     episode = EnvironmentEpisode(limited, prompt, PartialGroup(1))
     try:
         while await episode.wants_reply() and replies:

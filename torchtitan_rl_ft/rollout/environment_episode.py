@@ -54,6 +54,8 @@ class JobEnvironment:
     """The number of calls that are running."""
 
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    recovers: bool = True
+    """False: the first lost instance fails its episode, so no call is repeated."""
 
     @property
     def rewards(self) -> list[str]:
@@ -141,7 +143,8 @@ class EnvironmentEpisode(Episode):
             except InstanceLost as e:
                 self._release()
                 self._loss, losses = str(e), losses + 1
-                if losses >= max(2, self._config.rl.max_prompt_failures):
+                tries = max(2, self._config.rl.max_prompt_failures)
+                if losses >= tries or not self._environment.recovers:
                     await self._end("failed", str(e))
                 elif losses > 1:
                     await pause(losses)
