@@ -79,6 +79,8 @@ def _section(path: Path, origin: dict[str, str] | None) -> str:
     blocks = [b if b.startswith("|") else _wrap(b) for b in _filled(SECTIONS[path.stem], path)]
     if missed := [_miss(name, aim) for name, aim in result.aims.items() if not aim["met"]]:
         blocks.append(_wrap(f"**Missed:** {'; '.join(missed)}."))
+    if close := [f"`{name}`" for name, aim in result.aims.items() if "undecided" in aim]:
+        blocks.append(_wrap(f"**Undecided**, with trials on both sides: {', '.join(close)}."))
     notes = [f"`{_command(path.stem)}`"]
     if origin is None or origin["sha256"] != _digest(path):
         notes.append("commit and hardware not recorded")

@@ -16,19 +16,30 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Aim:
-    """A measured value and what it should be: at most (or at least) `aim`."""
+    """A measured value and what it should be: at most (or at least) `aim`. `trials` are the
+    repeated measurements behind it."""
 
     value: float
     aim: float
     at_most: bool = True
+    trials: tuple[float, ...] = ()
 
     @property
     def met(self) -> bool:
         return self.value <= self.aim if self.at_most else self.value >= self.aim
 
+    @property
+    def undecided(self) -> bool:
+        """The trials fall on both sides of the aim."""
+        return len({Aim(trial, self.aim, self.at_most).met for trial in self.trials}) > 1
+
 
 def aims_json(aims: dict[str, Aim]) -> dict[str, dict[str, Any]]:
-    return {name: {"value": a.value, "aim": a.aim, "met": a.met} for name, a in aims.items()}
+    return {
+        name: {"value": a.value, "aim": a.aim, "met": a.met}
+        | ({"undecided": True} if a.undecided else {})
+        for name, a in aims.items()
+    }
 
 
 def transport_of(events: Iterable[Event]) -> str:
@@ -56,12 +67,12 @@ def finish(
     out: Path | None = None,
 ) -> int:
     """Print the aims and the JSON line, and store the result in `out`. Returns the exit code, which
-    is non-zero only with `verify` and a miss."""
+    is non-zero only with `verify` and a value that misses its aim, even an undecided one."""
     for name, aim in aims.items():
         sign = "<=" if aim.at_most else ">="
-        print(
-            f"{'met   ' if aim.met else 'MISSED'} {name}: {aim.value:.4g} (aim {sign} {aim.aim:g})"
-        )
+        verdict = "undecided" if aim.undecided else "met   " if aim.met else "MISSED"
+        spread = f", trials {min(aim.trials):.4g} to {max(aim.trials):.4g}" if aim.trials else ""
+        print(f"{verdict} {name}: {aim.value:.4g} (aim {sign} {aim.aim:g}{spread})")
     result = {"figures": figures, "aims": aims_json(aims)}
     print(json.dumps({"benchmark": benchmark, **result}), flush=True)
     if out is not None:

@@ -1,4 +1,4 @@
-"""Runs smollm2_135m.toml with kills from outside, and records what it did."""
+"""Runs an example job with kills from outside, and records what it did."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ DEATH_S = 5.0
 """A victim that is alive this long after its kill was not struck."""
 
 
-def resolved(arguments: Sequence[str]) -> Resolved:
+def resolved(arguments: Sequence[str], config: str = PRETRAINED) -> Resolved:
     """The job's configuration with these arguments. Raises ConfigError."""
-    return resolve(["--job.config_file", PRETRAINED, *arguments])
+    return resolve(["--job.config_file", config, *arguments])
 
 
 def run(
@@ -39,13 +39,14 @@ def run(
     trace: Sequence[TraceFault] = (),
     target: float = math.inf,
     outputs: Sequence[str] = ("--export.final", "false"),
+    config: str = PRETRAINED,
 ) -> Run:
     """Train to the last step, or until an evaluation reaches the accuracy `target`. A job whose
     supervisor is killed is resumed at once. `outputs` are arguments that choose its files."""
     folder.mkdir(parents=True)
-    steps = resolved(arguments).get("training.steps")
+    steps = resolved(arguments, config).get("training.steps")
     with (
-        TimedJob(folder / "run", PRETRAINED) as job,
+        TimedJob(folder / "run", config) as job,
         PeakMemory(MEMORY_INTERVAL_S) as memory,
         injecting(job, trace),
     ):
@@ -90,7 +91,9 @@ class _Driver:
                 answers = round(row["response_tokens/mean"] * row["samples"])
                 counts = row["samples"], self._tokens[step] - answers, answers
                 skipped = round(row.get("skipped_samples", 0))
-                found.append(Step(step, self._since(mono_s), *counts, skipped, row["participants"]))
+                calls = row.get("episodes/calls", 0) / row["samples"]
+                rest = row["participants"], calls, row.get("reward/mean")
+                found.append(Step(step, self._since(mono_s), *counts, skipped, *rest))
         return found
 
     def _wait_for_step(self, step: int) -> None:

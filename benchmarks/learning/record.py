@@ -11,7 +11,8 @@ import msgspec
 
 class Step(msgspec.Struct):
     """The first completion of a step. Tokens are totals over its samples, and `skipped` counts the
-    samples that needed no forward pass. `groups` counts the replica groups that trained it."""
+    samples that needed no forward pass. `groups` counts the replica groups that trained it.
+    Observations count as prompt tokens. `calls` and `reward` are means per sample."""
 
     step: int
     at_s: float
@@ -20,6 +21,8 @@ class Step(msgspec.Struct):
     answer_tokens: int
     skipped: int = 0
     groups: int | None = None
+    calls: float | None = None
+    reward: float | None = None
 
 
 class Evaluation(msgspec.Struct):
@@ -43,9 +46,28 @@ class Difference(msgspec.Struct):
     weights: float
 
 
+class Loss(msgspec.Struct):
+    """Tokens or tool seconds: what the running episodes had at a kill, what was done again, and
+    what the victim's episodes had, which restarting them would repeat."""
+
+    in_flight: float
+    repeated: float
+    restart: float
+
+
+class Repeat(msgspec.Struct):
+    """The cost of one kill. The victim was working on `episodes` episodes."""
+
+    role: str
+    episodes: int
+    tokens: Loss
+    tool_time: Loss
+
+
 class Run(msgspec.Struct):
     """`arguments` are the trainer's settings. `problems` lists an early end, a hang, findings of
-    the ledger's audit and leftover processes."""
+    the ledger's audit and leftover processes. `scores` are a script's percentages for the final
+    model."""
 
     arguments: list[str]
     steps: list[Step]
@@ -54,6 +76,8 @@ class Run(msgspec.Struct):
     peak_gb: float
     problems: list[str]
     difference: Difference | None = None
+    repeats: list[Repeat] = []
+    scores: dict[str, float] = {}
 
     def step_s(self) -> float:
         """The median time between steps, or 0 with fewer than two."""

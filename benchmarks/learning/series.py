@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.learning.example_job import resolved
+from benchmarks.learning.example_job import PRETRAINED, resolved
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.live.results import commit_of
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -43,7 +43,9 @@ def parser(description: str | None) -> argparse.ArgumentParser:
     return found
 
 
-def parse(found: argparse.ArgumentParser) -> tuple[argparse.Namespace, list[str]]:
+def parse(
+    found: argparse.ArgumentParser, config: str = PRETRAINED
+) -> tuple[argparse.Namespace, list[str]]:
     """The benchmark's options, and the remaining arguments, which are the job's."""
     args, arguments = found.parse_known_args()
     if args.resume and not (args.out and args.out.is_file()):
@@ -51,7 +53,7 @@ def parse(found: argparse.ArgumentParser) -> tuple[argparse.Namespace, list[str]
     if args.folder and args.folder.exists():
         found.error(f"--folder {args.folder} exists: name a new folder")
     try:
-        resolved(arguments)
+        resolved(arguments, config)
     except ConfigError as e:
         found.error(str(e))
     return args, arguments
@@ -110,5 +112,6 @@ def _describe(run: Run) -> Sequence[str]:
         *(f"{e.accuracy:.0%} at step {e.step} ({e.at_s:.0f} s)" for e in run.evaluations),
         *(f"killed {kill.subject} ({kill.at_s:.0f} s)" for kill in run.kills),
         *([str(run.difference)] if run.difference else []),
+        *(f"{name} {percent:.0f}%" for name, percent in run.scores.items()),
         *(f"PROBLEM: {problem}" for problem in run.problems),
     ]

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from benchmarks.sections import (
     accuracy_under_faults,
+    episodes,
     ettr_live,
     faults,
     overhead,
@@ -23,6 +24,7 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
         "Accuracy under faults",
         accuracy_under_faults.accuracy_under_faults_headline,
     ),
+    "episodes": ("Episodes with tools", episodes.episodes_headline),
     "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
     "host_loss": ("A lost host", faults.host_loss_headline),
     "soak": ("Random faults", faults.soak_headline),
@@ -38,6 +40,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     for section in (
         versus_trl.versus_trl,
         accuracy_under_faults.accuracy_under_faults,
+        episodes.episodes,
         faults.replica_loss,
         faults.host_loss,
         trainer_recovery.trainer_recovery,

@@ -28,7 +28,8 @@ class Result:
 
     def verdict(self, aim: str, unit: str = "") -> str:
         found = self.aims[aim]
-        return f"aim: {number(found['aim'])}{unit}, {'met' if found['met'] else '**missed**'}"
+        word = "undecided" if "undecided" in found else "met" if found["met"] else "**missed**"
+        return f"aim: {number(found['aim'])}{unit}, {word}"
 
     def records(self, table: int) -> list[dict[str, Any]]:
         found = self.data["tables"][table]

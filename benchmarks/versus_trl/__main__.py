@@ -35,8 +35,6 @@ torch.compile, and did not tune the long loads separately.
 
 from __future__ import annotations
 
-import json
-import os
 import sys
 import tempfile
 from functools import partial
@@ -57,18 +55,11 @@ def main() -> int:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES)
     parser.add_argument("--target", type=float, default=0.6, help="a held-out accuracy, 0 to 1")
-    parser.add_argument("--trl-folder", type=Path, default=install.default_folder())
-    parser.add_argument("--trl-ranks", type=int, default=min(2, len(os.sched_getaffinity(0))))
-    parser.add_argument("--trl-config", type=json.loads, default={}, help="GRPOConfig fields, JSON")
+    trl_side.add_options(parser)
     args, overrides = series.parse(parser)
-    if not 0 < args.target <= 1 or args.trl_ranks < 1 or not isinstance(args.trl_config, dict):
-        parser.error("--target must be in (0, 1], --trl-ranks positive, --trl-config an object")
-    if TRL in args.sides:
-        try:
-            install.provide(args.trl_folder)
-        except ValueError as e:
-            parser.error(f"--trl-folder: {e}")
-    setup = trl_side.Setup(args.trl_folder.resolve(), args.trl_ranks, args.trl_config)
+    if not 0 < args.target <= 1:
+        parser.error("--target must be in (0, 1]")
+    setup = trl_side.setup_of(parser, args, needed=TRL in args.sides)
     trainers = {OURS: example_job.run, TRL: partial(trl_side.run, setup)}
 
     arms = series.Series(args, overrides)

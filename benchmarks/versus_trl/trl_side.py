@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import math
 import os
@@ -18,6 +19,7 @@ from benchmarks.learning.record import Evaluation, Kill, Run, Step
 from benchmarks.live.driver import PRETRAINED, Job, TimedJob
 from benchmarks.live.trace import TraceFault
 from benchmarks.soak.watch import POLL_S
+from benchmarks.versus_trl import install
 from examples.peak_memory import PeakMemory
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, provide_model
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -59,6 +61,24 @@ class Setup:
     installed: Path
     ranks: int
     options: Mapping[str, Any] = field(default_factory=dict)
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--trl-folder", type=Path, default=install.default_folder())
+    parser.add_argument("--trl-ranks", type=int, default=min(2, len(os.sched_getaffinity(0))))
+    parser.add_argument("--trl-config", type=json.loads, default={}, help="GRPOConfig fields, JSON")
+
+
+def setup_of(parser: argparse.ArgumentParser, args: argparse.Namespace, *, needed: bool) -> Setup:
+    """Installs TRL if it is `needed`. Exits on a bad option."""
+    if args.trl_ranks < 1 or not isinstance(args.trl_config, dict):
+        parser.error("--trl-ranks must be positive, and --trl-config an object")
+    if needed:
+        try:
+            install.provide(args.trl_folder)
+        except ValueError as e:
+            parser.error(f"--trl-folder: {e}")
+    return Setup(args.trl_folder.resolve(), args.trl_ranks, args.trl_config)
 
 
 def grpo_config(job: Resolved, setup: Setup, *, saves: bool) -> dict[str, Any]:
@@ -115,16 +135,21 @@ def run(
     folder.mkdir(parents=True)
     job = resolved([*arguments, "--job.dump_folder", str(folder / "run")])
     config = grpo_config(job, setup, saves=bool(trace))
-    task = _task(job) | {
-        "config": config | {"output_dir": str(folder)},
-        "target": target,
-        "log": str(folder / "log.jsonl"),
-    }
+    task = _task(job) | {"config": config, "target": target}
+    return run_task(setup, folder, "benchmarks.versus_trl.trl_job", task, trace)
+
+
+def run_task(
+    setup: Setup, folder: Path, module: str, task: dict[str, Any], trace: Sequence[TraceFault] = ()
+) -> Run:
+    """Each rank runs `module` with a file that holds `task`."""
+    config = task["config"]
+    task = task | {"config": config | {"output_dir": str(folder)}, "log": str(folder / "log.jsonl")}
     (folder / "task.json").write_text(json.dumps(task))
     with TimedJob(folder / "run", PRETRAINED) as processes, PeakMemory(MEMORY_INTERVAL_S) as memory:
         processes.import_from(setup.installed)
         processes.import_from(ROOT)
-        driver = _Driver(processes, folder, setup.ranks)
+        driver = _Driver(processes, folder, setup.ranks, module)
         problems = driver.drive(trace)
     settings = [f"ranks={setup.ranks}", *(f"{key}={value}" for key, value in config.items())]
     steps, evaluations = list(driver.steps.values()), list(driver.evaluations.values())
@@ -151,8 +176,8 @@ def _task(job: Resolved) -> dict[str, Any]:
 
 
 class _Driver:
-    def __init__(self, job: Job, folder: Path, ranks: int) -> None:
-        self._job, self._folder = job, folder
+    def __init__(self, job: Job, folder: Path, ranks: int, module: str) -> None:
+        self._job, self._folder, self._module = job, folder, module
         self._names = [f"rank-{rank}" for rank in range(ranks)]
         self._log = JsonlTail(folder / "log.jsonl")
         self._started_mono_s = time.monotonic()
@@ -193,7 +218,7 @@ class _Driver:
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
         ranks = len(self._names)
-        command = [sys.executable, "-m", "benchmarks.versus_trl.trl_job"]
+        command = [sys.executable, "-m", self._module]
         command += [str(self._folder / "task.json"), *self._checkpoint]
         for rank, name in enumerate(self._names):
             place = {"OMP_NUM_THREADS": max(1, len(os.sched_getaffinity(0)) // ranks)}
