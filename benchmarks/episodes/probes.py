@@ -9,7 +9,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from torchtitan_rl_ft.models.tiny import ALPHABET, EOS
+
 TURNS = 10
+REPLY_TOKENS = 32
+"""The hook ends a reply within this length, because a truncated one would end its episode."""
+
 CALL_S = (0.5, 1.5)
 PASS_S = 0.01
 """The least time per token. Faster engines would leave fewer replies open at a kill."""
@@ -55,6 +60,9 @@ def token_hook(config: dict[str, str]) -> Callable[..., None]:
         time.sleep(max(0.0, last_s + PASS_S - time.monotonic()))
         last_s, batch = time.monotonic(), args[3]
         seeds, positions = batch.sampling_info.sampling_seed.tolist(), batch.seq_lens.tolist()
-        _append(config["log"], kind="pass", tokens=list(zip(seeds, positions, strict=True)))
+        tokens = list(zip(seeds, positions, strict=True))
+        _append(config["log"], kind="pass", tokens=tokens)
+        ending = [i for i, token in enumerate(tokens) if sum(token) % REPLY_TOKENS == 0]
+        output.next_token_logits[ending, ALPHABET.index(EOS)] = 1e4
 
     return hook

@@ -7,7 +7,7 @@ from statistics import fmean
 
 from benchmarks.episodes import figures
 from benchmarks.episodes.figures import CORRECT, KINDS, UNTRAINED, part
-from benchmarks.episodes.probes import CALL_S, PASS_S, TURNS
+from benchmarks.episodes.probes import CALL_S, PASS_S, REPLY_TOKENS, TURNS
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
@@ -102,7 +102,8 @@ def episodes(r: Result) -> list[str]:
     example = "`examples/lookup`" + (f" with `{' '.join(f['overrides'])}`" * bool(f["overrides"]))
     before = {
         "repeats": f"""A step has 32 episodes of {TURNS} turns. A call takes {span(CALL_S, "g")} s,
-        and a token at least {1000 * PASS_S:g} ms. One role is killed when half of the calls have
+        and a token at least {1000 * PASS_S:g} ms. A reply has up to {REPLY_TOKENS} tokens.
+        One role is killed when half of the calls have
         ended. Tokens are counted in the engines, and calls in the environment. Shares are of what
         all running episodes had done by then, as mean and range. The last column is computed, for
         tokens and tool time; restarting all episodes would repeat 100 %.""",
