@@ -108,7 +108,9 @@ def test_later_turns_find_their_prefix_in_the_engines_cache(real_serving: Servin
             row = [*row, *reply["output_ids"], 7, 8, 9]
             engines.add(reply["engine"])
         [home] = engines
-        cached = {e["name"]: cached_tokens(e["url"], row) for e in real_serving.engines()}
+        cached = {
+            f"engine-{e['slot']}": cached_tokens(e["url"], row) for e in real_serving.engines()
+        }
         assert cached.pop(home) == len(row) - 4  # but the last sampled token and the observation
         assert max(cached.values()) < 4
         homes.add(home)
