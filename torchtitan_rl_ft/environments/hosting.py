@@ -137,7 +137,7 @@ class Host:
                 snapshot = base64.b64encode(pickle.dumps((state, seeding.save()))).decode()
             except (pickle.PicklingError, TypeError, AttributeError) as e:
                 raise results.BadResult(f"a state_dict() that can be pickled ({e})", state) from e
-        calls = environment.calls if isinstance(environment, ToolEnvironment) else []
+        calls = getattr(environment, "tool_outcomes", [])
         names.take(names.PLAYING)
         return answer | {"snapshot": snapshot, "calls": calls}
 

@@ -69,7 +69,14 @@ class Refused(Exception):
     """The request failed, but the session goes on."""
 
 
+class Raised(Refused):
+    """The server's environment raised. That may be its way to refuse an action."""
+
+
 class Session:
+    tool_outcomes: list[tuple[str, Json | None]]
+    """As in `ToolEnvironment`."""
+
     def __init__(self, url: str, action: Json, options: Json) -> None:
         self._url = url
         self._arguments = dict(options)
@@ -100,7 +107,7 @@ class Session:
         return opening(row["prompt"], self._render(result)), self._tools
 
     async def step(self, message: Message) -> tuple[list[Message], float | None, bool]:
-        calls = message.get("tool_calls")
+        calls, self.tool_outcomes = message.get("tool_calls"), []
         if self._is_mcp and not calls:
             self._done = True
             return [], 0.0, True
@@ -114,8 +121,11 @@ class Session:
             except Refused as e:
                 seen |= {"content": str(e), "error": True}
                 reward += self._invalid_reward
+                if isinstance(e, Raised):
+                    self._note_outcome(seen)
             else:
                 seen |= self._observe(result)
+                self._note_outcome(seen)
                 default = self._invalid_reward if "error" in seen else 0.0
                 reward += default if result.get("reward") is None else result["reward"]
                 self._done = bool(result.get("done"))
@@ -123,6 +133,10 @@ class Session:
             if self._done:
                 break
         return observations, reward, self._done
+
+    def _note_outcome(self, seen: Message) -> None:
+        failure = {"error": f"failed on the server: {seen['content']:.500}", "traceback": ""}
+        self.tool_outcomes.append((seen.get("name", "step"), failure if "error" in seen else None))
 
     def get_reward(self) -> float | None:
         return None if self._done else self._unfinished_reward
@@ -134,7 +148,10 @@ class Session:
         aiohttp = require("aiohttp", "aiohttp")
         client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(CONNECT_S))
         self._open.push_async_callback(client.close)
-        socket = self._socket = await client.ws_connect(self._url, max_msg_size=0)
+        try:
+            socket = self._socket = await client.ws_connect(self._url, max_msg_size=0)
+        except aiohttp.ClientError as e:  # the server answered when the job started
+            raise Busy(f"cannot connect to {self._url}: {e}") from e
         frames = self._frames = asyncio.Queue()
 
         async def read() -> None:
@@ -163,7 +180,9 @@ class Session:
             return data
         if data.get("code") == "CAPACITY_REACHED":
             raise Busy(data["message"])
-        if data.get("code") not in ("VALIDATION_ERROR", "EXECUTION_ERROR"):
+        if data.get("code") == "EXECUTION_ERROR":
+            raise Raised(data["message"])
+        if data.get("code") != "VALIDATION_ERROR":
             raise ConnectionError(f"the OpenEnv server ended the session: {data['message']}")
         problems = [f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in data.get("errors", ())]
         raise Refused("; ".join(problems) or data["message"])

@@ -96,7 +96,7 @@ class ToolEnvironment:
     exposed: Any
     """The user's instance in this episode."""
 
-    calls: list[tuple[str, dict[str, Any] | None]]
+    tool_outcomes: list[tuple[str, dict[str, Any] | None]]
     """The tools that ran in the last step, each with its failure."""
 
     def __init__(self, factories: Mapping[Any, Callable[[], Any]], functions: list[_Tool]) -> None:
@@ -133,7 +133,7 @@ class ToolEnvironment:
 
     def step(self, message: Message) -> tuple[list[Message], None, bool]:
         """Plain tools run in order and outside the event loop. Then `async` ones run together."""
-        calls, self.calls = message.get("tool_calls") or [], []
+        calls, self.tool_outcomes = message.get("tool_calls") or [], []
         outcomes = [self._start(call) for call in calls]
         if any(map(inspect.isawaitable, outcomes)):
             outcomes = awaited(_gather(outcomes))
@@ -183,7 +183,7 @@ class ToolEnvironment:
     def _observation(self, call: dict[str, Any], outcome: Any) -> Message:
         name, failed = call["function"]["name"], isinstance(outcome, Exception)
         if not isinstance(outcome, _BadCall):
-            self.calls.append((name, failure(outcome) if failed else None))
+            self.tool_outcomes.append((name, failure(outcome) if failed else None))
         content = results.text({"error": str(outcome)} if failed else outcome)
         message = {"role": "tool", "name": name, "content": content}
         return {**message, "error": True} if failed else message
