@@ -175,6 +175,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_lookup_example.py",
     "test_agent.py",
     "test_episode_views.py",
     "test_environment_pool.py",
