@@ -20,6 +20,12 @@ learning: the example, while a trainer group, an engine, a worker and rollout ge
     transformers alone. Aims for every seed: 85 %, and 40 points above the untrained model.
 
 An aim is undecided if single kills, or pairs of steps, fall on both sides of it.
+
+We chose TRL's settings from single CPU times of one rank, on two busy AMD EPYC cores:
+
+    generating 24 first replies    generate() 32.0 s; continuous batching of 256 tokens 29.5 s, of
+                                   64 tokens 26.9 s (chosen), and with 8 requests at most 27.6 s
+    training on 4 episodes         micro-batches of 1 take 19.6 s (chosen), of 2 23.2 s, of 4 22.5 s
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lookup"
 CONFIG = str(EXAMPLE / "job.toml")
 
-TUNED = {"per_device_train_batch_size": 2}
+TUNED = {"per_device_train_batch_size": 1}
 """Where the fastest settings differ from those of trl_side.py; __main__.py lists the others."""
 
 
