@@ -71,7 +71,8 @@ def finish(
     for name, aim in aims.items():
         sign = "<=" if aim.at_most else ">="
         verdict = "undecided" if aim.undecided else "met   " if aim.met else "MISSED"
-        spread = f", trials {min(aim.trials):.4g} to {max(aim.trials):.4g}" if aim.trials else ""
+        trials = sorted(set(aim.trials))
+        spread = f", trials {trials[0]:.4g} to {trials[-1]:.4g}" if len(trials) > 1 else ""
         print(f"{verdict} {name}: {aim.value:.4g} (aim {sign} {aim.aim:g}{spread})")
     result = {"figures": figures, "aims": aims_json(aims)}
     print(json.dumps({"benchmark": benchmark, **result}), flush=True)

@@ -12,11 +12,13 @@ OFFSET_S = (0.1, 4.0)
 """A kill follows a commit by less than a step."""
 
 
-def draw(seed: int, steps: int, roles: tuple[str, ...] = ROLES) -> list[TraceFault]:
+def draw(
+    seed: int, steps: int, roles: tuple[str, ...] = ROLES, offset_s: tuple[float, float] = OFFSET_S
+) -> list[TraceFault]:
     """Every role once, in random order, spread evenly over steps 1 to `steps` - 2. Later kills
     could miss the job."""
     rng = random.Random(f"kills {seed}")
     return [
-        TraceFault(1 + i * (steps - 2) // len(roles), round(rng.uniform(*OFFSET_S), 3), role)
+        TraceFault(1 + i * (steps - 2) // len(roles), round(rng.uniform(*offset_s), 3), role)
         for i, role in enumerate(rng.sample(roles, len(roles)))
     ]

@@ -3,7 +3,7 @@
     python -m benchmarks.episodes [--out FILE] [--parts repeats speed learning] [--resume]
 
 With --resume, parts and seeds that run separately add up in one file. Further arguments go to the
-lookup job. --quick kills each role once, times a third of the batch, and leaves out learning.
+lookup job. --quick kills each role once, times one small step, and leaves out learning.
 
 repeats: the tiny model plays 32 episodes a step, of ten turns with slow calls (slow_tool.toml).
     In each step, one role gets a SIGKILL once half of the calls have ended. The environment logs
@@ -12,9 +12,10 @@ repeats: the tiny model plays 32 episodes a step, of ten turns with slow calls (
     counted. Each role is killed three times with the recovery "resume". So are a worker and
     rollout with "replay", which applies to no other role. The cost of restarting the victim's
     episodes is computed from the same log. Aim: "resume" repeats under 5 % of the work in flight.
-speed: steps of examples/lookup after a warm-up step, at a learning rate that changes nothing. TRL
-    is set up as in benchmarks.versus_trl. It gets the example's tool, reward and limits, and a
-    chat template whose prompts must have our tokens. Aim: 1.5 times as fast.
+speed: two steps of examples/lookup after a warm-up step, at a learning rate that changes nothing.
+    They have 4 of the example's 6 prompts, because TRL takes minutes a step. TRL is set up as in
+    benchmarks.versus_trl. It gets the example's tool, reward and limits, and a chat template whose
+    prompts must have our tokens. Aim: 1.5 times as fast.
 learning: the example, while a trainer group, an engine, a worker and rollout get one SIGKILL each.
     The seed draws their order and moments. The example's score.py plays the held-out rows with
     transformers alone. Aims for every seed: 85 %, and 40 points above the untrained model.
@@ -45,7 +46,7 @@ PARTS = REPEATS, SPEED, LEARNING = "repeats", "speed", "learning"
 KILLED = {"resume": ROLES, "replay": (WORKER, ROLLOUT)}
 
 NO_EVALUATION = "--rl.eval_prompts 0"
-TIMED = f"{NO_EVALUATION} --optimizer.lr 1e-9 --training.steps 3"
+TIMED = f"{NO_EVALUATION} --optimizer.lr 1e-9 --training.steps 3 --rl.groups_per_step 4"
 QUICK = f"{TIMED} --training.steps 2 --rl.groups_per_step 2"
 
 

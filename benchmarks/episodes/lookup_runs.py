@@ -28,6 +28,9 @@ from torchtitan_rl_ft.plugins.protocols import PluginContext
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lookup"
 CONFIG = str(EXAMPLE / "job.toml")
 
+PLAYING_S = (3.0, 14.0)
+"""When episodes run on two cores, counted from the previous commit."""
+
 TUNED = {"per_device_train_batch_size": 1}
 """Where the fastest settings differ from those of trl_side.py; __main__.py lists the others."""
 
@@ -64,7 +67,7 @@ def untrained(folder: Path, arguments: Sequence[str]) -> Run:
 
 def with_kills(folder: Path, arguments: Sequence[str]) -> Run:
     job = example_job.resolved(arguments, CONFIG)
-    trace = kills.draw(job.get("rl.seed"), job.get("training.steps"), VICTIMS)
+    trace = kills.draw(job.get("rl.seed"), job.get("training.steps"), VICTIMS, PLAYING_S)
     outputs = "--export.final", "true"
     run = example_job.run(folder, arguments, trace, outputs=outputs, config=CONFIG)
     if not run.problems:

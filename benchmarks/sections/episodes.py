@@ -52,6 +52,7 @@ def _speed(runs: Mapping[str, Run]) -> Iterator[Row]:
         if timed := throughput(run):
             yield {
                 "trainer": NAMES[side],
+                "steps x episodes": f"{len(run.steps) - 1} x {run.steps[-1].samples}",
                 "episodes/s": f"{timed.samples_per_s:.2f}",
                 "step, s": _mean_and_range(figures.step_times(run)),
                 "sampled tokens": f"{timed.answer_tokens:.0f}",
@@ -117,10 +118,13 @@ def episodes(r: Result) -> list[str]:
     }
     after = {
         "repeats": """A kill loses open replies, so the share of tokens grows with faster tools and
-        earlier kills. Prefill is not counted. `replay`, the default for classes, runs an episode's
+        earlier kills. A kill of an engine, serving or a worker touches few episodes, whose own
+        share is larger. Prefill is not counted.
+        `replay`, the default for classes, runs an episode's
         calls again by design: it saves the tokens but no tool time, and has no aim.""",
         "speed": """The task favours us: most of an episode is a prompt that all episodes share.
-        Our trainer computes shared tokens once per packed row, and TRL once per episode. The
+        Our trainer computes shared tokens once per packed row, and TRL once per episode. TRL also
+        generates a second reply in full before it cuts it to the episode's limit. The
         limits of [versus_trl](#versus_trl) apply too, so this ratio does not predict a GPU's.""",
         "learning": f"""Early ends, hangs, lost samples, findings of the ledger's audit and
         leftovers, in all parts: {r.value("problems")}.""",
