@@ -83,7 +83,7 @@ def _provided(folder: Path, arguments: Sequence[str]) -> tuple[Resolved, Path]:
 
 
 def _score(model: Path) -> dict[str, float]:
-    env = os.environ | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": str(len(os.sched_getaffinity(0)))}
+    env = os.environ | trl_side.ENVIRONMENT | {"OMP_NUM_THREADS": str(len(os.sched_getaffinity(0)))}
     out = subprocess.check_output([sys.executable, EXAMPLE / "score.py", model], env=env, text=True)
     lines = re.findall(r"^(.+): (\d+) of (\d+)$", out, re.MULTILINE)
     return {name: 100 * int(count) / int(rows) for name, count, rows in lines}
