@@ -18,6 +18,7 @@ EXTENDED = {
     # Whole jobs.
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
     "test_against_reference.py": 330,
+    "test_episode_faults.py": 420,
     "test_no_trace.py::test_other_seeds_and_layouts": 540,
     "test_poisoned_job.py": 90,
     "test_overloaded_job.py": 150,

@@ -11,16 +11,14 @@ from dataclasses import dataclass, field
 
 import pytest
 import token_rewards
-import torch
 from job_run import COMMAND, FAKES, SUPERVISOR, Job
-from reference_trainer import Reference, Reward, SemiSyncReference
+from reference_trainer import Reference, Reward, SemiSyncReference, served_steps
 from weight_distance import load_weights, share_of_update
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 LIMIT = 1e-4  # of the distance that training moved the weights
-LOGPROB_LIMIT = 2e-3
 
 # Other keys have their defaults, which the reference takes from the docs.
 JOB = {
@@ -254,22 +252,3 @@ def compare(job, case):
         assert distance(key, case.reference(run, keys | {key: value}, case.reward)) > 10 * LIMIT
     for wrong in case.wrong_references:
         assert distance(wrong.__name__, wrong(run, keys, case.reward)) > 10 * LIMIT
-
-
-@torch.no_grad()
-def served_steps(reference):
-    """The step whose weights each version had in the engines. All tokens of a version must have
-    the log-probs of that one step, and it must not be too old for their batch."""
-    served = {}
-    for step in reference.steps:
-        batch = reference.batch(step)
-        errors = {
-            old: (reference.logprobs(reference.policies[old], batch) - batch.engine_logprobs).abs()
-            for old in range(max(0, step - 1 - reference.keys["rl.max_policy_age"]), step)
-        }
-        for version in batch.versions[batch.mask].unique().tolist():
-            tokens = batch.mask & (batch.versions == version)
-            error, old = min((float(each[tokens].max()), old) for old, each in errors.items())
-            assert error < LOGPROB_LIMIT, f"version {version} in step {step}"
-            assert served.setdefault(version, old) == old, f"version {version} in step {step}"
-    return served

@@ -22,6 +22,32 @@ KEYS = f"""
 """
 
 
+def scheduler_of(job, engine="engine-0"):
+    (scheduler,) = (
+        process
+        for process in faults.tree(job.process_of(engine))
+        if WORKER_TITLES["scheduler"] in " ".join(psutil.Process(process.pid).cmdline())
+    )
+    return scheduler
+
+
+def freeze_in_an_answer(job, scheduler, after_group=0):
+    """Run an engine in short bursts, and leave it frozen in the middle of an answer."""
+    end = time.monotonic() + WAIT_S
+    while True:
+        frozen = faults.stop(scheduler, whole_tree=False)
+        time.sleep(0.04)
+        with snapshot(job.folder.journal) as rows:
+            if rows(
+                f"SELECT 1 FROM partials WHERE group_id > {after_group}"
+                " GROUP BY group_id, sample HAVING count(finish_reason) = 0"
+            ):
+                return frozen
+        assert time.monotonic() < end, job.story()
+        faults.resume(frozen)
+        time.sleep(0.01)
+
+
 class GatedJob(Job):
     def __init__(self, folder, keys):
         folder.mkdir()
@@ -40,31 +66,10 @@ class GatedJob(Job):
         self.wait_event(Kind.ACCEPT, step * GROUPS - GROUPS // 2)
 
     def run_into_answers_of(self, step, engine="engine-0"):
-        """Run the engine in short bursts, and leave it frozen in the middle of an answer."""
         self.run_to_half_of(step - 1)
-        (scheduler,) = (
-            process
-            for process in faults.tree(self.process_of(engine))
-            if WORKER_TITLES["scheduler"] in " ".join(psutil.Process(process.pid).cmdline())
-        )
+        scheduler = scheduler_of(self, engine)
         self.allow_half_of(step)
-        end = time.monotonic() + WAIT_S
-        while True:
-            frozen = faults.stop(scheduler, whole_tree=False)
-            time.sleep(0.04)
-            with snapshot(self.folder.journal) as rows:
-                if rows(
-                    f"SELECT 1 FROM partials WHERE group_id > {(step - 1) * GROUPS}"
-                    " GROUP BY group_id, sample HAVING count(finish_reason) = 0"
-                ):
-                    return frozen
-            assert time.monotonic() < end, self.story()
-            faults.resume(frozen)
-            time.sleep(0.01)
-
-    def strike(self, *names):
-        for victim in [self.process_of(name) for name in names]:
-            assert faults.kill(victim, whole_tree="serving" not in names)  # engines outlive it
+        return freeze_in_an_answer(self, scheduler, after_group=(step - 1) * GROUPS)
 
     def finish(self):
         self.allow_half_of(STEPS + 1)

@@ -17,6 +17,7 @@ from typing import Any
 
 import httpx
 
+from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.commands import status
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.events.jsonl import read_jsonl
@@ -151,6 +152,11 @@ class Job:
     def kill(self, name: str = SUPERVISOR) -> None:
         self.processes[name].kill()
         self.processes[name].wait()
+
+    def strike(self, *names: str) -> None:
+        """Kill roles or engines."""
+        for victim in [self.process_of(name) for name in names]:
+            assert faults.kill(victim, whole_tree="serving" not in names)  # engines outlive it
 
     def out(self, name: str = SUPERVISOR) -> str:
         return (self._output / f"{name}.out").read_text()

@@ -24,6 +24,8 @@ from transformers import AutoModelForCausalLM
 
 Reward = Callable[[list[int]], float | None]
 
+LOGPROB_LIMIT = 2e-3
+
 DOCUMENTED_DEFAULTS = {
     "training.max_norm": 1.0,
     "optimizer.beta1": 0.9,
@@ -91,7 +93,8 @@ class Reference:
         self.update(self.model, self.optimizer, batch, self.learning_rate(step))
 
     def load_model(self) -> nn.Module:
-        model = AutoModelForCausalLM.from_pretrained(self.run / "model", dtype=torch.float32)
+        folder = self.keys.get("model.hf_assets_path", self.run / "model")
+        model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
         model.get_input_embeddings().padding_idx = None  # a sampled padding token is trained too
         return model
 
@@ -226,6 +229,25 @@ class SemiSyncReference(Reference):
             for base, local in zip(self.model.parameters(), model.parameters(), strict=True):
                 base.grad += (base - local).detach() * (len(share) / len(batch))
         self.optimizer.step()
+
+
+@torch.no_grad()
+def served_steps(reference: Reference) -> dict[int, int]:
+    """The step whose weights each version had in the engines. All tokens of a version must have
+    the log-probs of that one step, and it must not be too old for their batch."""
+    served = {}
+    for step in reference.steps:
+        batch = reference.batch(step)
+        errors = {
+            old: (reference.logprobs(reference.policies[old], batch) - batch.engine_logprobs).abs()
+            for old in range(max(0, step - 1 - reference.keys["rl.max_policy_age"]), step)
+        }
+        for version in batch.versions[batch.mask].unique().tolist():
+            tokens = batch.mask & (batch.versions == version)
+            error, old = min((float(each[tokens].max()), old) for old, each in errors.items())
+            assert error < LOGPROB_LIMIT, f"version {version} in step {step}"
+            assert served.setdefault(version, old) == old, f"version {version} in step {step}"
+    return served
 
 
 def _mean_by_sample(values: Tensor, mask: Tensor) -> Tensor:

@@ -1,0 +1,53 @@
+"""A tiny random model that calls a tool: a whole call is one of its tokens. Most replies are one
+call and some digits, and the others only digits."""
+
+import json
+
+import numpy as np
+from safetensors.numpy import load_file, save_file
+from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
+
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+
+UNKNOWN, ASSISTANT, END, USER = range(4)
+AMOUNTS = {4: 1, 5: 2}  # by the token of the call
+DIGITS = slice(6, 16)
+
+TEMPLATE = (
+    "{% for m in messages %}{{ '<assistant>' if m.role == 'assistant' else '<user>' }}"
+    "{{ m.content }}<eos>{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}"
+)
+
+
+def make_calling_model(folder):
+    make_tiny_model(folder, 0)
+    save_tokenizer(folder)
+    weights = load_file(folder / "model.safetensors")
+    # Two dimensions of the residual stream tell the head whether a reply starts or goes on.
+    for name in weights:
+        if name.endswith(("o_proj.weight", "down_proj.weight")):
+            weights[name][:2] = 0
+    embedding, size = weights["model.embed_tokens.weight"], 8.0  # which the last norm keeps
+    embedding[:, :2] = 0, size
+    embedding[ASSISTANT, :2] = size, 0
+    first, later = logits = np.full((2, len(embedding)), -24.0)
+    first[list(AMOUNTS)], first[DIGITS] = 4.5, 0
+    later[END], later[DIGITS] = -1.0, 0
+    weights["lm_head.weight"][:, :2] = logits.T / size
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
+    return folder
+
+
+def save_tokenizer(folder):
+    special = ["<unk>", "<assistant>", "<eos>", "<user>"]
+    calls = (json.dumps({"name": "add", "arguments": {"amount": n}}) for n in AMOUNTS.values())
+    tokens = [*special, *(f"<tool_call>{call}</tool_call>" for call in calls), *"0123456789"]
+    tokenizer = Tokenizer(models.WordLevel({t: i for i, t in enumerate(tokens)}, tokens[UNKNOWN]))
+    tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(r"\d"), behavior="isolated")
+    tokenizer.decoder = decoders.Fuse()
+    tokenizer.add_special_tokens(special)
+    tokenizer.save(str(folder / "tokenizer.json"))
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": tokens[END]}
+    (folder / "tokenizer_config.json").write_text(
+        json.dumps(settings | {"chat_template": TEMPLATE})
+    )
