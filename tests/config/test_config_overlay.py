@@ -251,6 +251,7 @@ def test_our_own_config_takes_every_key(tmp_path: Path) -> None:
         "job",
         "model",
         "data",
+        "environment",
         "export",
         "observability",
         "otel",
