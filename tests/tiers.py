@@ -180,6 +180,8 @@ SLOW = {
     "test_lookup_example.py",
     "test_agent.py",
     "test_episode_views.py",
+    "test_episodes.py",
+    "test_episode_recovery.py",
     "test_environment_pool.py",
     "test_trl_adapter.py",
     "test_upkeep.py",
