@@ -13,6 +13,12 @@ def test_free_ports_differ() -> None:
     assert len(set(free_ports(50))) == 50
 
 
+def test_a_port_whose_owner_has_not_started_is_not_chosen_again(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(ports, "LOCAL_PORTS", tmp_path / "ip_local_port_range")
+    ports.LOCAL_PORTS.write_text("32768\t60999\n")
+    assert len({free_port() for _ in range(1000)}) == 1000
+
+
 def test_free_ports_are_none_that_a_connection_gets(tmp_path: Path, monkeypatch) -> None:
     local = tmp_path / "ip_local_port_range"
     monkeypatch.setattr(ports, "LOCAL_PORTS", local)

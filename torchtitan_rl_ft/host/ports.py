@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 import socket
+from collections import deque
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -19,6 +20,9 @@ LOWEST_PORT = 20000
 """Ray gives the ports below it to its workers."""
 PORT_TRIES = 64
 LAST_PORT = 65535
+
+_chosen: deque[int] = deque(maxlen=1024)
+"""This process's latest choices. They look free until their owners have started."""
 
 
 def free_port() -> int:
@@ -65,7 +69,10 @@ def _bind(s: socket.socket, host: str) -> None:
     lowest = int(LOCAL_PORTS.read_text().split()[0])
     if lowest - LOWEST_PORT >= PORT_TRIES:
         for _ in range(PORT_TRIES):
+            if (port := secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT) in _chosen:
+                continue
             with suppress(OSError):
-                s.bind((host, secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT))
+                s.bind((host, port))
+                _chosen.append(port)
                 return
     s.bind((host, 0))
