@@ -10,7 +10,10 @@ NAMES = {
         "Ellen Emily Eric Eva Frank Fred Gary George Hannah Harry Helen Henry Ian Jack James Jane "
         "Jason Jim Joan Joe John Julia Kate Kevin Laura Linda Lisa Luke Mark Martin Mary Max Mike "
         "Nancy Nick Nina Oscar Paul Philip Rachel Ralph Robert Rose Ruth Ryan Sam Sarah Scott "
-        "Simon Sophie Steve Susan Ted Tim Tony Vera Victor Walter Zoe"
+        "Simon Sophie Steve Susan Ted Tim Tony Vera Victor Walter Zoe "
+        "Agnes Alfred Ashley Beth Brenda Craig Derek Douglas Edith Erin Ernest Gordon Heather "
+        "Holly Jerry Joyce Justin Kelly Kyle Lucas Molly Norman Owen Paula Ray Sandra Sean Stella "
+        "Todd Tyler"
     ),
     "test": (
         "Aaron Alan Albert Alex Amanda Angela Betty Bruce Carlos Charles Claire Colin Dennis "
