@@ -92,7 +92,6 @@ class EnvironmentEpisode(Episode):
         )
         self._instance: Instance | None = None
         self._loss = ROLE_RESTARTED
-        self._called_s = 0.0  # in calls that no record accounts for yet
         self._act(None)
 
     @property
@@ -177,7 +176,7 @@ class EnvironmentEpisode(Episode):
         if state.start is None:
             return await self._begin(start)
         difference = await self._catch_up(instance, state.start, start)
-        took_s, turns = self._take_called_s(), len(state.observations)
+        took_s, turns = self.times.unsettled_s, len(state.observations)
         await self._record(Recovery(took_s))
         cause = f"{self._loss}, and {difference}" if difference else self._loss
         how = "restart" if difference else pool.recovery
@@ -209,7 +208,7 @@ class EnvironmentEpisode(Episode):
         length, limit = len(start.prompt_ids), self._config.rollout.max_prompt_tokens
         if length > limit:
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
-        start.took_s = self._take_called_s()
+        start.took_s = self.times.unsettled_s
         await self._record(start)
 
     async def _catch_up(self, instance: Instance, old: Start, new: Start) -> str | None:
@@ -232,7 +231,7 @@ class EnvironmentEpisode(Episode):
             observation, snapshot = await self._observe(instance, len(self._state.turns))
         except CallTimeout as e:
             return await self._end("timeout", str(e))
-        observation.took_s = self._take_called_s()
+        observation.took_s = self.times.unsettled_s
         await self._record(observation, snapshot)
 
     async def _observe(self, instance: Instance, number: int) -> tuple[Observation, str | None]:
@@ -250,10 +249,10 @@ class EnvironmentEpisode(Episode):
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         await event_loop.turn(self._config.rollout.max_response_tokens - self._state.room)
         reward, scores = await self._call(instance.finish(self._prompt, self.response()))
-        await self._record(End(outcome, "", self._take_called_s(), reward, scores))
+        await self._record(End(outcome, "", self.times.unsettled_s, reward, scores))
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
-        await self._record(End(outcome, error, self._take_called_s()))
+        await self._record(End(outcome, error, self.times.unsettled_s))
 
     def _prepare_reply(self) -> None:
         state = self._state
@@ -285,11 +284,6 @@ class EnvironmentEpisode(Episode):
         finally:
             self._environment.calls -= 1
             self.times.called(started_s)
-            self._called_s += time.monotonic() - started_s
-
-    def _take_called_s(self) -> float:
-        called_s, self._called_s = self._called_s, 0.0
-        return called_s
 
     def _release(self) -> None:
         if self._instance is not None:

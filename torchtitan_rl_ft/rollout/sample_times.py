@@ -29,6 +29,11 @@ class EpisodeTimes:
         """A call of the environment has just ended."""
         self._calls.append((started_s, time.monotonic(), False))
 
+    @property
+    def unsettled_s(self) -> float:
+        """The time in calls since the last `settle`."""
+        return math.fsum(b - a for a, b, _ in self._calls[self._settled :])
+
     def settle(self, *, lost: bool) -> None:
         """Decide on the calls since the last time."""
         self._calls[self._settled :] = [(a, b, lost) for a, b, _ in self._calls[self._settled :]]
