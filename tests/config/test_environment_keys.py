@@ -67,6 +67,19 @@ def test_token_limits_fit_one_another(with_flags, flags, sizes):
     assert list(map(with_flags(f"{GAME} {flags}").get, SIZES)) == sizes
 
 
+@pytest.mark.parametrize(
+    ("flags", "interval"),
+    [
+        ("", 128),
+        ("--rollout.max_response_tokens 100", 16),
+        ("--rollout.max_response_tokens 32768", 256),
+        ("--recovery.partial_interval_tokens 0", 0),
+    ],
+)
+def test_shorter_episodes_journal_their_open_replies_more_often(with_flags, flags, interval):
+    assert with_flags(f"{GAME} {flags}").get("recovery.partial_interval_tokens") == interval
+
+
 def test_token_limits_fit_the_context_of_the_model(with_flags, tmp_path):
     flags = f"{GAME} --model.hf_assets_path {make_tiny_model(tmp_path / 'model', 0)}"
     assert list(map(with_flags(flags).get, SIZES)) == [170, 341, 512]

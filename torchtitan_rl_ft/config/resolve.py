@@ -35,6 +35,7 @@ from torchtitan_rl_ft.config.loading.data_defaults import (
     TASK_DEFAULTS,
     TINY_MODEL_EPISODE_LIMITS,
     TINY_MODEL_LIMITS,
+    episode_partial_interval,
 )
 from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
@@ -323,6 +324,8 @@ class _Draft:
             del defaults["rl.reward"]
         self.put_defaults(defaults, ENVIRONMENT_DEFAULT)
         self.put_seq_len(ENVIRONMENT_DEFAULT)
+        interval = episode_partial_interval(self.get("rollout.max_response_tokens"))
+        self.put_defaults({"recovery.partial_interval_tokens": interval}, ENVIRONMENT_DEFAULT)
 
     def episode_limits(self) -> dict[str, int]:
         """The token limits that are not set. They shrink to fit `longest_row`."""

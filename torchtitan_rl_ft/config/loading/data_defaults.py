@@ -52,3 +52,8 @@ NUMBERED_ROWS = "torchtitan_rl_ft.rollout.tasks.numbered:NumberedRows"
 
 TASK_DEFAULTS: dict[str, Any] = {"rl.reward": [], "rl.data_source": NUMBERED_ROWS}
 """With a factory or an agent."""
+
+
+def episode_partial_interval(max_response_tokens: int) -> int:
+    """An episode's replies are short, so the plain interval would keep nothing of an open one."""
+    return min(256, max(16, max_response_tokens // 32))

@@ -55,7 +55,8 @@ class RecoverySection:
 
     partial_interval_tokens: int = 256
     """Write unfinished samples to the journal at least every this many tokens, so that a restarted
-    rollout role can continue them. 0: do not keep unfinished samples."""
+    rollout role can continue them. 0: do not keep unfinished samples. With an environment, the
+    default is 1/32 of rollout.max_response_tokens, within 16 to 256."""
 
     fork_server: bool = True
     """Import torch and TorchTitan once, and start every trainer as a fork of that process. False:
