@@ -17,10 +17,10 @@ def episode_lines(sums: EpisodeSums) -> list[str]:
     if not (n := sums.get("finished")):
         return []
     outcomes = ", ".join(f"{name} {sums[name]:.0f}" for name in OUTCOMES if sums[name])
+    calls = f"calls {sums['calls']:.0f}, " if sums["calls"] else ""  # a text game has none
     lines = [
         f"{n:.0f} finished ({outcomes}), {sums['turns'] / n:.1f} turns each",
-        f"calls {sums['calls']:.0f}, errors {sums['call_errors']:.0f}, "
-        f"{sums['tool_s']:.1f} s in the environment",
+        f"{calls}errors {sums['call_errors']:.0f}, {sums['tool_s']:.1f} s in the environment",
     ]
     if sums["recoveries"] or sums["recovery_s"]:
         lines.append(
