@@ -16,7 +16,7 @@ EXTENDED = {
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
     # Whole jobs.
-    "test_agent_jobs.py": 80,
+    "test_agent_jobs.py": 200,
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
     "test_against_reference.py": 330,
     "test_episode_faults.py": 420,

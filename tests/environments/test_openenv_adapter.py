@@ -2,15 +2,11 @@
 
 import asyncio
 import contextlib
-import os
-import socket
-import subprocess
-from pathlib import Path
 
-import httpx
 import pytest
 from environment_pools import opened
-from optional_libraries import INSTALL_S, interpreter
+from openenv_process import serve
+from optional_libraries import INSTALL_S
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.adapters.openenv import load
@@ -18,25 +14,7 @@ from torchtitan_rl_ft.environments.protocol import Busy
 
 pytestmark = pytest.mark.timeout(INSTALL_S + 180)
 
-SERVER = Path(__file__).parents[1] / "support" / "openenv_server.py"
-OFFLINE = {"GRADIO_ANALYTICS_ENABLED": "False", "FASTMCP_CHECK_FOR_UPDATES": "off"}
 ROW = {"prompt": []}
-
-
-@contextlib.contextmanager
-def serve():
-    python = interpreter("openenv", "openenv==0.10.0")
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
-        process = subprocess.Popen(
-            [python, "-I", SERVER, str(fd)], pass_fds=[fd], env=os.environ | OFFLINE
-        )
-    try:
-        httpx.get(f"{url}/walk/health", timeout=180, trust_env=False).raise_for_status()
-        yield url
-    finally:
-        process.kill()
-        process.wait()
 
 
 @pytest.fixture(scope="module")

@@ -1,11 +1,13 @@
-"""Real jobs of an `openai` agent and of a verifiers environment. Each loses a worker."""
+"""Real jobs of an `openai` agent and of other libraries' environments, each with a kill."""
 
 import json
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from episode_job import Episodes
 from job_run import Job
+from openenv_process import serve
 from optional_libraries import INSTALL_S, interpreter
 
 from torchtitan_rl_ft.events.log import Kind
@@ -14,7 +16,6 @@ pytestmark = pytest.mark.timeout(INSTALL_S + 300)
 
 CODE = """
 import contextlib, os, pathlib, signal
-import openai
 
 def kill_one_worker():
     with contextlib.suppress(FileExistsError):
@@ -22,6 +23,7 @@ def kill_one_worker():
         os.kill(os.getpid(), signal.SIGKILL)
 
 def play(base_url, api_key, model, seed):
+    import openai
     chat = openai.OpenAI(base_url=base_url, api_key=api_key).chat.completions
     messages = [{"role": "user", "content": str(seed % 100)}]
     tools = [{"type": "function", "function": {"name": "add", "parameters": {}}}]
@@ -38,6 +40,22 @@ def play(base_url, api_key, model, seed):
 async def length(trace):
     kill_one_worker()
     return len(trace.last_reply)
+"""
+
+SKYRL = """
+from mine import kill_one_worker
+from skyrl_gym.envs.base_text_env import BaseTextEnv
+
+class Twice(BaseTextEnv):
+    def __init__(self, env_config, extras):
+        super().__init__()
+
+    def step(self, action):
+        self.turns += 1
+        if self.turns == 2:
+            kill_one_worker()
+        seen = [{"role": "user", "content": "7"}]
+        return {"observations": seen, "reward": len(action), "done": self.turns == 2}
 """
 
 
@@ -69,3 +87,32 @@ def test_a_verifiers_environment(tmp_path):
     with Job(tmp_path / "run") as job:
         job.import_from(Path(__file__).parents[1] / "support")
         assert replayed_turns(job, keys) == 0
+
+
+def test_a_skyrl_environment(tmp_path):
+    (tmp_path / "twice.py").write_text(SKYRL)
+    keys = {
+        "environment.factory": "skyrl:twice.py:Twice",
+        "environment.python": interpreter("games", "textarena==0.7.4", "skyrl-gym==0.4.0"),
+        "data.path": "rows.jsonl",
+    }
+    with Job(tmp_path / "run") as job:
+        assert replayed_turns(job, keys) == 1
+
+
+def test_an_openenv_server_that_is_lost_with_rollout(tmp_path):
+    keys = {"training.steps": 4, "fault_tolerance.replica_groups": 1, "rl.groups_per_step": 2}
+    with Job(tmp_path / "run") as job:
+        with serve() as url:
+            episodes = Episodes(job, keys | {"environment.factory": f"{url}/quiz"}).start()
+            job.wait_step(1)
+        job.strike("rollout")
+        job.wait_for(
+            lambda: any(e.name == "rollout" and e.attempt == 2 for e in job.events(Kind.READY)),
+            "rollout without the server",
+        )
+        assert job.step() < 4
+        with serve(urlsplit(url).port):
+            episodes.finish()
+        played = [json.loads(line) for line in job.folder.transcripts.read_text().splitlines()]
+        assert played and not any(episode["error"] for episode in played)

@@ -350,6 +350,7 @@ def _setup(resolved: Resolved) -> Setup:
             "tools": config.tool_specs,
             "max_turns": config.max_turns,
             "options": config.options,
+            "restarted": int(os.environ.get(ATTEMPT_ENV, "1")) > 1,
         },
         stateful=stateful,
         snapshots=stateful and config.recovery == "resume",

@@ -14,10 +14,15 @@ from torchtitan_rl_ft.environments.protocol import Environment
 
 
 def load(
-    adapter: str, name: str, options: dict[str, Any], tools: list[str], max_turns: int
+    adapter: str,
+    name: str,
+    options: dict[str, Any],
+    tools: list[str],
+    max_turns: int,
+    restarted: bool,
 ) -> Callable[[], Environment]:
     """`adapter` is `EnvironmentSection.adapter`. Raises ConfigError."""
     if adapter not in ("trl", "agent"):  # a module may have these names
         name = name.removeprefix(f"{adapter}:")
-    extra = {"trl": [tools], "skyrl": [max_turns]}.get(adapter, [])
+    extra = {"trl": [tools], "skyrl": [max_turns], "openenv": [restarted]}.get(adapter, [])
     return importlib.import_module(f"{__name__}.{adapter}").load(name, options, *extra)

@@ -27,20 +27,16 @@ HIDDEN = re.compile(
 Json = dict[str, Any]
 
 
-def load(name: str, options: Json) -> Callable[[], Session]:
+def load(name: str, options: Json, restarted: bool = False) -> Callable[[], Session]:
+    """The fault that `restarted` the role may have stopped the server too. Episodes wait for it."""
     aiohttp = require("aiohttp", "aiohttp")
-
-    async def read_schema() -> Json:
-        limit = aiohttp.ClientTimeout(CONNECT_S)
-        async with aiohttp.request("GET", _route(name, "schema"), timeout=limit) as response:
-            response.raise_for_status()
-            return await response.json()
-
     try:
         with ThreadPoolExecutor(1) as thread:  # this thread may have a running event loop
-            schema = thread.submit(asyncio.run, read_schema()).result()
+            schema = thread.submit(asyncio.run, _read_schema(name)).result()
         action = schema["action"]
     except Exception as e:  # anything may answer at that address
+        if restarted and isinstance(e, aiohttp.ClientError | asyncio.TimeoutError):
+            return functools.partial(Session, name, None, options)
         raise ConfigError(
             f"environment.factory = {name!r}: cannot read /schema ({type(e).__name__}: {e}); "
             "start the OpenEnv server, or correct the URL"
@@ -56,7 +52,15 @@ def load(name: str, options: Json) -> Callable[[], Session]:
     for key in ("invalid_reward", "unfinished_reward"):
         if not isinstance(options.get(key, 0), int | float):
             raise ConfigError(f"environment.options: {key} must be a number")
-    return functools.partial(Session, _route(name, "ws"), action, options)
+    return functools.partial(Session, name, action, options)
+
+
+async def _read_schema(url: str) -> Json:
+    aiohttp = require("aiohttp", "aiohttp")
+    limit = aiohttp.ClientTimeout(CONNECT_S)
+    async with aiohttp.request("GET", _route(url, "schema"), timeout=limit) as response:
+        response.raise_for_status()
+        return await response.json()
 
 
 def _route(url: str, route: str) -> str:
@@ -77,8 +81,8 @@ class Session:
     tool_outcomes: list[tuple[str, Json | None]]
     """As in `ToolEnvironment`."""
 
-    def __init__(self, url: str, action: Json, options: Json) -> None:
-        self._url = url
+    def __init__(self, url: str, action: Json | None, options: Json) -> None:
+        self._url, self._action_schema = _route(url, "ws"), action
         self._arguments = dict(options)
         self._fields = self._arguments.pop("fields", [])
         self._invalid_reward = self._arguments.pop("invalid_reward", 0.0)
@@ -87,6 +91,10 @@ class Session:
         self._socket: Any = None
         self._frames: asyncio.Queue[Any] = asyncio.Queue()
         self._open = contextlib.AsyncExitStack()
+        self._is_mcp, self._text_field = False, ""
+        self._tools: list[Tool] = []
+
+    def _describe_actions(self, action: Json) -> None:
         inputs = {k: v for k, v in action.get("properties", {}).items() if k != "metadata"}
         self._is_mcp = not inputs or inputs.get("type", {}).get("default") == "call_tool"
         texts = [k for k, v in inputs.items() if v.get("type") == "string" and "enum" not in v]
@@ -149,8 +157,11 @@ class Session:
         client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(CONNECT_S))
         self._open.push_async_callback(client.close)
         try:
+            if self._action_schema is None:
+                self._action_schema = (await _read_schema(self._url))["action"]
+            self._describe_actions(self._action_schema)
             socket = self._socket = await client.ws_connect(self._url, max_msg_size=0)
-        except aiohttp.ClientError as e:  # the server answered when the job started
+        except (aiohttp.ClientError, asyncio.TimeoutError) as e:  # noqa: UP041 (Python 3.10)
             raise Busy(f"cannot connect to {self._url}: {e}") from e
         frames = self._frames = asyncio.Queue()
 
