@@ -114,7 +114,8 @@ def episodes(r: Result) -> list[str]:
         calls and reward are means per episode.""",
         "learning": f"""{example} learns while a trainer group, an engine, an environment worker
         and rollout get one SIGKILL each. Its `score.py` plays the held-out rows greedily, with
-        transformers alone.""",
+        transformers alone. The learning rate and the number of steps were chosen on these rows
+        with seed 1, so the scores are optimistic.""",
     }
     after = {
         "repeats": """A kill loses open replies, so the share of tokens grows with faster tools and
