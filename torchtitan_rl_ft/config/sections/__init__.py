@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.job import ExportSection, JobSection, ModelSection
+from torchtitan_rl_ft.config.sections.lora import LoraSection
 from torchtitan_rl_ft.config.sections.observability import ObservabilitySection, OtelSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.config.sections.rl import RLSection
@@ -28,6 +29,7 @@ class Sections:
 
     job: JobSection = field(default_factory=JobSection)
     model: ModelSection = field(default_factory=ModelSection)
+    lora: LoraSection = field(default_factory=LoraSection)
     data: DataSection = field(default_factory=DataSection)
     environment: EnvironmentSection = field(default_factory=EnvironmentSection)
     export: ExportSection = field(default_factory=ExportSection)

@@ -34,7 +34,7 @@ class Progress(Protocol):
 
 
 class LiveState:
-    """Parameters, buffers, optimizer, scheduler and counters of one rank."""
+    """Trained parameters, persistent buffers, optimizer, scheduler and counters of one rank."""
 
     def __init__(
         self,
@@ -47,7 +47,11 @@ class LiveState:
         """`outer` returns the local shards of the outer optimizer's state, in semi-sync."""
         self._parameters: dict[str, torch.Tensor] = {}
         for i, part in enumerate(model_parts):
-            for name, tensor in [*part.named_parameters(), *part.named_buffers()]:
+            # Other buffers are caches or statistics, which may differ between groups.
+            persistent = {id(t) for t in part.state_dict(keep_vars=True).values()}
+            buffers = [(n, b) for n, b in part.named_buffers() if id(b) in persistent]
+            trained = [(n, p) for n, p in part.named_parameters() if p.requires_grad]
+            for name, tensor in [*trained, *buffers]:
                 self._parameters[f"{i}.{name}"] = local_shard(tensor.detach())
         self.device = next(model_parts[0].parameters()).device
         self._optimizers = list(optimizers)
