@@ -92,7 +92,8 @@ class _Driver:
                 counts = row["samples"], self._tokens[step] - answers, answers
                 skipped = round(row.get("skipped_samples", 0))
                 calls = row.get("episodes/calls", 0) / row["samples"]
-                rest = row["participants"], calls, row.get("reward/mean")
+                means = map(row.get, ("reward/mean", "policy_age/mean", "ratio/clipped"))
+                rest = row["participants"], calls, *means
                 found.append(Step(step, self._since(mono_s), *counts, skipped, *rest))
         return found
 

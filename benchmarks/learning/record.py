@@ -12,7 +12,8 @@ import msgspec
 class Step(msgspec.Struct):
     """The first completion of a step. Tokens are totals over its samples, and `skipped` counts the
     samples that needed no forward pass. `groups` counts the replica groups that trained it.
-    Observations count as prompt tokens. `calls` and `reward` are means per sample."""
+    Observations count as prompt tokens. `calls` and `reward` are means per sample, and `age` and
+    `clipped` per token."""
 
     step: int
     at_s: float
@@ -23,6 +24,8 @@ class Step(msgspec.Struct):
     groups: int | None = None
     calls: float | None = None
     reward: float | None = None
+    age: float | None = None
+    clipped: float | None = None
 
 
 class Evaluation(msgspec.Struct):
