@@ -8,13 +8,16 @@ import numpy as np
 
 STD_EPSILON = 1e-6
 
+AdvantageNorm = Literal["std", "none", "rloo"]
 
-def group_advantages(rewards: np.ndarray, norm: Literal["std", "none"]) -> np.ndarray:
+
+def group_advantages(rewards: np.ndarray, norm: AdvantageNorm) -> np.ndarray:
     """Advantages of the samples of one prompt, [S] float32 from rewards [S].
 
     "std":  A_i = (r_i - mean(r)) / (std(r) + 1e-6), std over the group as a population;
     "none": A_i = r_i - mean(r), without the division that favours prompts of little spread
-    (Dr. GRPO, arXiv 2503.20783, section 3.1).
+    (Dr. GRPO, arXiv 2503.20783, section 3.1);
+    "rloo": A_i = r_i - the mean of the other rewards (RLOO, arXiv 2402.14740).
 
     A missing reward (NaN or infinite) is left out of mean and std and gets 0. Where there is no
     signal (fewer than two rewards, or all equal) every advantage is exactly 0. Always finite.
@@ -29,6 +32,8 @@ def group_advantages(rewards: np.ndarray, norm: Literal["std", "none"]) -> np.nd
         centred = values - values.mean()
         if norm == "std":
             centred = centred / (values.std() + STD_EPSILON)
+        elif norm == "rloo":
+            centred = centred * len(values) / (len(values) - 1)
         advantages[known] = centred
     return advantages.astype(np.float32)
 

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
-from torchtitan_rl_ft.rollout.advantages import group_advantages, has_signal
+from torchtitan_rl_ft.rollout.advantages import AdvantageNorm, group_advantages, has_signal
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
 
 # Arrays of an accepted group in the journal; S samples, T tokens over the group's samples.
@@ -85,13 +85,21 @@ class AcceptedGroup:
 class _MaskedGroup:
     """Which tokens of a group are trained on, and statistics of its sampled tokens."""
 
-    def __init__(self, group: AcceptedGroup, age_of: Mapping[int, int], newest_only: bool) -> None:
+    def __init__(
+        self,
+        group: AcceptedGroup,
+        age_of: Mapping[int, int],
+        newest_only: bool,
+        mask_truncated: bool,
+    ) -> None:
         self.arrays = a = group.arrays
         starts, self.lengths = a["sample_offsets"][:-1], np.diff(a["sample_offsets"])
         response = a["versions"] != NOT_SAMPLED
         self.sampled = [np.count_nonzero(part) for part in np.split(response, starts[1:])]  # [S]
         finite = np.isfinite(a["logprobs"])
         self.mask = response & finite & np.isfinite(a["rewards"]).repeat(self.lengths)  # [T]
+        if mask_truncated:
+            self.mask &= (a["truncated"] == 0).repeat(self.lengths)
         ages = np.full(len(response), max(age_of.values()), np.int32)
         for version in group.versions:
             ages[a["versions"] == version] = age_of[version]
@@ -117,21 +125,22 @@ def seal(
     *,
     version: int,
     age_of: Callable[[int], int],
-    advantage_norm: Literal["std", "none"],
+    advantage_norm: AdvantageNorm,
     loss_norm: Literal["token", "sample"],
     newest_version_only: bool = False,
+    mask_truncated: bool = False,
 ) -> StreamedBatch:
     """The batch of `groups`, to be trained by policy `version`. The journal assigns its id.
     `age_of` gives the age of the tokens that a version sampled.
 
     Samples without a reward and tokens without a finite log-prob are masked out of the loss and of
     its denominator. `newest_version_only` also masks the tokens of a sample that are older than its
-    newest ones.
+    newest ones, and `mask_truncated` the samples that were cut at a length limit.
 
     Tokens are handled group by group, so this adds one byte for each to the memory of `groups`.
     """
     ages = {v: age_of(v) for v in {v for g in groups for v in g.versions}}
-    masked = [_MaskedGroup(g, ages, newest_version_only) for g in groups]
+    masked = [_MaskedGroup(g, ages, newest_version_only, mask_truncated) for g in groups]
     weights = np.split(
         _sample_weights(np.concatenate([m.trained for m in masked]), loss_norm),
         np.cumsum([len(m.lengths) for m in masked[:-1]], dtype=int),

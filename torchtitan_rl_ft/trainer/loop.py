@@ -36,6 +36,7 @@ from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher
 from torchtitan_rl_ft.trainer.step.recovery import Recovery
+from torchtitan_rl_ft.trainer.step.updates import Updates
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
@@ -64,6 +65,7 @@ class Loop:
     publisher: WeightPublisher
     phases: PhaseClock
     window: WindowAttempt | None = None  # in semi-synchronous training
+    updates: Updates | None = None  # with several updates per batch
     dumps: TrainDumps | None = None
     turns: Turns = field(default_factory=Turns)
 
@@ -118,6 +120,8 @@ class Loop:
     def _train(self, work: Work) -> Result:
         if self.window is not None:  # several inner steps, then the same proof and vote
             return self.window.run(work)
+        if self.updates is not None:  # the next three lines for each update, then one vote
+            return self.updates.run(work)
         local = self.attempt.forward_backward(work)
         totals = self.attempt.all_reduce(work, local)
         result = self.attempt.check(work, totals)

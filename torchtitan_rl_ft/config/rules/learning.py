@@ -32,6 +32,20 @@ def algorithm(job: Job) -> Iterator[str]:
         )
     if rl.clip_ratio_low == 1 and rl.loss != "cispo":
         yield job.broken("only cispo allows clip_ratio_low = 1", "rl.clip_ratio_low", "rl.loss")
+    if rl.updates_per_batch > 1 and job.resolved.sections.fault_tolerance.semi_sync_method:
+        yield job.broken(
+            "semi-sync training splits a batch itself; set fault_tolerance.sync_steps instead of "
+            "updates_per_batch",
+            "rl.updates_per_batch",
+            "fault_tolerance.semi_sync_method",
+        )
+    elif rl.updates_per_batch > rl.groups_per_step > 0:
+        yield job.broken(
+            "an update trains whole prompt groups, so updates_per_batch must be at most "
+            "groups_per_step",
+            "rl.updates_per_batch",
+            "rl.groups_per_step",
+        )
     if rl.dynamic_sampling and rl.samples_per_prompt == 1:
         yield job.broken(
             "dynamic sampling compares the rewards of a prompt, so it needs at least 2 samples",

@@ -35,6 +35,10 @@ class RLSection:
     samples_per_prompt: PositiveInt = 8
     """Responses sampled for each prompt. Together they form a prompt group."""
 
+    updates_per_batch: PositiveInt = 1
+    """Optimizer updates per step, each on its own part of the prompt groups (docs/updates.md). With
+    more than 1, the loss clips against the trainer's log-probs from before the first update."""
+
     loss: Literal["grpo", "tis", "gspo", "cispo"] = "grpo"
     """The policy loss (docs/algorithms.md). grpo: clipped importance ratio, as in PPO. gspo: the
     same with one ratio per response. tis, cispo: policy gradient with a truncated or a clipped
@@ -48,7 +52,8 @@ class RLSection:
     """grpo, gspo and cispo clip the importance ratio from above at 1 + clip_ratio_high."""
 
     ratio_cap: PositiveFloat = 2.0
-    """grpo, gspo and tis first truncate the importance ratio at this value."""
+    """grpo, gspo and tis first truncate the importance ratio at this value. With several updates
+    per batch, every loss also truncates the ratio to the engine at it."""
 
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
@@ -56,9 +61,13 @@ class RLSection:
     kl_reference: str = ""
     """Hugging Face folder of the reference model. Empty: the initial model."""
 
-    advantage_norm: Literal["std", "none"] = "std"
+    entropy_coef: NonNegativeFloat = 0.0
+    """Weight of the entropy bonus, which is subtracted from the loss of each trained token."""
+
+    advantage_norm: Literal["std", "none", "rloo"] = "std"
     """An advantage is a reward minus its prompt group's mean. std: divide it by the group's
-    standard deviation (GRPO). none: leave it unscaled (Dr. GRPO)."""
+    standard deviation (GRPO). none: leave it unscaled (Dr. GRPO). rloo: unscaled, and the mean
+    leaves out the sample itself (RLOO)."""
 
     loss_norm: Literal["token", "sample"] = "token"
     """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
@@ -67,7 +76,7 @@ class RLSection:
     skip_zero_gradient: bool = True
     """Leave out the forward and backward pass of samples whose advantage is 0. The gradient is the
     same, but the ratio, entropy and log-prob metrics cover only the other samples. No effect with
-    kl_coef or train dumps."""
+    kl_coef, entropy_coef or train dumps."""
 
     data_source: str = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
     """Plug-in that supplies prompts, as module:name or file.py:name (docs/rollout.md). Ignored when
@@ -125,6 +134,10 @@ class RLSection:
     mask_off_policy_prefix: bool = False
     """When several policy versions generated one sample, train only on the newest version's
     tokens."""
+
+    mask_truncated: bool = False
+    """Do not train on responses that were cut at a length limit. Their rewards still count in the
+    advantages of their prompt group."""
 
     max_prompt_failures: PositiveInt = 3
     """Drop a prompt after this many failed attempts to generate or reward its samples."""

@@ -37,6 +37,7 @@ class Comparison:
     differences: Sequence[Difference] = ()
     findings: Sequence[Finding] = ()
     dispute: str = ""  # groups disagree on a result, and a second attempt must decide
+    rerun_difference: float = 0.0  # the largest between two results for one share
 
     @property
     def wrong(self) -> list[Finding]:
@@ -85,13 +86,18 @@ class NumericGuards:
         hashed = len(self._replicated()) if self._hash_interval else 0
         return quorum.participants * self._dp.degree, self._rerun_columns(quorum).stop + hashed
 
-    def shares_to_rerun(self, step: int, quorum: Quorum) -> list[int]:
+    def shares_to_rerun(self, step: int, quorum: Quorum, update: int = 0) -> list[int]:
         """Quorum ranks of the groups whose samples this group computes too."""
         assert quorum.rank is not None
-        return self.rerun.shares(step, quorum.members, quorum.rank) if self.rerun else []
+        return self.rerun.shares(step, quorum.members, quorum.rank, update) if self.rerun else []
 
     def table_row(
-        self, step: int, quorum: Quorum, own: Fingerprint, reruns: Mapping[int, Fingerprint]
+        self,
+        step: int,
+        quorum: Quorum,
+        own: Fingerprint,
+        reruns: Mapping[int, Fingerprint],
+        update: int = 0,
     ) -> tuple[int, np.ndarray]:
         """The index and the values of this rank's row."""
         assert quorum.rank is not None
@@ -100,22 +106,23 @@ class NumericGuards:
             row[LOSS], row[NORM] = own.loss, own.square**0.5
         if self.rerun is not None:
             row[rerun_columns] = self.rerun.row(quorum.participants, {**reruns, quorum.rank: own})
-        if self._hashes_due(step):
+        if self._hashes_due(step, update):
             row[rerun_columns.stop :] = hashes(self._replicated())
         return quorum.rank * self._dp.degree + self._dp.rank, row
 
-    def compare(self, step: int, quorum: Quorum, table: np.ndarray) -> Comparison:
+    def compare(self, step: int, quorum: Quorum, table: np.ndarray, update: int = 0) -> Comparison:
         rerun_columns, found = self._rerun_columns(quorum), []
-        if self._hashes_due(step):
+        if self._hashes_due(step, update):
             names = list(self._replicated())
             found = differences(table[:, rerun_columns.stop :], names, self._dp.degree)
         if self.rerun is None:
             return Comparison(table, found)
         try:
-            findings = self.rerun.compare(step, quorum.members, table[:, rerun_columns])
+            findings = self.rerun.compare(step, quorum.members, table[:, rerun_columns], update)
         except Disputed as e:
             return Comparison(table, found, dispute=str(e))
-        return Comparison(table, found, findings)
+        difference = self.rerun.largest_difference(table[:, rerun_columns])
+        return Comparison(table, found, findings, rerun_difference=difference)
 
     def on_commit(
         self, step: int, quorum: Quorum, loss: float, grad_norm: float, comparison: Comparison
@@ -137,8 +144,7 @@ class NumericGuards:
             )
         self._report_findings(step, quorum, comparison.findings)
         if self.rerun is not None and self.rerun.mode == "report_stats":
-            difference = self.rerun.largest_difference(table[:, self._rerun_columns(quorum)])
-            return {"rerun/largest_difference": difference}
+            return {"rerun/largest_difference": comparison.rerun_difference}
         return {}
 
     def on_refusal(self, step: int, quorum: Quorum, comparison: Comparison) -> bool:
@@ -163,9 +169,9 @@ class NumericGuards:
                 raise WrongResult(f"step {step}: {finding.verdict} of {who}: {finding}")
         return any(quorum.rank in d.groups for d in comparison.differences)
 
-    def _hashes_due(self, step: int) -> bool:
+    def _hashes_due(self, step: int, update: int) -> bool:
         """The interval counts the commits that the hashed state holds."""
-        return bool(self._hash_interval) and (step - 1) % self._hash_interval == 0
+        return bool(self._hash_interval) and not update and (step - 1) % self._hash_interval == 0
 
     def _rerun_columns(self, quorum: Quorum) -> slice:
         count = self.rerun.columns(quorum.participants) if self.rerun else 0

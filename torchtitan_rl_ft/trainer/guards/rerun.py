@@ -143,18 +143,17 @@ class Rerun:
     mode: Literal["validate_results", "report_stats"]
     interval: int
     degree: int
-    _members: tuple[str, ...] = ()
-    _step: int = -1
+    _dispute: tuple[int, int, list[str]] | None = None  # its step, update and members
     _first: Results = field(default_factory=dict)
-    """The results of the disputed attempt at `_step` by `_members`."""
+    """The results of the disputed attempt."""
 
     def columns(self, groups: int) -> int:
         return groups * COLUMNS
 
-    def shares(self, step: int, members: list[str], rank: int) -> list[int]:
+    def shares(self, step: int, members: list[str], rank: int, update: int = 0) -> list[int]:
         """The shares that the group with this quorum rank computes besides its own."""
         groups = len(members)
-        if self._arbitrates(step, members):
+        if self._arbitrates(step, update, members):
             return [g for g in disputed(self._first) if g != rank]
         if groups < 2 or step % self.interval:
             return []
@@ -167,14 +166,16 @@ class Rerun:
             cells[share] = result.row()
         return cells.reshape(-1)
 
-    def compare(self, step: int, members: list[str], table: np.ndarray) -> list[Finding]:
+    def compare(
+        self, step: int, members: list[str], table: np.ndarray, update: int = 0
+    ) -> list[Finding]:
         """Raises Disputed if the step must be computed again."""
         results = read(table, self.degree)
-        if self._arbitrates(step, members):
+        if self._arbitrates(step, update, members):
             first, self._first = self._first, {}
             return judge(first, results)
         if self.mode == "validate_results" and (shares := disputed(results)):
-            self._first, self._step, self._members = results, step, tuple(members)
+            self._first, self._dispute = results, (step, update, list(members))
             sides = sorted({g for share in shares for g in results[share]})
             raise Disputed(f"groups {sides} disagree on the result of shares {shares}")
         return []
@@ -191,8 +192,8 @@ class Rerun:
             default=0.0,
         )
 
-    def _arbitrates(self, step: int, members: list[str]) -> bool:
-        return bool(self._first) and step == self._step and tuple(members) == self._members
+    def _arbitrates(self, step: int, update: int, members: list[str]) -> bool:
+        return bool(self._first) and (step, update, members) == self._dispute
 
 
 class Disputed(Exception):

@@ -14,5 +14,6 @@ To add a loss:
     row_shapes.py    the row lengths that attention and parallelism allow
     packing.py       packs samples into a row
     packed_loss.py   runs the model and the loss on a row
+    logprobs.py      the same without gradients, for the log-probs
     warm_up.py       dummy rows that trigger compilation
 """

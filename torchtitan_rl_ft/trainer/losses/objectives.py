@@ -16,7 +16,8 @@ import torch
 
 
 class TokenInputs(NamedTuple):
-    """Tensors of shape [B, S]. pi is the policy in training, mu the one that sampled the token."""
+    """Tensors of shape [B, S]. pi is the policy in training, mu the one that sampled the token.
+    With several updates per batch, mu is the policy in training before the first of them."""
 
     logprob: torch.Tensor  # log pi
     advantage: torch.Tensor

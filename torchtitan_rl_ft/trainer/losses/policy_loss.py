@@ -12,6 +12,7 @@ from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
     BEHAVIOUR_LOGPROB,
+    OLD_LOGPROB,
     REFERENCE_LOGPROB,
     SAMPLE_LOG_RATIO,
     TARGET,
@@ -37,11 +38,11 @@ class Stat(IntEnum):
 
 
 class PolicyLoss(BaseLoss):
-    """`sum_t w_t (l_t + kl_coef k_t)` over the tokens of a micro-batch.
+    """`sum_t w_t (l_t + kl_coef k_t - entropy_coef H_t)` over the tokens of a micro-batch.
 
-    l is the objective. k is the k3 estimate of the KL divergence, exp(d) - d - 1 with
-    d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are normalized over the global
-    batch when it is sealed, so the loss does not depend on the number of replica groups.
+    l is the objective and H the entropy. k is the k3 estimate of the KL divergence, exp(d) - d - 1
+    with d = log ref - log pi (arXiv 2402.03300, eq. 4). The weights w are normalized over the
+    global batch when it is sealed, so the loss does not depend on the number of replica groups.
 
     A sequence-level objective reads the channel SAMPLE_LOG_RATIO, which `packed_loss` fills.
     """
@@ -63,12 +64,19 @@ class PolicyLoss(BaseLoss):
         kl_coef: float = 0.0
         """Weight of the KL term to the reference policy."""
 
+        entropy_coef: float = 0.0
+        """Weight of the entropy bonus."""
+
+        decoupled: bool = False
+        """The ratio is to the trainer's own old log-probs, and the objective is weighted by their
+        truncated ratio to the engine's (arXiv 2110.00641)."""
+
         temperature: float = 1.0
         """Logits are divided by it, as they were for the engine's log-probs."""
 
         on_policy: bool = False
-        """The weights in training have sampled the batch. A log-ratio below ROUNDING then counts as
-        0, so that the gradient does not depend on how the engine batched its requests."""
+        """The weights in training have sampled the batch. A log-ratio to the engine below ROUNDING
+        then counts as 0, so that the gradient does not depend on how it batched its requests."""
 
         record: bool = False
         """Keep the policy's log-probs of each call, for `take_logprobs`."""
@@ -117,6 +125,16 @@ class PolicyLoss(BaseLoss):
         temperature = self.config.temperature
         return pred if temperature == 1.0 else pred.float() / temperature
 
+    def old_logprobs(self, logprob: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        """The log-probs in the ratio's denominator, given the present ones."""
+        old = labels[..., OLD_LOGPROB if self.config.decoupled else BEHAVIOUR_LOGPROB]
+        return torch.where((labels[..., WEIGHT] > 0) & ~old.isnan(), old, logprob.detach())
+
+    def _without_rounding(self, log_ratio: torch.Tensor) -> torch.Tensor:
+        if not self.config.on_policy:
+            return log_ratio
+        return log_ratio - torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
+
     def _token_losses(
         self, pred: torch.Tensor, labels: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -127,18 +145,24 @@ class PolicyLoss(BaseLoss):
         trained = weight > 0
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.
         behaviour = torch.where(trained, labels[..., BEHAVIOUR_LOGPROB], logprob.detach())
+        old = self.old_logprobs(logprob, labels)
         if self.objective.sequence_level:
             # The sample's value with the token's gradient (arXiv 2507.18071, eq. 14). The trained
             # tokens of a sample have equal weights, so their sum has the gradient of the mean.
             log_ratio = labels[..., SAMPLE_LOG_RATIO] + (logprob - logprob.detach())
         else:
-            log_ratio = logprob - behaviour
-        if c.on_policy:
-            log_ratio = log_ratio - torch.where(log_ratio.abs() < ROUNDING, log_ratio.detach(), 0.0)
+            log_ratio = logprob - old
+        to_engine = (old if c.decoupled else logprob) - behaviour
+        if not c.decoupled:
+            log_ratio = self._without_rounding(log_ratio)
         unbounded = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
         ratio = unbounded.clamp(max=c.ratio_cap)
         clipped = unbounded.clamp(1 - c.clip_ratio_low, 1 + c.clip_ratio_high)
         token_loss = self.objective.token_loss(TokenInputs(logprob, advantage, ratio, clipped))
+        if c.decoupled:
+            token_loss = token_loss * self._without_rounding(to_engine).exp().clamp(max=c.ratio_cap)
+        if c.entropy_coef > 0:
+            token_loss = token_loss - c.entropy_coef * entropy
         kl = torch.zeros_like(logprob)
         if c.kl_coef > 0:
             gap = torch.where(trained, labels[..., REFERENCE_LOGPROB] - logprob, 0.0)
@@ -150,7 +174,7 @@ class PolicyLoss(BaseLoss):
             per_token = torch.stack(
                 [
                     torch.ones_like(ratio),
-                    (logprob - behaviour).abs(),
+                    to_engine.abs(),
                     ratio,
                     (unbounded != clipped).to(ratio.dtype),
                     kl,

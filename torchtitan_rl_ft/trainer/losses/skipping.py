@@ -12,7 +12,8 @@ from torchtitan_rl_ft.journal.records import SealedBatch
 
 
 def without_gradient(batch: SealedBatch) -> np.ndarray:
-    """Indices of the samples that have no advantage or no trained token. Valid without a KL term.
+    """Indices of the samples that have no advantage or no trained token. Valid without a KL term
+    and an entropy bonus.
 
     If that holds for all samples, the one with the most trained tokens is not listed, so that the
     step still measures entropy and the difference from the engines' log-probs.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -15,7 +16,7 @@ from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.guards.rerun import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, WEIGHT, MicroBatch
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
@@ -38,14 +39,34 @@ class Model(Protocol):
 
 
 @dataclass(frozen=True)
+class Update:
+    """One of the optimizer updates of a batch (updates.py)."""
+
+    index: int = 0
+    last: bool = True
+    weight: float = 1.0  # the sum of its samples' loss weights
+    old_logprobs: np.ndarray | None = None  # [T]; the first update needs none
+
+    def relabel(self, rows: MicroBatch) -> None:
+        """Make the loss a mean over this update's samples, and add their old log-probs."""
+        rows.labels_BAC[..., WEIGHT] /= self.weight
+        if self.old_logprobs is not None:
+            rows.labels_BAC[0, :, OLD_LOGPROB] = torch.from_numpy(self.old_logprobs[rows.tokens_A])
+
+
+WHOLE_BATCH = Update()
+
+
+@dataclass(frozen=True)
 class Work:
-    """The inputs of one attempt."""
+    """The inputs of one attempt, or of one update in it."""
 
     claim: Claim
     batch: SealedBatch
     quorum: Quorum
     nonce: int
     skipped: np.ndarray = field(default_factory=lambda: NO_SAMPLES)  # trained without a pass
+    update: Update = WHOLE_BATCH
 
     @property
     def step(self) -> int:
@@ -106,7 +127,9 @@ class Attempt:
         table = self.guards.table_shape(quorum)
         claim = Claim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
         config = self.loss.config
-        skips = self.skip_zero_gradient and config.kl_coef == 0 and not config.record
+        skips = self.skip_zero_gradient and not (
+            config.kl_coef or config.entropy_coef or config.record
+        )
         skipped = without_gradient(batch) if skips else NO_SAMPLES
         return Work(claim, batch, quorum, nonce, skipped)
 
@@ -114,17 +137,24 @@ class Attempt:
         """Compute the gradients of this rank's samples."""
         self.phases.enter("forward_backward")
         reruns = {}
-        for rank in self.guards.shares_to_rerun(work.step, work.quorum):
+        for rank in self.guards.shares_to_rerun(work.step, work.quorum, work.update.index):
             _, loss, _ = self._share(work, rank)
             reruns[rank] = fingerprint(loss, local_gradients(self.parameters), with_total=True)
             self.loss.take_stats()
             self.model.discard()
-            self.model.seed_step()
+            self.model.seed_step(work.update.index)
         samples, loss, logprobs = self._share(work, work.rank)
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
         return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns)
+
+    def micro_batches(self, work: Work) -> Iterator[MicroBatch]:
+        """All rows that `forward_backward` runs on this rank."""
+        reruns = self.guards.shares_to_rerun(work.step, work.quorum, work.update.index)
+        for rank in (*reruns, work.rank):
+            for views in self._views(work, rank):
+                yield from self.batcher.split(work.batch, views, self.dp.rank)
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
         """Sum the gradients over all groups, in place. Returns the sum of the coverage vectors."""
@@ -143,7 +173,7 @@ class Attempt:
             loss=local.loss,
             stats=self.loss.take_stats(),
             logprobs=local.logprobs,
-            row=self.guards.table_row(work.step, work.quorum, own, local.reruns),
+            row=self.guards.table_row(work.step, work.quorum, own, local.reruns, work.update.index),
         )
         return self.sum_over_ranks(vector)
 
@@ -165,7 +195,7 @@ class Attempt:
             outcome = coverage.check(totals, work.claim, work.quorum.participants)
         except CoverageError as e:
             return Result(cause=str(e))
-        comparison = self.guards.compare(work.step, work.quorum, outcome.table)
+        comparison = self.guards.compare(work.step, work.quorum, outcome.table, work.update.index)
         result = Result(outcome=outcome, grad_norm=norm, comparison=comparison)
         if comparison.objection:
             return replace(result, cause=comparison.objection)
@@ -195,13 +225,14 @@ class Attempt:
         self.group.should_commit(False)
 
     def accumulate(
-        self, batch: SealedBatch, views: list[np.ndarray]
+        self, batch: SealedBatch, views: list[np.ndarray], update: Update = WHOLE_BATCH
     ) -> tuple[float, np.ndarray | None]:
         """Accumulate gradients over this rank's view; `views` has one for each data-parallel rank
         of the group. Returns the loss and, if they are recorded, the policy's log-probs [T]."""
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
         for rows in self.batcher.split(batch, views, self.dp.rank):
+            update.relabel(rows)
             total += float(self.model.forward_backward(rows).detach())
             self.phases.enter("forward_backward")  # reports progress
             if logprobs is not None:
@@ -227,24 +258,29 @@ class Attempt:
         """Compute the gradients of the group with this rank in the quorum. Returns this
         data-parallel rank's samples, and the result of `accumulate` for them."""
 
-        def compute(share: int, shares: int) -> tuple[np.ndarray, float, np.ndarray | None]:
-            degree = self.dp.degree
-            views = work.views(np.arange(work.batch.n_samples), shares * degree)
-            views = views[share * degree : (share + 1) * degree]
-            return views[self.dp.rank], *self.accumulate(work.batch, views)
+        def compute(views: list[np.ndarray]) -> tuple[np.ndarray, float, np.ndarray | None]:
+            return views[self.dp.rank], *self.accumulate(work.batch, views, work.update)
 
-        if work.quorum.participants > 1 or not self.one_of_two:
-            return compute(rank, work.quorum.participants)
-        samples, loss, logprobs = compute(0, 2)
+        shares = self._views(work, rank)
+        if len(shares) == 1:
+            return compute(shares[0])
+        samples, loss, logprobs = compute(shares[0])
         first = local_gradients(self.parameters)
         self.model.discard()
-        self.model.seed_step()
-        more_samples, more_loss, more_logprobs = compute(1, 2)
+        self.model.seed_step(work.update.index)
+        more_samples, more_loss, more_logprobs = compute(shares[1])
         for gradient, kept in zip(local_gradients(self.parameters), first, strict=True):
             gradient.add_(kept)
         if logprobs is not None:
             logprobs += more_logprobs
         return np.concatenate([samples, more_samples]), loss + more_loss, logprobs
+
+    def _views(self, work: Work, rank: int) -> list[list[np.ndarray]]:
+        """For each share that the group with this rank computes, the views of its ranks."""
+        degree, groups = self.dp.degree, work.quorum.participants
+        shares, groups = ([0, 1], 2) if groups == 1 and self.one_of_two else ([rank], groups)
+        views = work.views(work.claim.samples, groups * degree)
+        return [views[share * degree : (share + 1) * degree] for share in shares]
 
     def _n_logprobs(self, batch: SealedBatch) -> int:
         return batch.n_tokens if self.loss.config.record else 0

@@ -52,6 +52,12 @@ class Claim:
     n_samples: int
     n_logprobs: int = 0
     table_shape: tuple[int, int] = (0, 0)
+    span: range | None = None  # the samples of one update, if the batch has several
+
+    @property
+    def samples(self) -> np.ndarray:
+        """Indices of the samples to train."""
+        return np.array(self.span or range(self.n_samples), np.int64)
 
 
 @dataclass(frozen=True)
@@ -113,12 +119,12 @@ def abstain(size: int, *, leader: bool) -> torch.Tensor:
 
 def check(total: torch.Tensor, claim: Claim, participants: int) -> Outcome:
     """Raises CoverageError unless `participants` groups made the same claim and trained every
-    sample exactly once."""
+    sample of it exactly once, and no other."""
     vector = total.cpu().numpy().copy()
     require_same_claim(vector, claim, participants)
     samples, logprobs, table = _sections(vector, claim)
     counts = samples % OWNER
-    if len(wrong := np.flatnonzero(counts != 1)):
+    if len(wrong := np.flatnonzero(counts != np.bincount(claim.samples, minlength=len(counts)))):
         raise CoverageError(
             f"{len(wrong)} of {len(counts)} samples not trained exactly once (first: sample "
             f"{wrong[0]}, {counts[wrong[0]]:g} times)"

@@ -1,0 +1,150 @@
+"""One attempt at a batch with several optimizer updates. To the ledger, the batch is one step.
+
+    old log-probs of the later updates' samples, without gradients
+    forward, backward, all-reduce, coverage proof  <--+
+    optimizer step, unless this is the last update ---+
+    vote; the loop then applies the last update
+
+The training state is copied to the host before it first changes, and a refused attempt restores
+it. Heals, checkpoints and publishing therefore see only committed states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+import numpy as np
+import torch
+
+from torchtitan_rl_ft.host import progress
+from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
+
+
+class Updates:
+    def __init__(
+        self,
+        attempt: Attempt,
+        count: int,
+        *,
+        link: GroupLink,
+        logprobs: Callable[[MicroBatch], torch.Tensor],
+        step_optimizer: Callable[[], None],
+        tensors: Callable[[], Mapping[str, torch.Tensor]],
+    ) -> None:
+        """`logprobs` runs the model without gradients. `tensors` returns the local shards of all
+        that `step_optimizer` changes."""
+        self._attempt, self._count, self._link = attempt, count, link
+        self._logprobs, self._step_optimizer, self._tensors = logprobs, step_optimizer, tensors
+        # Kept between steps, because faulting in new pages takes longer than the copy.
+        self._saved: dict[str, torch.Tensor] = {}
+        self._changed = False
+
+    def run(self, work: Work) -> Result:
+        """After a commit, the parameters hold the gradients of the last update."""
+        self._changed, result = False, Result()
+        try:
+            result = self._attempt.vote(self._train(work))
+        finally:
+            if self._changed and not result.committed:
+                _copy(self._saved, self._tensors())
+        return result
+
+    def _train(self, work: Work) -> Result:
+        attempt, results = self._attempt, []
+        attempt.phases.enter("forward_backward")
+        parts = split(work, self._count)
+        for part in parts:
+            self._fill_old_logprobs(part)
+        for part in parts:
+            if results:
+                self._apply_gradients()
+            attempt.model.seed_step(part.update.index)
+            local = attempt.forward_backward(part)
+            results.append(result := attempt.check(part, attempt.all_reduce(part, local)))
+            # A sum can fail on one rank only, and the next update needs all ranks of the group.
+            if not self._link.all_agree(result.outcome is not None and not result.cause):
+                cause = result.cause or attempt.failure() or "another rank refused it"
+                where = f"update {len(results)} of {len(parts)}"
+                return _with_findings(replace(result, cause=f"{where}: {cause}"), results)
+        return _with_findings(_combined(parts, results), results)
+
+    def _fill_old_logprobs(self, part: Work) -> None:
+        """Each rank runs the rows that it will train, so nothing is exchanged."""
+        if (old := part.update.old_logprobs) is not None:
+            for rows in self._attempt.micro_batches(part):
+                rows.scatter(part.batch, self._logprobs(rows), old)
+                self._attempt.phases.enter("forward_backward")  # reports progress
+
+    def _apply_gradients(self) -> None:
+        # Not the phase "optimizer", which tells readers of the events that the step is committed.
+        self._attempt.phases.enter("forward_backward")
+        if not self._changed:
+            live = self._tensors()
+            self._saved = self._saved or {
+                name: torch.empty(t.shape, dtype=t.dtype, device="cpu") for name, t in live.items()
+            }
+            _copy(live, self._saved)
+            self._changed = True
+        self._step_optimizer()
+        self._attempt.model.discard()
+
+
+def split(work: Work, count: int) -> list[Work]:
+    """The work of each update. It depends on the batch alone, not on the groups or ranks."""
+    batch, parts = work.batch, []
+    offsets, old = batch.arrays["sample_offsets"], np.zeros(batch.n_tokens, np.float32)
+    spans = _spans(batch, count)
+    for index, span in enumerate(spans):
+        weights = batch.arrays["weights"][offsets[span.start] : offsets[span.stop]]
+        update = Update(
+            index,
+            last=index == len(spans) - 1,
+            weight=float(weights.sum(dtype=np.float64)) or 1.0,
+            old_logprobs=old if index else None,
+        )
+        skipped = work.skipped[np.isin(work.skipped, span)]
+        claim = replace(work.claim, span=span)
+        parts.append(replace(work, claim=claim, skipped=skipped, update=update))
+    return parts
+
+
+def _spans(batch: SealedBatch, count: int) -> list[range]:
+    """Runs of whole prompt groups, as even as possible. A batch of fewer groups has fewer runs."""
+    ids = batch.arrays["group_ids"]
+    starts = np.flatnonzero(np.r_[True, ids[1:] != ids[:-1]])
+    firsts = [int(run[0]) for run in np.array_split(starts, min(count, len(starts)))]
+    return list(map(range, firsts, [*firsts[1:], batch.n_samples]))
+
+
+def _combined(parts: list[Work], results: list[Result]) -> Result:
+    """The result of the whole batch, with the gradient norm of the update that had the largest."""
+    outcomes = [result.outcome for result in results if result.outcome is not None]
+    outcome = replace(
+        outcomes[-1],
+        loss=sum(o.loss * part.update.weight for part, o in zip(parts, outcomes, strict=True)),
+        stats=np.sum([o.stats for o in outcomes], axis=0),
+        owners=np.sum([o.owners for o in outcomes], axis=0),
+        logprobs=np.sum([o.logprobs for o in outcomes], axis=0),
+    )
+    return replace(results[np.argmax([r.grad_norm for r in results])], outcome=outcome)
+
+
+def _with_findings(result: Result, results: list[Result]) -> Result:
+    """`result` with what the numeric guards found in all of `results`."""
+    comparison = replace(
+        result.comparison,
+        findings=[finding for r in results for finding in r.comparison.findings],
+        rerun_difference=max(r.comparison.rerun_difference for r in results),
+    )
+    return replace(result, comparison=comparison)
+
+
+@torch.no_grad()
+def _copy(source: Mapping[str, torch.Tensor], target: Mapping[str, torch.Tensor]) -> None:
+    for name, tensor in target.items():
+        tensor.copy_(source[name])
+        progress.advance()
