@@ -14,12 +14,13 @@ OFFLINE = {"GRADIO_ANALYTICS_ENABLED": "False", "FASTMCP_CHECK_FOR_UPDATES": "of
 
 
 @contextlib.contextmanager
-def serve(port=0):
+def serve(port=0, quizzes=10**9):
+    """After so many episodes of the quiz, its resets hang."""
     python = interpreter("openenv", "openenv==0.10.0")
     with socket.create_server(("127.0.0.1", port)) as listener:
         url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
         process = subprocess.Popen(
-            [python, "-I", SERVER, str(fd)], pass_fds=[fd], env=os.environ | OFFLINE
+            [python, "-I", SERVER, str(fd), str(quizzes)], pass_fds=[fd], env=os.environ | OFFLINE
         )
     try:
         httpx.get(f"{url}/walk/health", timeout=180, trust_env=False).raise_for_status()

@@ -3,6 +3,7 @@ that has the library, on the listening socket whose descriptor is the argument."
 
 import socket
 import sys
+import threading
 import uuid
 from enum import StrEnum
 
@@ -69,8 +70,10 @@ class Question(Observation):
 
 class Quiz(Environment):
     state = State()
+    allowed = threading.Semaphore(int(sys.argv[2]))
 
     def reset(self):
+        self.allowed.acquire()
         return Question(text="What is 2 + 2?", metadata={"answer": "4"})
 
     def step(self, action):
