@@ -22,6 +22,7 @@ EXTENDED = {
     "test_episode_faults.py": 420,
     "test_no_trace.py::test_other_seeds_and_layouts": 540,
     "test_poisoned_job.py": 90,
+    "test_refused_model_job.py": 40,
     "test_overloaded_job.py": 150,
     "test_forked_job.py": 60,
     "test_recipes_job.py": 80,

@@ -40,4 +40,5 @@ def role_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
 if __name__ == "__main__":
     real_specs, job.role_specs = job.role_specs, role_specs
     given = [a for a in sys.argv[1:] if a != PROBED]
+    given += ["--recovery.logprob_tolerance", "1000"]  # the host makes up its log-probs
     sys.exit(cli.main(["run", "rl_ft_debug.toml", "--rollout.weight_transport", "disk", *given]))

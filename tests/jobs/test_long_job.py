@@ -6,7 +6,7 @@ import signal
 
 import pytest
 from job_run import Job
-from serving_role import fake_engine_program
+from serving_role import fake_engine_flags
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.parts import parts_of
@@ -17,7 +17,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 def test_a_job_survives_a_fault_after_its_log_was_cut(tmp_path):
     with Job(tmp_path / "run") as job:
         job.start(
-            *("--rollout.engines", "1", "--rollout.engine_python", fake_engine_program(tmp_path)),
+            *("--rollout.engines", "1", *fake_engine_flags(tmp_path)),
             *("--fault_tolerance.replica_groups", "1", "--training.steps", "100000"),
             *("--rl.groups_per_step", "4", "--rl.samples_per_prompt", "2"),
             *("--observability.event_detail_mb", "0.1", "--observability.log_mb", "0.01"),

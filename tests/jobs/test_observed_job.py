@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from job_run import Job
 from otlp_receiver import OtlpReceiver
-from serving_role import fake_engine_program
+from serving_role import fake_engine_flags
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from torchtitan_rl_ft.events.log import Kind
@@ -24,7 +24,7 @@ def run(path: Path, endpoint: str, *overrides: str) -> Job:
     job.env.pop("WANDB_MODE", None)
     with job:
         job.start(
-            *("--rollout.engines", "1", "--rollout.engine_python", fake_engine_program(path)),
+            *("--rollout.engines", "1", *fake_engine_flags(path)),
             *("--fault_tolerance.replica_groups", "1", "--training.steps", str(STEPS)),
             *("--otel.endpoint", endpoint, "--otel.export_interval_s", "0.5", *overrides),
         )

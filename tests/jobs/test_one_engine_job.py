@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from job_run import Job
-from serving_role import fake_engine_program
+from serving_role import fake_engine_flags
 
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -50,7 +50,7 @@ def job(tmp_path: Path) -> Iterator[Job]:
 
 def start(job: Job, tmp_path: Path, *overrides: str) -> None:
     job.start(
-        *("--rollout.engines", "1", "--rollout.engine_python", fake_engine_program(tmp_path)),
+        *("--rollout.engines", "1", *fake_engine_flags(tmp_path)),
         *("--fault_tolerance.replica_groups", "1", *overrides),
     )
 

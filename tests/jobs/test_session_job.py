@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from job_run import SUPERVISOR, Job
 from policies import tiny_model, token_of, write_policy
-from serving_role import FAKES, fake_engine_program
+from serving_role import FAKES, fake_engine_flags
 
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.log import Kind
@@ -41,7 +41,7 @@ class SmallJob(Job):
         self.model = tiny_model(path / "model")
         self.keys = [
             *("--model.flavor", "hf", "--model.hf_assets_path", str(self.model)),
-            *("--rollout.engine_python", fake_engine_program(path)),
+            *fake_engine_flags(path),
             *("--rollout.session_id", "s", "--rollout.cleanup_timeout", "6"),
             *("--recovery.role_max_restarts", "2"),
         ]

@@ -119,6 +119,12 @@ class ServingRole:
         return [e for e in map(json.loads, lines) if kind in (None, e["kind"])]
 
 
+def fake_engine_flags(folder):
+    """For a job of real trainers. The fake engine makes up its log-probs."""
+    program = fake_engine_program(folder)
+    return "--rollout.engine_python", program, "--recovery.logprob_tolerance", "1000"
+
+
 def fake_engine_program(folder: Path) -> str:
     """For `rollout.engine_python`: runs the fake engine whatever it is asked to run."""
     program = folder / "fake-python"

@@ -3,7 +3,7 @@ stored configuration without one means the default. List every new key here."""
 
 from __future__ import annotations
 
-_SECTIONS = frozenset({"cluster", "data", "environment", "export"})
+_SECTIONS = frozenset({"cluster", "data", "environment", "export", "lora"})
 _KEYS = frozenset(
     {
         "job.use_gpus",
@@ -12,6 +12,7 @@ _KEYS = frozenset(
         "observability.log_mb",
         "recovery.below_minimum_timeout_s",
         "recovery.fork_server",
+        "recovery.logprob_tolerance",
         "recovery.parked_retry_s",
         "rl.dynamic_sampling",
         "rl.eval_interval",

@@ -1,0 +1,99 @@
+"""The comparison of packed, separate and sampled log-probs before the first step."""
+
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+from test_packing import model_in
+from test_policy_loss import sealed
+
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.model_check import ModelCheck, engine_precision
+
+PACKED, ENGINES = "a packed row and its separate samples", "the trainer and the engines"
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return model_in(tmp_path_factory.mktemp("check")).requires_grad_(False)
+
+
+def sampled(model, lengths=(3, 3, 3, 3, 40, 3, 1), prompt=8, temperature=1.0, window=None):
+    """Samples with the log-probs of an engine that sees `window` tokens."""
+    rng, samples = np.random.default_rng(0), []
+    for length in lengths:
+        ids = torch.from_numpy(rng.integers(3, 16, prompt + length))
+        logprobs = [
+            (model(ids[None, :i][:, -(window or i) :])[0, -1] / temperature).log_softmax(0)[ids[i]]
+            for i in range(prompt, len(ids))
+        ]
+        samples.append((ids[:prompt].tolist(), ids[prompt:].tolist(), 0.0, logprobs))
+    return sealed(samples)
+
+
+def check_of(model, damage=lambda row: {}, **settings):
+    def forward(row, recorder):
+        assert row.input_BS.numel() <= 48
+        packed_loss(model, recorder, dataclasses.replace(row, **damage(row)), row.labels_BAC)
+
+    batcher = MicroBatcher(rows=1, seq_len=48)
+    return ModelCheck(forward=forward, batcher=batcher, precision="float32", **settings)
+
+
+@pytest.mark.parametrize("shape", [{}, {"lengths": [1], "prompt": 1}])
+@pytest.mark.parametrize("temperature", [1.0, 0.3])
+def test_a_right_model_passes(model, shape, temperature):
+    batch = sampled(model, temperature=temperature, **shape)
+    assert check_of(model, temperature=temperature).problem(batch, "float32") is None
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda row: {"ends_S": torch.full_like(row.ends_S, len(row.ends_S))},
+        lambda row: {"positions_BS": torch.arange(len(row.ends_S))[None]},
+    ],
+    ids=["mask", "positions"],
+)
+def test_a_model_that_ignores_packing_is_refused_although_samples_fill_their_rows(model, damage):
+    assert PACKED in check_of(model, damage).problem(sampled(model, [40]), None)
+
+
+def test_an_engine_that_differs_only_in_the_longest_sample_is_refused(model):
+    batch = sampled(model, window=16)
+    assert ENGINES in check_of(model).problem(batch, "float32")
+    assert check_of(model).problem(batch, None) is None
+    assert check_of(model, tolerance=10).problem(batch, "float32") is None
+
+
+@pytest.mark.parametrize(
+    ("gap", "engines", "refused"),
+    [(0.04, "float32", True), (0.04, "bfloat16", False), (0.4, "bfloat16", True)],
+)
+def test_the_coarser_dtype_sets_the_limit(model, gap, engines, refused):
+    batch = sampled(model, [4, 4])
+    batch.arrays["logprobs"] -= gap
+    assert bool(check_of(model).problem(batch, engines)) == refused
+
+
+def test_tokens_without_weight_do_not_count(model):
+    batch = sampled(model, [4, 4])
+    batch.arrays["logprobs"][-1], batch.arrays["weights"][-1] = -100, 0
+    assert check_of(model).problem(batch, "float32") is None
+    batch.arrays["weights"][:] = 0
+    assert check_of(model).problem(batch, "float32") is None
+
+
+@pytest.mark.parametrize(
+    ("args", "dtype", "expected"),
+    [
+        ([], "float32", "float32"),
+        ([], None, "bfloat16"),
+        (["--kv-cache-dtype=fp8_e5m2"], "bfloat16", "quantized"),
+    ],
+)
+def test_the_precision_of_engines(args, dtype, expected):
+    assert engine_precision(RolloutSection(engine_args=args), dtype) == expected

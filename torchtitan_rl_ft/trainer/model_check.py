@@ -1,0 +1,160 @@
+"""Refuses, before the first step, a model that trainer and engines do not compute alike.
+
+The first batch was sampled from the weights that the trainer holds, in every mode. So two kinds of
+log-probs must agree up to rounding: a packed row's with those of its samples alone, and the
+trainer's with the engines'. All ranks compute the same rows, which keeps them in lockstep.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.process.addresses import role_client
+from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
+
+logger = logging.getLogger(__name__)
+
+TOLERANCES = {"float32": 1e-3, "float16": 0.05, "bfloat16": 0.2, "quantized": 1.0}
+"""The mean difference of log-probs at temperature 1 that each precision explains."""
+
+ENGINE_SAMPLES = 4
+PIECE_TOKENS = 1024
+
+
+def check_model(trainer: RLFaultTolerantTrainer, batch: SealedBatch) -> None:
+    """Collective over the group. Raises ModelConfigError."""
+    config, loop, link = trainer.config, trainer.loop, trainer.link
+    on_cpu = trainer.device.type == "cpu"
+
+    def forward(row: MicroBatch, recorder: PolicyLoss) -> None:
+        loop.phases.enter("forward_backward")
+        # A compiled model would compile again for a pass without gradients.
+        with torch.set_grad_enabled(config.compile.enable or not on_cpu):
+            trainer.run_row(row, recorder)
+
+    engines = None
+    # A dump or a replayed batch may come from other weights or settings.
+    replayed = link.ask(lambda: loop.ledger.client.status()["rewinds"] > 0)
+    if not replayed and not config.rollout.load_debug_rollout_data:
+        serving = role_client(trainer.run_folder, "serving", fail_with_job=True)
+        engines = engine_precision(config.rollout, Announcer(serving, link).engine_dtype())
+    precision = config.training.mixed_precision_param
+    found = ModelCheck(
+        forward=forward,
+        batcher=loop.attempt.batcher,
+        # GPU kernels may multiply float32 with the mantissa of float16.
+        precision="float16" if precision == "float32" and not on_cpu else precision,
+        temperature=config.loss.temperature,
+        tolerance=config.recovery.logprob_tolerance,
+    ).problem(batch, engines)
+    trainer.discard()
+    if problem := link.ask(lambda: found):
+        raise ModelConfigError(
+            f"{problem}. Correct that and use a new job.dump_folder, or raise "
+            "recovery.logprob_tolerance to train anyway"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelCheck:
+    forward: Callable[[MicroBatch, PolicyLoss], object]
+    batcher: MicroBatcher
+    precision: str
+    temperature: float = 1.0
+    tolerance: float = 0.0  # 0: by precision
+
+    def problem(self, batch: SealedBatch, engines: str | None) -> str | None:
+        """`engines` is their precision, or None to leave them out."""
+        samples = _longest_trained(batch)
+        if not len(samples):
+            return None
+        pieces = _pieces(batch, samples, min(PIECE_TOKENS, self.batcher.seq_len // 3))
+        packed = self._logprobs(pieces, np.arange(3))
+        alone = np.sum([self._logprobs(pieces, np.array([i])) for i in range(3)], axis=0)
+        gaps = (packed - alone)[pieces.arrays["loss_mask"] > 0]
+        if found := self._excess("a packed row and its separate samples", gaps, self.precision):
+            return f"{found}. A layer ignores the attention mask or the positions, or is random"
+        if engines is None:
+            return None
+        offsets, weights = batch.arrays["sample_offsets"], batch.arrays["weights"]
+        tokens = np.concatenate([np.arange(offsets[i], offsets[i + 1]) for i in samples])
+        tokens = tokens[weights[tokens] > 0]
+        gaps = self._logprobs(batch, samples)[tokens] - batch.arrays["logprobs"][tokens]
+        precision = max(self.precision, engines, key=TOLERANCES.__getitem__)
+        if found := self._excess("the trainer and the engines", gaps, precision):
+            return f"{found}. Likely causes are rollout.engine_args and the model's config.json"
+        return None
+
+    def _logprobs(self, batch: SealedBatch, samples: np.ndarray) -> np.ndarray:
+        """[T], 0 outside the trained tokens of `samples`."""
+        recorder = PolicyLoss(PolicyLoss.Config(temperature=self.temperature, record=True))
+        logprobs, lengths = np.zeros(batch.n_tokens, np.float32), batch.lengths()
+        for branches in plan_rows(batch, samples, self.batcher.seq_len):
+            size = sum(int(lengths[sample]) - 1 - shared for sample, shared in branches)
+            row = pack(batch, branches, self.batcher.row_length(size))
+            self.forward(row, recorder)
+            row.scatter(batch, recorder.take_logprobs(), logprobs)
+        return logprobs
+
+    def _excess(self, sides: str, gaps: np.ndarray, precision: str) -> str | None:
+        """Non-finite values pass: they are for the numeric guards."""
+        gap = float(np.abs(gaps).mean())
+        limit = self.tolerance or TOLERANCES[precision] / min(1.0, self.temperature)
+        text = f"log-probs of {sides} differ by {gap:.2g} on average (limit {limit:.2g})"
+        logger.info("Model check: %s", text)
+        return text if gap > limit else None
+
+
+def engine_precision(rollout: RolloutSection, dtype: str | None) -> str:
+    """`dtype` is the one that serving reports, if all engines have the same."""
+    for group in filter(takes_versions, engine_groups(rollout)):
+        cache = option([*rollout.engine_args, *group.engine_args], ("--kv-cache-dtype",))
+        if cache not in (None, "auto"):
+            return "bfloat16" if cache in ("bf16", "bfloat16") else "quantized"
+    return dtype or "bfloat16"
+
+
+def _longest_trained(batch: SealedBatch) -> np.ndarray:
+    """A wrong attention window or rotary scaling shows only in long samples."""
+    weights = np.add.reduceat(batch.arrays["weights"], batch.arrays["sample_offsets"][:-1])
+    order = np.argsort(-batch.lengths(), kind="stable")
+    return order[weights[order] > 0][:ENGINE_SAMPLES]
+
+
+def _pieces(batch: SealedBatch, samples: np.ndarray, limit: int) -> SealedBatch:
+    """Three samples that fit in one row: a text, and branches from its middle and its start."""
+    tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"]
+    first, other = (tokens[offsets[i] : offsets[i + 1]] for i in samples[[0, -1]])
+    first = first[: max(2, limit)]
+    half = len(first) // 2
+    pieces = [first, np.r_[first[:half], other[:half]], np.r_[first[:1], other[-half:]]]
+    starts = np.cumsum([0, *map(len, pieces)])
+    mask = np.ones(starts[-1], np.float32)
+    mask[starts[:-1]] = 0
+    arrays = {
+        "tokens": np.concatenate(pieces),
+        "sample_offsets": starts,
+        "loss_mask": mask,
+        "weights": mask,
+        "logprobs": np.zeros_like(mask),
+        "advantages": np.zeros(3, np.float32),
+    }
+    return SealedBatch(batch.batch_id, arrays, {})
