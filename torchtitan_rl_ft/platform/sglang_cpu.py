@@ -3,7 +3,7 @@
     python -m torchtitan_rl_ft.platform.sglang_cpu <arguments of sglang.launch_server>
 
 * The `sgl_kernel` on PyPI is built for CUDA and fails to load without it. The CPU path calls
-  nothing in it but one op, which is defined below.
+  nothing in it but one op, which is defined below, and those of sglang_cpu_qwen3_5.py.
 * SGLang spawns its scheduler and detokenizer, and each imports everything again: 19 of the 28 CPU
   seconds that one engine takes to start. Without CUDA there is no reason not to fork, so the
   server process imports once and its children are forked from it.
@@ -85,6 +85,8 @@ def main(argv: Sequence[str]) -> None:
     _allow_deterministic_sampling()
     _keep_out_of_shared_memory()
     _install_kernels()
+    if any(name.startswith("Qwen3_5For") for name in _architectures(argv)):
+        argv = [*_install_qwen3_5(), *argv]
     _prefill_shared_prefixes_once()
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
     sglang_nixl.adapt_to_cpu()
@@ -106,6 +108,16 @@ def _install_kernels() -> None:
     else:
         from sglang_cpu_kernels import install  # type: ignore[import-not-found]
     install()
+
+
+def _install_qwen3_5() -> Sequence[str]:
+    """Returns the arguments that its kernels need."""
+    if __package__:
+        from torchtitan_rl_ft.platform.sglang_cpu_qwen3_5 import ARGUMENTS, install
+    else:
+        from sglang_cpu_qwen3_5 import ARGUMENTS, install  # type: ignore[import-not-found]
+    install()
+    return ARGUMENTS
 
 
 def _stub_kernel_loader() -> None:

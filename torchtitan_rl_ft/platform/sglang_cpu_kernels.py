@@ -44,10 +44,10 @@ class BatchedAttention:
 
     Request r has `lengths[r]` tokens, stored at `slots[r]` of the cache. The last `new[r]` of them
     are queries. Each query is a batch item of its own, whose shape, and so its rounding, depends
-    only on its position.
+    only on its position. With a `window`, it sees only that many tokens before itself.
     """
 
-    def __init__(self, slots: torch.Tensor, lengths: torch.Tensor, new: torch.Tensor) -> None:
+    def __init__(self, slots: torch.Tensor, lengths: torch.Tensor, new: torch.Tensor, window: int | None = None) -> None:
         requests_T = torch.repeat_interleave(new)
         positions_T = torch.arange(len(requests_T)) + (lengths - new.cumsum(0))[requests_T]
         widths_T = (positions_T // KEY_BLOCK + 1) * KEY_BLOCK
@@ -57,13 +57,16 @@ class BatchedAttention:
             alike[key].append(row)
         self._calls: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
         for (width, prefill), queries in alike.items():
-            columns, share_keys = torch.arange(width), prefill >= 0
+            first = 0 if window is None else max(0, width - KEY_BLOCK - window)
+            columns, share_keys = torch.arange(first - first % KEY_BLOCK, width), prefill >= 0
             size = KEY_BLOCK if share_keys else max(1, ATTENTION_BATCH_TOKENS // width)
             for rows in torch.tensor(queries).split(size):
                 requests = requests_T[rows[:1] if share_keys else rows, None]
                 # Pad with the last token: a stale slot may hold a NaN, which no mask hides.
                 cached = slots[requests, columns.minimum(lengths[requests] - 1)]
-                self._calls.append((rows, cached, columns <= positions_T[rows, None, None, None]))
+                behind = positions_T[rows, None, None, None] - columns
+                mask = behind >= 0 if window is None else (behind >= 0) & (behind <= window)
+                self._calls.append((rows, cached, mask))
 
     def __call__(
         self, query: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, scale: float
@@ -86,25 +89,28 @@ class BatchedAttention:
 
 def _batch_attention() -> None:
     """The `torch_native` backend loops over requests in Python. Replace that loop for causal
-    self-attention without a sliding window."""
+    self-attention."""
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend as Backend
 
     begin_pass = Backend.init_forward_metadata
 
     def init_forward_metadata(self: Any, forward_batch: Any) -> None:
-        self.batched = None
+        self.batched = {}
         begin_pass(self, forward_batch)
 
     def batched(loop: Callable[..., Any], *, decoding: bool) -> Callable[..., Any]:
         def run(self: Any, *args: Any, **options: Any) -> Any:
             query, output, keys, values, slots, requests, lengths, *extend, encoder_lens = args
             causal = decoding or options["causal"]
-            if not causal or encoder_lens is not None or options["sliding_window_size"] is not None:
+            window = options["sliding_window_size"]
+            own_pool = window is not None and self.use_sliding_window_kv_pool
+            if not causal or encoder_lens is not None or own_pool:
                 return loop(self, *args, **options)
-            if self.batched is None:
+            if window not in self.batched:
                 new = lengths.new_ones(len(lengths)) if decoding else extend[-1]
-                self.batched = BatchedAttention(slots[requests, : int(lengths.max())], lengths, new)
-            return output.copy_(self.batched(query, keys, values, options["scaling"]))
+                used = slots[requests, : int(lengths.max())]
+                self.batched[window] = BatchedAttention(used, lengths, new, window)
+            return output.copy_(self.batched[window](query, keys, values, options["scaling"]))
 
         return run
 
@@ -199,7 +205,8 @@ def _use_invariant_linear() -> None:
         return linear(self, layer, x, bias)
 
     def compute_lm_head(self: Any, hidden_states: Any, lm_head: Any, *args: Any, **kw: Any) -> Any:
-        weight: Any = lm_head.weight if isinstance(lm_head, VocabParallelEmbedding) else None
+        known = isinstance(lm_head, (VocabParallelEmbedding, torch.nn.Embedding))
+        weight: Any = lm_head.weight if known else None
         if weight is not None and _is_plain(hidden_states, weight):
             return invariant_linear(hidden_states, weight, None)
         return head(self, hidden_states, lm_head, *args, **kw)

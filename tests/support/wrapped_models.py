@@ -1,0 +1,217 @@
+"""Tiny random models of the wrapped families. Configs and tensor names have the released layout."""
+
+import copy
+import json
+import re
+
+import torch
+import transformers
+from safetensors.torch import save_file
+
+from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
+
+SIZES = {
+    "vocab_size": 16,
+    "hidden_size": 64,
+    "intermediate_size": 96,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 1024,
+}
+TOKENS = {"bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 0}
+QWEN = SIZES | {
+    "model_type": "qwen3_5_text",
+    "attention_bias": False,
+    "attn_output_gate": True,
+    "dtype": "bfloat16",
+    "eos_token_id": 2,
+    "full_attention_interval": 2,
+    "head_dim": 32,
+    "hidden_act": "silu",
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_conv_kernel_dim": 4,
+    "linear_key_head_dim": 16,
+    "linear_num_key_heads": 1,
+    "linear_num_value_heads": 3,  # two ranks get unequal shards
+    "linear_value_head_dim": 8,
+    "mamba_ssm_dtype": "float32",
+    "mlp_only_layers": [],
+    "mtp_num_hidden_layers": 1,
+    "mtp_use_dedicated_embeddings": False,
+    "rms_norm_eps": 1e-6,
+    "rope_parameters": {
+        "mrope_interleaved": True,
+        "mrope_section": [2, 1, 1],
+        "rope_type": "default",
+        "rope_theta": 1000,
+        "partial_rotary_factor": 0.25,
+    },
+}
+GEMMA = SIZES | {
+    "model_type": "gemma3_text",
+    "head_dim": 32,
+    "query_pre_attn_scalar": 24,
+    "sliding_window": 5,
+    "sliding_window_pattern": 2,
+}
+PHI = (SIZES | TOKENS) | {
+    "architectures": ["Phi3ForCausalLM"],
+    "model_type": "phi3",
+    "auto_map": {
+        "AutoConfig": "configuration_phi3.Phi3Config",
+        "AutoModelForCausalLM": "modeling_phi3.Phi3ForCausalLM",
+    },
+    "attention_bias": False,
+    "hidden_act": "silu",
+    "original_max_position_embeddings": 1024,
+    "resid_pdrop": 0.1,
+    "rope_scaling": None,
+    "rope_theta": 10000.0,
+    "sliding_window": 511,
+    "tie_word_embeddings": False,
+    "torch_dtype": "bfloat16",
+}
+CONFIGS = {
+    "qwen3_5": {
+        "architectures": ["Qwen3_5ForConditionalGeneration"],
+        "model_type": "qwen3_5",
+        "text_config": QWEN | {"tie_word_embeddings": True},
+        "tie_word_embeddings": True,
+        # A policy may sample these like any other token.
+        "image_token_id": 12,
+        "video_token_id": 13,
+        "vision_start_token_id": 14,
+        "vision_end_token_id": 15,
+        "vision_config": {
+            "model_type": "qwen3_5",
+            "deepstack_visual_indexes": [],
+            "depth": 1,
+            "hidden_act": "gelu_pytorch_tanh",
+            "hidden_size": 32,
+            "in_channels": 3,
+            "intermediate_size": 64,
+            "num_heads": 2,
+            "num_position_embeddings": 16,
+            "out_hidden_size": 64,
+            "patch_size": 4,
+            "spatial_merge_size": 2,
+            "temporal_patch_size": 2,
+        },
+    },
+    "qwen3_5_text": QWEN | {"architectures": ["Qwen3_5ForCausalLM"]},
+    "gemma3": {
+        "architectures": ["Gemma3ForConditionalGeneration"],
+        "model_type": "gemma3",
+        "boi_token_index": 13,
+        "eoi_token_index": 14,
+        "image_token_index": 15,
+        "eos_token_id": [1, 2],
+        "mm_tokens_per_image": 4,
+        "text_config": GEMMA | {"rope_scaling": {"factor": 8.0, "rope_type": "linear"}},
+        "torch_dtype": "bfloat16",
+        "vision_config": {
+            "model_type": "siglip_vision_model",
+            "hidden_size": 32,
+            "image_size": 16,
+            "intermediate_size": 64,
+            "num_attention_heads": 2,
+            "num_hidden_layers": 1,
+            "patch_size": 4,
+            "vision_use_head": False,
+        },
+    },
+    "gemma3_text": (GEMMA | TOKENS)
+    | {
+        "architectures": ["Gemma3ForCausalLM"],
+        "attn_logit_softcapping": None,
+        "cache_implementation": "hybrid",
+        "final_logit_softcapping": None,
+        "hidden_activation": "gelu_pytorch_tanh",
+        "rope_local_base_freq": 100,
+        "rope_scaling": None,
+        "rope_theta": 1000000,
+        "torch_dtype": "bfloat16",
+    },
+    "mistral": (SIZES | TOKENS)
+    | {
+        "architectures": ["MistralForCausalLM"],
+        "model_type": "mistral",
+        "head_dim": 32,
+        "hidden_act": "silu",
+        "rms_norm_eps": 1e-5,
+        "rope_theta": 1000000.0,
+        "sliding_window": None,
+        "tie_word_embeddings": False,
+        "torch_dtype": "bfloat16",
+    },
+    "phi3": PHI,
+    "phi3-longrope": PHI
+    | {
+        "original_max_position_embeddings": 256,
+        "partial_rotary_factor": 0.75,
+        "rope_scaling": {
+            "type": "longrope",
+            "short_factor": [1.0, 1.1, 1.2, 1.5, 2.0, 2.5],
+            "long_factor": [1.0, 2.0, 4.0, 8.0, 16.0, 32.0],
+        },
+        "sliding_window": 2048,
+        "tie_word_embeddings": True,
+    },
+}
+QWEN_PROCESSOR = {"processor_class": "Qwen3VLProcessor", "patch_size": 4, "merge_size": 2}
+PROCESSORS = {
+    "qwen3_5": {
+        "preprocessor_config.json": QWEN_PROCESSOR
+        | {"image_processor_type": "Qwen2VLImageProcessorFast"},
+        "video_preprocessor_config.json": QWEN_PROCESSOR
+        | {"video_processor_type": "Qwen3VLVideoProcessor"},
+    },
+    "gemma3": {
+        "preprocessor_config.json": {"image_processor_type": "Gemma3ImageProcessor"},
+        "processor_config.json": {"processor_class": "Gemma3Processor", "image_seq_length": 4},
+    },
+}
+GEMMA_FILE_NAMES = {
+    r"^model\.language_model": "language_model.model",
+    r"^model\.vision_tower(\.vision_model)?": "vision_tower.vision_model",
+    r"^model\.multi": "multi",
+}
+
+
+def make_wrapped(folder, variant, **changes):
+    """Two bfloat16 shards and the tiny tokenizer."""
+    fields = CONFIGS[variant] | changes
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(**copy.deepcopy(fields))
+    model = getattr(transformers, fields["architectures"][0])(config)
+    tensors = {"mtp.fc.weight": torch.randn(64, 128).bfloat16()} if variant == "qwen3_5" else {}
+    for name, initial in model.named_parameters():
+        for pattern, stored in GEMMA_FILE_NAMES.items() if variant == "gemma3" else ():
+            name = re.sub(pattern, stored, name)
+        noise = 0.1 * torch.randn(initial.shape)
+        # A slow decay, so that the recurrent state matters. Qwen stores it in float32.
+        tensors[name] = noise - 3 if "A_log" in name else (initial.detach() + noise).bfloat16()
+    folder.mkdir(parents=True)
+    shards = {name: f"model-0000{1 + i % 2}-of-00002.safetensors" for i, name in enumerate(tensors)}
+    for shard in set(shards.values()):
+        part = {name: tensor for name, tensor in tensors.items() if shards[name] == shard}
+        save_file(part, folder / shard, {"format": "pt"})
+    size = {"total_size": sum(tensor.nbytes for tensor in tensors.values())}
+    index = {"model.safetensors.index.json": {"metadata": size, "weight_map": shards}}
+    for name, content in ({"config.json": fields} | index | PROCESSORS.get(variant, {})).items():
+        (folder / name).write_text(json.dumps(content))
+    for name, data in tiny_model_files(0, TinySpec()).items():
+        if name.startswith("tokenizer"):
+            (folder / name).write_bytes(data)
+    return folder
+
+
+def released_class(folder):
+    """The folder in transformers, with its vision tower. Every tensor must find its place."""
+    (name,) = json.loads((folder / "config.json").read_text())["architectures"]
+    model, report = getattr(transformers, name).from_pretrained(
+        folder, dtype=torch.float32, attn_implementation="eager", output_loading_info=True
+    )
+    assert not any(report.values()), report
+    return model
