@@ -202,7 +202,7 @@ def make_wrapped(folder, variant, **changes):
     for name, content in ({"config.json": fields} | index | PROCESSORS.get(variant, {})).items():
         (folder / name).write_text(json.dumps(content))
     for name, data in tiny_model_files(0, TinySpec()).items():
-        if name.startswith("tokenizer"):
+        if name.startswith(("tokenizer", "generation")):
             (folder / name).write_bytes(data)
     return folder
 

@@ -40,13 +40,13 @@ class _Float32Logits(torch.autograd.Function):
         return logits_TV.unflatten(0, hidden_BSD.shape[:-1]).detach()
 
     @staticmethod
-    def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         hidden_BSD, weight_VD = ctx.saved_tensors
-        dtype = weight_VD.dtype
+        dtype, trained = weight_VD.dtype, ctx.needs_input_grad[1]
         grad_TV = grads[0].flatten(0, -2).to(dtype)
         return (
             _product(grad_TV, weight_VD, dtype).view_as(hidden_BSD),
-            _product(grad_TV.T, hidden_BSD.flatten(0, -2), dtype),
+            _product(grad_TV.T, hidden_BSD.flatten(0, -2), dtype) if trained else None,
         )
 
 

@@ -47,7 +47,13 @@ class BatchedAttention:
     only on its position. With a `window`, it sees only that many tokens before itself.
     """
 
-    def __init__(self, slots: torch.Tensor, lengths: torch.Tensor, new: torch.Tensor, window: int | None = None) -> None:
+    def __init__(
+        self,
+        slots: torch.Tensor,
+        lengths: torch.Tensor,
+        new: torch.Tensor,
+        window: int | None = None,
+    ) -> None:
         requests_T = torch.repeat_interleave(new)
         positions_T = torch.arange(len(requests_T)) + (lengths - new.cumsum(0))[requests_T]
         widths_T = (positions_T // KEY_BLOCK + 1) * KEY_BLOCK

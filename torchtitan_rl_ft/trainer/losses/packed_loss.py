@@ -12,7 +12,6 @@ from torch.distributed.tensor import DTensor
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import (
-    BEHAVIOUR_LOGPROB,
     SAMPLE_LOG_RATIO,
     TARGET,
     WEIGHT,
@@ -55,7 +54,7 @@ def packed_loss(
         with torch.no_grad():
             run_head(recorder, hidden_BAD.detach())
         labels_BAC[0, :, SAMPLE_LOG_RATIO] = _sample_log_ratios(
-            torch.cat(recorder.chunks), labels_BAC[0], [*row.answer_lengths, padding]
+            loss, torch.cat(recorder.chunks), labels_BAC[0], [*row.answer_lengths, padding]
         )
     return run_head(loss, hidden_BAD)
 
@@ -76,11 +75,11 @@ class _Logprobs:
 
 
 def _sample_log_ratios(
-    logprobs_A: torch.Tensor, labels_AC: torch.Tensor, lengths: list[int]
+    loss: PolicyLoss, logprobs_A: torch.Tensor, labels_AC: torch.Tensor, lengths: list[int]
 ) -> torch.Tensor:
     """For each token, the mean of log pi - log mu over the trained tokens of its sample."""
     trained_A = labels_AC[:, WEIGHT] > 0
-    log_ratios_A = torch.where(trained_A, logprobs_A - labels_AC[:, BEHAVIOUR_LOGPROB], 0.0)
+    log_ratios_A = logprobs_A - loss.old_logprobs(logprobs_A, labels_AC)  # 0 where untrained
     lengths_N = torch.tensor(lengths, device=labels_AC.device)
     # Unlike index_add on a GPU, this sums in a fixed order, so that a rerun gives the same bits.
     sums_N, counts_N = (
