@@ -94,7 +94,7 @@ def test_biases_are_fused_too() -> None:
 
 def test_known_families() -> None:
     assert known_family({"model_type": "qwen3"})
-    assert not known_family({"model_type": "qwen3_moe"})
+    assert not known_family({"model_type": "glm4_moe"})
     assert not known_family({"model_type": "qwen3", "quantization_config": {}})
     reward = {"model_type": "qwen2", "architectures": ["Qwen2ForRewardModel"]}
     assert not known_family(reward)

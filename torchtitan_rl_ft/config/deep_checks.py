@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config import overlay, registry
-from torchtitan_rl_ft.config.derived.model_folder import preview_folder
+from torchtitan_rl_ft.config.derived.experts import check_experts
+from torchtitan_rl_ft.config.derived.model_folder import model_errors, preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.models.architecture import Experts
 from torchtitan_rl_ft.models.size import ModelSize
 
 
@@ -76,20 +78,31 @@ def _check_model(resolved: Resolved, config: Any) -> tuple[str, ModelSize]:
     from_folder = section.hf_assets_path and section.flavor in ("tiny", "hf")
     name = section.hf_assets_path if from_folder else section.flavor
     parameters = sum(p.numel() for p in model.parameters())
-    return f"{config.model_spec.name} {name}", _size(model_config, parameters)
+    size = _size(model_config, parameters)
+    with model_errors(resolved):  # the rules have not seen a registry flavor without a folder
+        check_experts(resolved, size.experts, size.hidden_dim)
+    return f"{config.model_spec.name} {name}", size
 
 
 def _size(model_config: Any, parameters: int) -> ModelSize:
     """Read from TorchTitan's config, because a registry flavor has no config.json."""
     layer = model_config.layers[0]
     attention = layer.attention
+    if layer.moe is None:
+        hidden_dim, experts = layer.feed_forward.w1.out_features, None
+    else:
+        hidden_dim, router = layer.moe.routed_experts.inner_experts.hidden_dim, layer.moe.router
+        experts = Experts(
+            count=router.num_experts, active=router.top_k, normalized=router.route_norm
+        )
     return ModelSize(
         parameters=parameters,
         layers=len(model_config.layers),
         vocab_size=model_config.vocab_size,
         dim=model_config.dim,
-        hidden_dim=layer.feed_forward.w1.out_features,
+        hidden_dim=hidden_dim,
         q_dim=attention.n_heads * attention.head_dim,
         kv_dim=attention.n_kv_heads * attention.head_dim,
         tied_embeddings=model_config.enable_weight_tying,
+        experts=experts,
     )

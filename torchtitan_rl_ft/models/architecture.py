@@ -1,14 +1,16 @@
-"""The dense decoder that all supported families are variants of."""
+"""The decoder that all supported families are variants of."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from torchtitan_rl_ft.models.hf_config import HFConfig, integer, number, unsupported
 from torchtitan_rl_ft.models.rope import Rope, read_rope
 
 EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_EXPERT = re.compile(r"\.mlp\.experts\.(\d+)\.")
 
 # Fields that change the mathematics and that the trainer or the engines do not implement, with
 # the values (besides null) at which they have no effect.
@@ -31,6 +33,19 @@ _FIXED: dict[str, tuple[Any, ...]] = {
 
 
 @dataclass(frozen=True, kw_only=True)
+class Experts:
+    """Each layer has `count` feed-forward networks, and routes a token to `active` of them."""
+
+    ALIGNMENT: ClassVar[int] = 8
+    """Grouped matrix products need widths that are a multiple of this."""
+
+    count: int
+    active: int
+    normalized: bool
+    """Whether the weights of a token's experts are scaled to sum to 1."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Architecture:
     vocab_size: int
     dim: int
@@ -46,6 +61,8 @@ class Architecture:
     qkv_bias: bool = False
     output_bias: bool = False
     qk_norm: bool = False
+    experts: Experts | None = None
+    """With experts, `hidden_dim` is the width of one of them."""
 
     def tensor_shapes(self) -> dict[str, list[int]]:
         """The shape of every parameter, by Hugging Face name."""
@@ -66,14 +83,24 @@ class Architecture:
             ("self_attn.k_proj", kv, self.dim, self.qkv_bias),
             ("self_attn.v_proj", kv, self.dim, self.qkv_bias),
             ("self_attn.o_proj", self.dim, q, self.output_bias),
-            ("mlp.gate_proj", self.hidden_dim, self.dim, False),
-            ("mlp.up_proj", self.hidden_dim, self.dim, False),
-            ("mlp.down_proj", self.dim, self.hidden_dim, False),
         ):
             shapes[f"{name}.weight"] = [rows, columns]
             if bias:
                 shapes[f"{name}.bias"] = [rows]
+        networks = ["mlp"]
+        if self.experts:
+            shapes["mlp.gate.weight"] = [self.experts.count, self.dim]
+            networks = [f"mlp.experts.{i}" for i in range(self.experts.count)]
+        for name in networks:
+            shapes[f"{name}.gate_proj.weight"] = [self.hidden_dim, self.dim]
+            shapes[f"{name}.up_proj.weight"] = [self.hidden_dim, self.dim]
+            shapes[f"{name}.down_proj.weight"] = [self.dim, self.hidden_dim]
         return shapes
+
+
+def expert_index(tensor: str) -> int | None:
+    """The number of the expert that a Hugging Face tensor belongs to, if any."""
+    return int(found[1]) if (found := _EXPERT.search(tensor)) else None
 
 
 def is_redundant(tensor: str, tied_embeddings: bool) -> bool:

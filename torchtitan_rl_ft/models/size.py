@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.architecture import Architecture, Experts
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,6 +20,7 @@ class ModelSize:
 
     kv_dim: int
     tied_embeddings: bool
+    experts: Experts | None = None
 
     @classmethod
     def of(cls, arch: Architecture) -> ModelSize:
@@ -32,7 +33,18 @@ class ModelSize:
             q_dim=arch.heads * arch.head_dim,
             kv_dim=arch.kv_heads * arch.head_dim,
             tied_embeddings=arch.tied_embeddings,
+            experts=arch.experts,
         )
+
+    @property
+    def in_experts(self) -> int:
+        count = self.experts.count if self.experts else 0
+        return self.layers * count * 3 * self.dim * self.hidden_dim
+
+    def used_by(self, tokens: float) -> int:
+        """The parameters that a pass over so many tokens reads, if they are routed at random."""
+        idle = (1 - self.experts.active / self.experts.count) ** tokens if self.experts else 0
+        return self.parameters - round(idle * self.in_experts)
 
     @property
     def head(self) -> int:

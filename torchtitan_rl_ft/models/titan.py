@@ -18,8 +18,9 @@ from torchtitan.models.qwen3 import _EMBEDDING_SKIP_INIT, _LINEAR_INIT, _NORM_IN
 from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
 
-from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.float32_head import Float32Head
+from torchtitan_rl_ft.models.titan_moe import local_experts, moe_config, stacked_names
 from torchtitan_rl_ft.models.titan_rope import rope_config
 from torchtitan_rl_ft.platform import torchtitan_cpu
 
@@ -63,16 +64,15 @@ def _layer(arch: Architecture, init: dict[str, Any]) -> TransformerBlock.Config:
     assert isinstance(attention.qkv_linear, QKVLinear.Config)
     attention.qkv_linear.wq.bias = attention.qkv_linear.wkv.bias = arch.qkv_bias
     attention.wo.bias = arch.output_bias
+    dense = make_ffn_config(
+        dim=arch.dim, hidden_dim=arch.hidden_dim, w1_param_init=init, w2w3_param_init=init
+    )
     return Qwen3TransformerBlock.Config(
         attention_norm=_norm(arch, arch.dim),
         ffn_norm=_norm(arch, arch.dim),
         attention=attention,
-        feed_forward=make_ffn_config(
-            dim=arch.dim,
-            hidden_dim=arch.hidden_dim,
-            w1_param_init=init,
-            w2w3_param_init=init,
-        ),
+        feed_forward=None if arch.experts else dense,
+        moe=moe_config(arch, init) if arch.experts else None,
     )
 
 
@@ -90,10 +90,29 @@ class DecoderAdapter(Qwen3StateDictAdapter):
         for theirs, ours in list(self.from_hf_map.items()):
             if ours and ".self_attn." in theirs and theirs.endswith("_proj.weight"):
                 self.from_hf_map[theirs.replace("weight", "bias")] = ours.replace("weight", "bias")
+        self._stacked = stacked_names(len(model_config.layers))
+
+    def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Of the experts, a rank gets only its own, as views of the stacked tensors."""
+        tensors = super().to_hf({k: v for k, v in state_dict.items() if k not in self._stacked})
+        for key, name in self._stacked.items():
+            if key in state_dict:
+                tensors |= {name.format(i): view for i, view in local_experts(state_dict[key])}
+        return tensors
+
+    def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Leaves out the experts: loading into the result of `to_hf` has set them already, and
+        stacking them again would double their memory."""
+        return super().from_hf({k: v for k, v in hf_state_dict.items() if expert_index(k) is None})
 
 
 def titan_names(arch: Architecture) -> dict[str, str]:
-    """Hugging Face name -> TorchTitan name, for every parameter."""
+    """Hugging Face name -> TorchTitan name, for every parameter. An expert is the entry
+    `expert_index(name)` of its TorchTitan tensor."""
     adapter = DecoderAdapter(model_config(arch), None)
     keys = adapter.from_hf(dict.fromkeys(arch.tensor_shapes()))
-    return adapter.to_hf({key: key for key in keys})
+    names = adapter.to_hf({key: key for key in keys})
+    if arch.experts:
+        for key, name in stacked_names(arch.layers).items():
+            names |= {name.format(i): key for i in range(arch.experts.count)}
+    return names

@@ -13,12 +13,14 @@ import resource
 import socket
 import sys
 import types
+import warnings
 from collections import namedtuple
 from typing import Any
 
 import psutil
 import torch
 import torch._utils
+import torch.distributed as dist
 
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, expects_gpus, mask_variable
 from torchtitan_rl_ft.platform import cuda_probe, gloo
@@ -71,11 +73,26 @@ def _cpu_module() -> types.ModuleType:
     return module
 
 
+def _all_to_all(
+    outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: dist.ProcessGroup | None = None
+) -> None:
+    """Experts receive unequal numbers of tokens, which gloo allows only in `all_to_all_single`."""
+    sizes = [output.numel() for output in outputs]
+    sent = torch.cat([x.flatten() for x in inputs])
+    received = sent.new_empty(sum(sizes))
+    dist.all_to_all_single(received, sent, sizes, [x.numel() for x in inputs], group=group)
+    for output, values in zip(outputs, received.split(sizes), strict=True):
+        output.copy_(values.view_as(output))
+
+
 def install() -> None:
     """Make TorchTitan run on the CPU. Does nothing where an accelerator is present; idempotent."""
     if not needed():
         return
     gloo.use_one_worker()
+    dist.all_to_all = _all_to_all  # type: ignore[assignment]
+    # The router of experts asks for float32 autocast. On a CPU it keeps the model's dtype.
+    warnings.filterwarnings("ignore", "In CPU autocast, but the target dtype is not supported")
     module = _cpu_module()
     torch._utils._get_available_device_type = lambda: "cpu"  # type: ignore[assignment]
     original = torch._utils._get_device_module

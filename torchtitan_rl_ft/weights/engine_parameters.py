@@ -2,16 +2,19 @@
 
 SGLang fuses projections (`qkv_proj`, `gate_up_proj`) by rows and pads vocabularies with zero rows
 to a multiple of 64 (sglang/srt/models/{llama,qwen2,qwen3}.py, layers/vocab_parallel_embedding.py).
+It stacks a layer's experts in two parameters (layers/moe/fused_moe_triton/layer.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.models import families
-from torchtitan_rl_ft.models.architecture import is_redundant
+from torchtitan_rl_ft.models.architecture import expert_index, is_redundant
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 
 FAMILIES = frozenset({*families.FAMILIES, "mistral"})
 VOCABULARY_PADDING = 64
@@ -24,6 +27,12 @@ _FUSED = {
     "gate_proj": ("gate_up_proj", 0),
     "up_proj": ("gate_up_proj", 1),
 }
+_STACKED = {
+    "gate_proj": ("w13_weight", 0),
+    "up_proj": ("w13_weight", 1),
+    "down_proj": ("w2_weight", 0),
+}
+MOE_BACKEND_OPTIONS = ("--moe-runner-backend", "--moe-a2a-backend")
 
 
 @dataclass(frozen=True)
@@ -43,6 +52,18 @@ def known_family(config: Mapping[str, Any]) -> bool:
         and generates  # a reward model has a head of its own
         and "quantization_config" not in config
     )
+
+
+def layout_arguments(model: Path, given: Sequence[str]) -> list[str]:
+    """What an engine on GPUs needs besides the `given` arguments to keep this layout. On Blackwell,
+    SGLang would choose a kernel that rearranges the experts."""
+    try:
+        config = read_hf_config(model)
+    except ModelConfigError:  # SGLang reports it
+        return []
+    chosen = any(word.startswith((*MOE_BACKEND_OPTIONS, "--quantiz", "--config")) for word in given)
+    stacks = config.get("model_type") == "qwen3_moe" and known_family(config)
+    return ["--moe-runner-backend=triton"] if stacks and not chosen else []
 
 
 def engine_parameters(
@@ -67,6 +88,9 @@ def engine_parameters(
 def _engine_name(name: str) -> tuple[str, int]:
     """(parameter, place in it) of an HF tensor."""
     words = name.split(".")
+    if (expert := expert_index(name)) is not None and words[-2] in _STACKED:
+        stacked, place = _STACKED[words[-2]]
+        return ".".join([*words[:-3], stacked]), 2 * expert + place
     if len(words) >= 2 and words[-2] in _FUSED:
         words[-2], place = _FUSED[words[-2]]
         return ".".join(words), place

@@ -21,6 +21,7 @@ from typing import Any
 from torchtitan_rl_ft.weights.dtype_casts import ENGINE_DTYPES, CastUnknown, cast
 from torchtitan_rl_ft.weights.engine_hashes import EngineHash
 from torchtitan_rl_ft.weights.engine_parameters import (
+    MOE_BACKEND_OPTIONS,
     Parameter,
     engine_parameters,
     known_family,
@@ -51,6 +52,11 @@ ALTERING_OPTIONS = (
     "--model-impl",
     "--json-model-override-args",
     "--config",
+    *MOE_BACKEND_OPTIONS,
+    "--ep-num-redundant-experts",
+    "--init-expert-location",
+    "--enable-eplb",
+    "--kt-",
 )
 """Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
 device with another hash function."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.config.derived import experts
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.rules.job import Job
 
@@ -54,6 +55,20 @@ def parallelism(job: Job) -> Iterator[str]:
             "training.seq_len",
             tensor,
         )
+
+
+def expert_parallelism(job: Job) -> Iterator[str]:
+    """What needs no model folder. `check_experts` compares the degree with the model."""
+    get, ranks = job.resolved.get, "fault_tolerance.ranks_per_group"
+    degree, copies = get(experts.DEGREE), get("parallelism.data_parallel_replicate_degree")
+    yield from job.positive("parallelism", "expert_parallel_degree")
+    if degree <= 1:
+        return
+    if not get("model.hf_assets_path") and get("model.flavor") == "tiny":
+        yield job.broken(experts.NO_EXPERTS, experts.DEGREE)
+    elif (shards := get(ranks) // max(1, copies)) % degree:
+        rule = f"expert_parallel_degree must divide the ranks that share a model ({shards})"
+        yield job.broken(rule, experts.DEGREE, ranks)
 
 
 def batch(job: Job) -> Iterator[str]:

@@ -1,0 +1,35 @@
+"""Whether a job's settings suit the experts of its model."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torchtitan_rl_ft.models.architecture import Experts
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+DEGREE = "parallelism.expert_parallel_degree"
+NO_EXPERTS = "the model has no experts; leave expert_parallel_degree out"
+
+
+def check_experts(job: Resolved, experts: Experts | None, hidden_dim: int) -> None:
+    """Raises ModelConfigError."""
+    degree, tensor = max(1, job.get(DEGREE)), "parallelism.tensor_parallel_degree"
+    if experts is None:
+        if degree > 1:
+            raise ModelConfigError(f"{NO_EXPERTS}: {job.where(DEGREE)}")
+    elif experts.count % degree:
+        raise ModelConfigError(
+            f"{job.where(DEGREE)} must divide the model's {experts.count} experts"
+        )
+    elif degree == 1 and hidden_dim % (Experts.ALIGNMENT * max(1, job.get(tensor))):
+        raise ModelConfigError(
+            f"{job.where(tensor)} must split an expert's width of {hidden_dim} into multiples of "
+            f"{Experts.ALIGNMENT}; lower it, or set {DEGREE}"
+        )
+    elif job.get(forced := "debug.moe_force_load_balance"):
+        raise ModelConfigError(
+            f"{job.where(forced)} would train other experts than the engines use; leave it out"
+        )

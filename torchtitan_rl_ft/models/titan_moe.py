@@ -1,0 +1,114 @@
+"""TorchTitan's mixture-of-experts layer, set up to compute what transformers and SGLang compute.
+
+TorchTitan stacks a layer's experts in three tensors. Hugging Face files have three for each expert.
+Dimension key: E experts, R routed tokens, D width, F an expert's hidden width.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import spmd_types as spmd
+import torch
+import torch.nn.functional as F
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torch.distributed.tensor.placement_types import Placement, Shard, _StridedShard
+from torchtitan.distributed.spmd_types import spmd_mesh_size
+from torchtitan.models.common.config_utils import make_router_config
+from torchtitan.models.common.moe import GroupedExperts, MoE, RoutedExperts
+from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher
+
+from torchtitan_rl_ft.models.architecture import Architecture
+
+STACKED = {"gate_proj": "w1_EFD", "up_proj": "w3_EFD", "down_proj": "w2_EDF"}
+
+
+def moe_config(arch: Architecture, init: dict[str, Any]) -> MoE.Config:
+    assert arch.experts is not None
+    count, active = arch.experts.count, arch.experts.active
+    return MoE.Config(
+        num_experts=count,
+        # Each replica group would move its own routing bias, which engines cannot load.
+        load_balance_coeff=None,
+        router=make_router_config(
+            dim=arch.dim,
+            num_experts=count,
+            gate_param_init=init,
+            top_k=active,
+            score_func="softmax",
+            route_norm=arch.experts.normalized,
+        ),
+        routed_experts=RoutedExperts.Config(
+            inner_experts=AnyDtypeExperts.Config(
+                dim=arch.dim,
+                hidden_dim=arch.hidden_dim,
+                num_experts=count,
+                param_init=dict.fromkeys(STACKED.values(), init["weight"]),
+            ),
+            token_dispatcher=AllToAllTokenDispatcher.Config(num_experts=count, top_k=active),
+        ),
+    )
+
+
+class AnyDtypeExperts(GroupedExperts):
+    """Computes in the dtype of the input. The base class always rounds to bfloat16."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(GroupedExperts.Config):
+        pass
+
+    def forward(self, x_RD: torch.Tensor, num_tokens_per_expert_E: torch.Tensor) -> torch.Tensor:
+        if x_RD.dtype == torch.bfloat16:
+            return super().forward(x_RD, num_tokens_per_expert_E)
+        offsets_E = torch.cumsum(num_tokens_per_expert_E, dim=0, dtype=torch.int32)
+        if spmd.is_type_checking() and spmd_mesh_size("ep") == 1:  # as in the base class
+            for axis in ("dp", "cp"):
+                spmd.mutate_type(offsets_E, axis, src=spmd.P, dst=spmd.V)
+
+        def project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+            local = weight.to_local() if isinstance(weight, DTensor) else weight
+            return self._grouped_mm(A=x, B_t=local.transpose(-2, -1), offs=offsets_E)
+
+        hidden_RF = F.silu(project(x_RD, self.w1_EFD)) * project(x_RD, self.w3_EFD)
+        return project(hidden_RF, self.w2_EDF)
+
+
+def stacked_names(layers: int) -> dict[str, str]:
+    """TorchTitan name -> Hugging Face name with {} for the expert."""
+    return {
+        f"layers.{i}.moe.routed_experts.inner_experts.{ours}": (
+            f"model.layers.{i}.mlp.experts.{{}}.{theirs}.weight"
+        )
+        for i in range(layers)
+        for theirs, ours in STACKED.items()
+    }
+
+
+def local_experts(stacked: torch.Tensor) -> Iterator[tuple[int, torch.Tensor]]:
+    """The number and a view of each expert that this rank holds all or part of.
+
+    Unlike TorchTitan's adapter, this handles replication and unequal numbers of experts.
+    """
+    if not isinstance(stacked, DTensor):
+        yield from enumerate(stacked.detach())
+        return
+    mesh, shape = stacked.device_mesh, stacked.shape[1:]
+    _, (first, *_) = compute_local_shape_and_global_offset(stacked.shape, mesh, stacked.placements)
+    within: dict[str, Placement] = {}
+    for axis, placement in zip(mesh.mesh_dim_names or (), stacked.placements, strict=True):
+        if isinstance(placement, _StridedShard) and placement.dim:
+            within[axis] = _StridedShard(placement.dim - 1, split_factor=placement.split_factor)
+        elif isinstance(placement, Shard) and placement.dim:
+            within[axis] = Shard(placement.dim - 1)
+    sharers = mesh[tuple(within)] if within else None
+    for number, expert in enumerate(stacked.detach().to_local(), first):
+        if sharers is not None:
+            # `from_local` would copy an offloaded shard to the mesh's device.
+            meta = TensorMeta(shape, (shape[1], 1), stacked.dtype)
+            spec = DTensorSpec(sharers, tuple(within.values()), meta)
+            expert = DTensor(expert, spec, requires_grad=False)
+        yield number, expert
