@@ -64,6 +64,9 @@ class Architecture:
     experts: Experts | None = None
     """With experts, `hidden_dim` is the width of one of them."""
 
+    carried: tuple[str, ...] = ()
+    """Prefixes of stored tensors that are published and exported, but not trained."""
+
     def tensor_shapes(self) -> dict[str, list[int]]:
         """The shape of every parameter, by Hugging Face name."""
         shapes = {EMBEDDING: [self.vocab_size, self.dim], "model.norm.weight": [self.dim]}
@@ -105,7 +108,7 @@ def expert_index(tensor: str) -> int | None:
 
 def is_redundant(tensor: str, tied_embeddings: bool) -> bool:
     """Whether a stored tensor is one that loaders skip: a rotary buffer or a tied head."""
-    return ".rotary_emb." in tensor or (tied_embeddings and tensor == HEAD)
+    return ".rotary_emb." in tensor or (tied_embeddings and tensor.endswith(HEAD))
 
 
 def dense_decoder(
