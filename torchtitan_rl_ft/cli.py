@@ -253,7 +253,12 @@ def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
 
     try:
         step = export_checkpoint(
-            args.run, args.out, step=args.step, dtype=args.dtype, model=args.model
+            args.run,
+            args.out,
+            step=args.step,
+            dtype=args.dtype,
+            model=args.model,
+            adapter=args.adapter,
         )
     except ExportError as e:
         raise ConfigError(str(e)) from None

@@ -11,6 +11,7 @@ Layout (`job.dump_folder` is the run folder itself):
     scratch/               the journal of a debug mode, while it runs
     checkpoint/            TorchTitan checkpoints, step-N-<token>/
     weights/               published policies, newest last
+    adapters/              the LoRA adapters of the newest policies
     model/                 the tiny model directory, when the job makes its own
     profiles/              traces of profilers, step_N/ (observability.profile_steps)
     phases/                each rank's phase (see host/phase_file.py), and learned limits
@@ -171,6 +172,10 @@ class RunFolder:
 
     def evaluation(self, step: int) -> Path:
         return self.path / "eval" / f"step-{step}.json"
+
+    @property
+    def adapters(self) -> Path:
+        return self.path / "adapters"
 
     @property
     def export(self) -> Path:

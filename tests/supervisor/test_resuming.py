@@ -16,7 +16,8 @@ from torchtitan_rl_ft.config.loading.automatic import PRECISION
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.models.files import INDEX_FILE, WEIGHTS_FILE
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.roles import job, model_identity, supervisor
+from torchtitan_rl_ft.roles import job, supervisor
+from torchtitan_rl_ft.weights import model_digest
 
 OWN = "--model.hf_assets_path=own"
 MOMENTUM = [{"pattern": ".*", "optimizer_name": "SGD", "optimizer_kwargs": {"momentum": 0.9}}]
@@ -158,10 +159,10 @@ def test_a_large_model_is_sampled_in_every_tensor(tmp_path, monkeypatch):
         tensors = {"large": np.zeros(4096, np.float32), "small": np.zeros(2, np.float32)}
         tensors[name][where] = 1
         save_file(tensors, tmp_path / WEIGHTS_FILE)
-        return model_identity.weights_digest(tmp_path)
+        return model_digest.weights_digest(tmp_path)
 
-    monkeypatch.setattr(model_identity, "BLOCK_BYTES", 16)
-    monkeypatch.setattr(model_identity, "SAMPLE_BYTES", 1024)
+    monkeypatch.setattr(model_digest, "BLOCK_BYTES", 16)
+    monkeypatch.setattr(model_digest, "SAMPLE_BYTES", 1024)
     assert len({digest(), digest("small", 1), digest("large", slice(4000, None))}) == 3
     assert digest("large", 5) == digest()  # not read
 

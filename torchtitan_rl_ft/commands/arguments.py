@@ -281,3 +281,8 @@ def _result_commands(commands: Any) -> None:
         help="default: checkpoint.export_dtype if it is set, else the training dtype",
     )
     export.add_argument("--model", type=Path, metavar="DIR", help="the initial model, if it moved")
+    export.add_argument(
+        "--adapter",
+        action="store_true",
+        help="write the LoRA adapter for PEFT, not the merged model",
+    )

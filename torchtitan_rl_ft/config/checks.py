@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.rules import (
     groups,
     journaling,
     learning,
+    lora,
     model,
     observing,
     recovery,
@@ -40,6 +41,7 @@ RULES = (
     learning.optimizer,
     model.dense_model,
     *INPUT_RULES,
+    lora.problems,
     engines.serving,
     engines.secrets,
     engines.router,
@@ -99,6 +101,8 @@ def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool 
     job = Job(resolved, machine or Machine(), starting)
     problems = [problem for rule in RULES for problem in rule(job)]
     warnings = [
-        w for rules in (suspicious, unused_keys, cluster, environment) for w in rules.warnings(job)
+        w
+        for rules in (suspicious, unused_keys, cluster, environment, lora)
+        for w in rules.warnings(job)
     ]
     return Report(problems, warnings)

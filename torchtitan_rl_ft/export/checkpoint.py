@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.lora import LoraRecord
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.export.adapters import write_adapter
 from torchtitan_rl_ft.export.writer import (
     ExportError,
     check_target,
@@ -29,7 +31,9 @@ from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.snapshot import superseded_versions
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, config_digest, read_hf_config
+from torchtitan_rl_ft.models.hub import has_weights
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
 logger = logging.getLogger(__name__)
 
@@ -41,10 +45,12 @@ def export_checkpoint(
     step: int | None = None,
     dtype: str | None = None,
     model: Path | None = None,
+    adapter: bool = False,
 ) -> int:
     """Export the checkpoint of `step`, by default the newest intact one, and return its step.
 
-    `model` is the initial model's folder, for a run that cannot find it. Raises ExportError.
+    `model` is the initial model's folder, for a run that cannot find it. With `adapter`, a LoRA
+    adapter is written instead of the merged model. Raises ExportError.
     """
     try:
         job = _read_job(run)
@@ -52,10 +58,10 @@ def export_checkpoint(
         *newer, oldest = _candidates(job, step)
         for found in newer:
             try:
-                return _export(job, Path(found.path), out, dtype, model)
+                return _export(job, Path(found.path), out, dtype, model, adapter)
             except CheckpointDamaged as e:
                 logger.warning("%s; trying an earlier checkpoint", e)
-        return _export(job, Path(oldest.path), out, dtype, model)
+        return _export(job, Path(oldest.path), out, dtype, model, adapter)
     except (ConfigError, CheckpointDamaged, CheckpointUnusable, ModelConfigError, OSError) as e:
         raise ExportError(str(e)) from e
 
@@ -103,20 +109,40 @@ def _superseded_versions(run: RunFolder) -> set[tuple[object, ...]]:
         return set()
 
 
-def _export(job: Resolved, path: Path, out: Path, dtype: str | None, model: Path | None) -> int:
+def _export(
+    job: Resolved, path: Path, out: Path, dtype: str | None, model: Path | None, adapter: bool
+) -> int:
+    recorded = LoraRecord.read(job)
+    if adapter and recorded is None:
+        raise ExportError(f"{job.run_folder.path} trained no LoRA adapter: leave out --adapter")
     with reading(path):
         marker = _verify(path)
         metadata = _find_metadata(job, marker, model)
-        from torchtitan_rl_ft.export.dcp import checkpoint_weights  # imports torch
+        record = {"run": str(job.run_folder.path), "step": marker.step, "token": marker.token}
+        from torchtitan_rl_ft.export import dcp  # imports torch
 
-        write_export(
-            out,
-            checkpoint_weights(path, read_architecture(metadata)),
-            metadata=metadata,
-            dtype=dtype or configured_dtype(job),
-            record={"run": str(job.run_folder.path), "step": marker.step, "token": marker.token},
-        )
+        if recorded is None:
+            weights = dcp.checkpoint_weights(path, read_architecture(metadata))
+        else:
+            factors = dcp.checkpoint_adapter(path, recorded.lora)
+            if adapter:
+                write_adapter(job, out, factors.in_peft_format(), record, dtype or "float32")
+                return marker.step
+            weights = factors.merge_folder(_find_base(job, model), job.get("training.dtype"))
+        dtype = dtype or configured_dtype(job)
+        write_export(out, weights, metadata=metadata, dtype=dtype, record=record)
     return marker.step
+
+
+def _find_base(job: Resolved, given: Path | None) -> Path:
+    """The checkpoint of a LoRA run holds only the adapter."""
+    folder, digest = given or model_folder(job), (metadata_folder(job) / DIGEST_FILE).read_text()
+    if not has_weights(folder) or weights_digest(folder) != digest:
+        raise ExportError(
+            f"{folder} does not hold the weights that the adapter was trained on: name the "
+            "initial model's folder with --model, or export only the --adapter"
+        )
+    return folder
 
 
 def _verify(path: Path) -> Marker:

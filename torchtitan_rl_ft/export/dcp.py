@@ -11,8 +11,10 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
+from torchtitan_rl_ft.export.merging import PREFIX, Factors, unstack
 from torchtitan_rl_ft.export.writer import ExportError, Weights
 from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.titan import titan_names
 from torchtitan_rl_ft.weights.publisher import chunks
 from torchtitan_rl_ft.weights.shards import DTYPES
@@ -33,17 +35,28 @@ def checkpoint_weights(path: Path, architecture: Architecture) -> Weights:
     return Weights(specs, _load(path, tensors, keys))
 
 
+def checkpoint_adapter(path: Path, lora: Lora) -> Factors:
+    """Raises ExportError, OSError."""
+    stacks = {name: torch.empty(shape) for name, shape in lora.stack_shapes().items()}
+    _read(path, {PREFIX + name: stack for name, stack in stacks.items()})
+    return unstack(lora, stacks)
+
+
 def _load(
     path: Path, tensors: Mapping[str, torch.Tensor], keys: Mapping[str, str]
 ) -> Iterator[np.ndarray]:
     for names in chunks(tensors, BUFFER_BYTES):
         state = {keys[name]: torch.empty_like(tensors[name], device="cpu") for name in names}
-        try:
-            with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "torch.distributed is disabled")
-                dcp.load(state, storage_reader=dcp.FileSystemReader(path), no_dist=True)
-        except dcp.CheckpointException as e:
-            cause, _ = next(iter(e.failures.values()))
-            raise ExportError(f"checkpoint {path} cannot be read: {cause}") from e
+        _read(path, state)
         for name in names:
             yield state.pop(keys[name]).reshape(-1).view(torch.uint8).numpy()
+
+
+def _read(path: Path, state: dict[str, torch.Tensor]) -> None:
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "torch.distributed is disabled")
+            dcp.load(state, storage_reader=dcp.FileSystemReader(path), no_dist=True)
+    except dcp.CheckpointException as e:
+        cause, _ = next(iter(e.failures.values()))
+        raise ExportError(f"checkpoint {path} cannot be read: {cause}") from e

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -55,15 +56,22 @@ def write_export(
     Without a `dtype` the weights keep theirs. Raises ExportError and what `weights.data` raises.
     """
     dtype = dtype or weights.dtype
+    with export_folder(target, dtype, record) as folder:
+        _write_metadata(folder, metadata, dtype)
+        write_weights(folder / WEIGHTS_FILE, weights, dtype)
+
+
+@contextmanager
+def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Generator[Path]:
+    """Yield an empty folder that then gets its record and replaces `target`. Raises ExportError."""
     if dtype not in DTYPES:
         raise ExportError(f"cannot export as {dtype!r}: choose from {', '.join(DTYPES)}")
     try:
         check_target(target)
         with atomic_folder(target) as folder:
-            _write_metadata(folder, metadata, dtype)
-            _write_weights(folder / WEIGHTS_FILE, weights, dtype)
+            yield folder
             own = {"dtype": dtype, "written_by": _WRITER, "files": sorted(os.listdir(folder))}
-            _write_json(folder / RECORD_FILE, {**record, **own})
+            write_json(folder / RECORD_FILE, {**record, **own})
             check_target(target)  # writing can take minutes
             _keep_added_files(target, folder)
     except (OSError, ModelConfigError, CastUnknown) as e:
@@ -96,7 +104,7 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     config = read_hf_config(source)
     copy_metadata(source, folder)
     # transformers 5 reads "dtype"; transformers 4 reads "torch_dtype".
-    _write_json(folder / "config.json", {**config, "dtype": dtype, "torch_dtype": dtype})
+    write_json(folder / "config.json", {**config, "dtype": dtype, "torch_dtype": dtype})
     path = folder / "generation_config.json"
     tokens = {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
     generation = read_json(path) if path.exists() else tokens
@@ -105,10 +113,10 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     listed = listed if isinstance(listed, list) else [] if listed is None else [listed]
     if missing := [token for token in Codec.of(source).end_ids if token not in listed]:
         generation["eos_token_id"] = [*listed, *missing]
-    _write_json(path, generation)
+    write_json(path, generation)
 
 
-def _write_weights(path: Path, weights: Weights, dtype: str) -> None:
+def write_weights(path: Path, weights: Weights, dtype: str) -> None:
     """Stream the file: safetensors' own writer needs all tensors in memory at once."""
     kind = DTYPES[dtype]
     image = Image({name: (kind, shape) for name, (_, shape) in weights.specs.items()})
@@ -135,5 +143,5 @@ def _keep_added_files(old: Path, new: Path) -> None:
     )
 
 
-def _write_json(path: Path, data: Mapping[str, Any]) -> None:
+def write_json(path: Path, data: Mapping[str, Any]) -> None:
     path.write_text(json.dumps(data, indent=2) + "\n")

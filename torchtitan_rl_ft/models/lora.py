@@ -50,6 +50,13 @@ class Lora:
             found.setdefault(_LAYER.sub("", factor).replace(".", "_"), []).append(factor)
         return found
 
+    def stack_shapes(self) -> dict[str, tuple[int, int]]:
+        shapes = self.factor_shapes()
+        return {
+            name: (sum(shapes[factor][0] for factor in factors), shapes[factors[0]][1])
+            for name, factors in self.stacks().items()
+        }
+
 
 def select_modules(shapes: Shapes, targets: Sequence[str] = ()) -> Modules:
     """The layers that `targets` name, as in PEFT; by default all that can be adapted. `shapes` are

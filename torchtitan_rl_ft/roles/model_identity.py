@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from xxhash import xxh3_128
-
+from torchtitan_rl_ft.config.derived.lora import PATH_KEY, LoraRecord, differences, job_lora
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers, metadata_folder, model_folder
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.host.atomic_folder import atomic_folder
-from torchtitan_rl_ft.models.files import copy_metadata, weight_files
+from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
-    ModelConfigError,
     config_digest,
     configured_token_ids,
     read_hf_config,
     read_json,
 )
 from torchtitan_rl_ft.models.hub import has_weights
+from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS
 from torchtitan_rl_ft.models.tokenizer import named_tokens
-from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
-
-# Run folders store the digest, so its recipe must not change.
-DIGEST_FILE = "weights.xxh3"
-BLOCK_BYTES = 1 << 18
-SAMPLE_BYTES = 1 << 28
+from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
 
 def record_model(resolved: Resolved, *, fresh: bool) -> None:
@@ -39,16 +33,21 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
             copy_metadata(source, copy)
             if has_trainers(resolved) and has_weights(source):
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
+            if (lora := _lora_record(resolved)) is not None:
+                lora.write(copy)
 
 
 def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
     """The parts in which the job's model differs from the run's. What the run has not recorded is
-    read from the `earlier` job's model folder, if it exists. Raises ModelConfigError, OSError."""
+    read from the `earlier` job's model folder, if it exists. Raises ModelConfigError, OSError, and
+    ConfigError for another LoRA adapter."""
     kept, old, new = metadata_folder(resolved), model_folder(earlier), model_folder(resolved)
     found = []
     if reference := next((f for f in (kept, old) if (f / "tokenizer.json").exists()), None):
         before = _metadata(reference)
         found = [part for part, value in _metadata(new).items() if value != before[part]]
+    if not found:
+        _require_same_lora(resolved)
     if (kept / DIGEST_FILE).exists():
         digest = (kept / DIGEST_FILE).read_text()
     elif old != new and has_weights(old):
@@ -58,25 +57,28 @@ def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
     return found if digest == weights_digest(new) else ["weights", *found]
 
 
-def weights_digest(folder: Path) -> str:
-    """Hash evenly spaced blocks of every tensor, about SAMPLE_BYTES in all. The result does not
-    depend on how the tensors are split into files. Raises ModelConfigError, OSError."""
-    with ExitStack() as stack:
-        try:
-            files = [
-                stack.enter_context(closing(TensorFile(folder / name)))
-                for name in weight_files(folder)
-            ]
-        except TensorFileError as e:
-            raise ModelConfigError(str(e)) from None
-        tensors = {name: file.raw(name) for file in files for name in file.tensors}
-        stride = BLOCK_BYTES * (1 + sum(map(len, tensors.values())) // SAMPLE_BYTES)
-        digest = xxh3_128()
-        for name in sorted(tensors):
-            digest.update(name.encode())
-            for start in range(0, len(tensors[name]), stride):
-                digest.update(tensors[name][start : start + BLOCK_BYTES])
-        return digest.hexdigest()
+def _lora_record(resolved: Resolved) -> LoraRecord | None:
+    if not has_trainers(resolved) or (lora := job_lora(resolved, model_folder(resolved))) is None:
+        return None
+    path = resolved.sections.lora.adapter_path
+    return LoraRecord(lora, weights_digest(Path(path), [ADAPTER_WEIGHTS]) if path else "")
+
+
+def _require_same_lora(resolved: Resolved) -> None:
+    """Raises ConfigError."""
+    old, new = LoraRecord.read(resolved), _lora_record(resolved)
+    if old is None or new is None:
+        key = PATH_KEY if resolved.get(PATH_KEY) else "lora.rank"
+        found = {} if old is new else {key: "a LoRA adapter" if old else "no LoRA adapter"}
+    elif old.initial != new.initial:
+        found = {PATH_KEY: f"{'another' if old.initial else 'no'} initial adapter"}
+    else:
+        found = differences(old.lora, new.lora)
+    for key, had in found.items():
+        raise ConfigError(
+            f"cannot resume with {resolved.where(key)}: the run in {resolved.run_folder.path} has "
+            f"{had}; restore the earlier value, or set job.dump_folder to another folder"
+        )
 
 
 def _metadata(folder: Path) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
 
+from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
@@ -42,6 +43,7 @@ from torchtitan_rl_ft.trainer.errors import RunStopped, leaves_state_intact
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.loop import Loop
+from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import (
@@ -113,7 +115,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.train_state = TrainState()
         # The rollout role writes to TensorBoard and W&B for the whole run.
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
-        super().__init__(dataclasses.replace(without_needless_fsdp(config), metrics=metrics))
+        config = dataclasses.replace(without_needless_fsdp(config), metrics=metrics)
+        self._job = Resolved.read(self.run_folder.path)
+        lora = job_lora(self._job, Path(config.hf_assets_path))
+        self._lora = None if lora is None else Adapter(lora)
+        super().__init__(config if self._lora is None else self._lora.added_to(config))
         self._cleanup.callback(self.ft_manager.leave)
         torchtitan_cpu.prepare_model(self.model_parts)
         self._outer = None
@@ -128,7 +134,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         )
         self.link = GroupLink()
         self._adapter = self._build_adapter()
-        self._reference = self._build_reference() if config.rl.kl_coef > 0 else None
+        if self._lora is not None:  # neither checkpoints nor heals carry the base
+            with long_work(self.link):
+                load_hf_weights(self.model_parts, self._adapter, config.hf_assets_path)
+            self._lora.reset(config.rl.seed)
+        self._reference = self._build_reference(config) if config.rl.kl_coef > 0 else None
         self._batcher = build_batcher(config, self.model_config, self.parallel_dims)
         self._throughput = self._build_throughput()
         self._warm_up()
@@ -168,13 +178,17 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         assert spec is not None and spec.state_dict_adapter is not None
         return spec.state_dict_adapter(self.model_config, self.config.hf_assets_path)
 
-    def _build_reference(self) -> ReferencePolicy:
-        model = build_reference(self.config, self.model_config, self.parallel_dims, self.device)
-        directory = self.config.rl.kl_reference or self.config.hf_assets_path
+    def _build_reference(self, config: Config) -> ReferencePolicy:
+        """The model of `config` has no LoRA adapter."""
+        temperature = config.loss.temperature
+        if self._lora is not None and not config.rl.kl_reference:
+            return ReferencePolicy(self.model_parts[0], self.train_context, temperature, self._lora)
+        model = build_reference(config, self.model_config, self.parallel_dims, self.device)
+        directory = config.rl.kl_reference or config.hf_assets_path
         with long_work(self.link):
             load_hf_weights([model], self._adapter, directory)
         self.turns.state.add_modules([model])
-        return ReferencePolicy(model, self.train_context, self.config.loss.temperature)
+        return ReferencePolicy(model, self.train_context, temperature)
 
     def _build_throughput(self) -> Throughput:
         training, processor = self.config.training, self.metrics_processor
@@ -218,7 +232,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         )
         self._profiles = StepProfiles(
             run.profiles,
-            parse_steps(Resolved.read(run.path).sections.observability.profile_steps),
+            parse_steps(self._job.sections.observability.profile_steps),
             identity.rank_name(member.replica_id),
             self.events,
             phases.enter,
@@ -244,6 +258,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             assets=Path(config.hf_assets_path),
             replica_id=self.ft_manager.replica_id,
             sync=config.rl.mode == "sync",
+            lora=self._lora,
         )
         publisher = WeightPublisher(transport, ledger)
         self._cleanup.callback(publisher.close)
@@ -309,6 +324,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _bind_checkpoints(self) -> None:
         config = self.config
+        if self._lora is not None:
+            self.checkpointer.leave_out_base(self._lora, config.training.dtype)
         if not config.recovery.save_optimizer:
             self.checkpointer.leave_out(OPTIMIZER)
         if self._outer is not None and self._outer.has_state:
@@ -475,6 +492,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         with self.train_context():
             loss = packed_loss(self.model_parts[0], self.loss_fn, row, labels_BAC)
             loss.backward()
+        if self._lora is not None:
+            self._lora.release()
         return loss
 
     def clip_grad_norm(self, max_norm: float | None = None) -> torch.Tensor:
@@ -530,7 +549,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _load(self, checkpoint: CheckpointRef | None) -> None:
         if checkpoint is None:
             # All groups load the same file, even when checkpointing is disabled.
-            if self.checkpointer.enable and self.config.checkpoint.initial_load_path:
+            if self._lora is not None:
+                self._lora.reset(self.config.rl.seed, self._job.sections.lora.adapter_path)
+            elif self.checkpointer.enable and self.config.checkpoint.initial_load_path:
                 self.checkpointer.load_initial()
             else:
                 load_hf_weights(self.model_parts, self._adapter, self.config.hf_assets_path)

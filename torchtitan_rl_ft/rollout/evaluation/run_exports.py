@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
@@ -23,7 +26,7 @@ class RunExports:
     def __init__(self, resolved: Resolved, events: EventSink) -> None:
         self._folder, self._wanted = resolved.run_folder, resolved.sections.export
         self._exporter, self._events = PolicyExporter.of(resolved), events
-        self._precision = Precision.of(resolved)
+        self._job, self._precision = resolved, Precision.of(resolved)
 
     async def final(self, policy: ServedPolicy) -> None:
         if self._wanted.final:
@@ -49,16 +52,29 @@ class RunExports:
 
     def _select_series(self, series: int) -> dict[str, Any]:
         """Set the best export of another series aside, and return the record of this one's."""
-        target = self._folder.export_best
-        if (best := read_record(target)) and (other := best.get("eval_series", 0)) != series:
-            target.rename(f"{target}_series_{other}")
-        if not target.exists() and (earlier := Path(f"{target}_series_{series}")).exists():
-            earlier.rename(target)
-        return read_record(target) or {}
+        merged = self._folder.export_best
+        for target in (merged, adapters.beside(merged)):
+            if (best := read_record(target)) and (other := best.get("eval_series", 0)) != series:
+                target.rename(f"{target}_series_{other}")
+            if not target.exists() and (earlier := Path(f"{target}_series_{series}")).exists():
+                earlier.rename(target)
+        return read_record(merged) or {}
 
     async def _export(self, policy: ServedPolicy, target: Path, **extra: float) -> None:
         run = shlex.quote(str(self._folder.path))
         remedy = f"use `torchtitan export {run} OUT` to export a checkpoint"
+        # First, because the merged export's record tells a restarted role that both are done.
+        if self._job.sections.lora.enabled and has_trainers(self._job):
+            try:
+                await asyncio.to_thread(
+                    adapters.export_published,
+                    self._job,
+                    policy.state,
+                    adapters.beside(target),
+                    extra,
+                )
+            except ExportError as e:
+                self._events.emit(Kind.WARN, cause=f"{e}; {remedy}, with --adapter")
         try:
             published = await self._exporter.export(policy, target, extra)
         except ExportError as e:

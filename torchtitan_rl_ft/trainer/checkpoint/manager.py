@@ -29,8 +29,9 @@ from torch.distributed.checkpoint import CheckpointException, FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
-from torchtitan_rl_ft.export.dcp import checkpoint_weights
-from torchtitan_rl_ft.export.writer import ExportError, write_export
+from torchtitan_rl_ft.export.dcp import checkpoint_adapter, checkpoint_weights
+from torchtitan_rl_ft.export.merging import PREFIX
+from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.journal.checkpoints import (
     MARKER,
     CheckpointDamaged,
@@ -51,6 +52,7 @@ from torchtitan_rl_ft.trainer.checkpoint import storage
 from torchtitan_rl_ft.trainer.checkpoint.folder import Remover, WriteLock, require_same_folder
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.process.long_work import NO_TIMEOUT, long_work
 from torchtitan_rl_ft.trainer.titan import (
@@ -59,6 +61,7 @@ from torchtitan_rl_ft.trainer.titan import (
     OPTIMIZER,
     AsyncMode,
     CheckpointManager,
+    ModelWrapper,
 )
 
 logger = logging.getLogger(__name__)
@@ -141,6 +144,7 @@ class RLCheckpointManager(CheckpointManager):
         self._in_flight: _Save | None = None
         self._saves_last = True
         self._exiting = False
+        self._weights_of = lambda path, model: checkpoint_weights(path, read_architecture(model))
 
     def bind(
         self,
@@ -163,6 +167,15 @@ class RLCheckpointManager(CheckpointManager):
         """Add a `Stateful` that every checkpoint saves and that resuming requires."""
         if self.enable:
             self.states[name] = state
+
+    def leave_out_base(self, adapter: Adapter, dtype: str) -> None:
+        """Of the model, save and load only its LoRA adapter. `dtype` is that of the base."""
+
+        def merged(path: Path, model: Path) -> Weights:
+            return checkpoint_adapter(path, adapter.lora).merge_folder(model, dtype)
+
+        self._weights_of = merged
+        self.add_part(MODEL, ModelWrapper(torch.nn.ModuleDict({PREFIX.rstrip("."): adapter})))
 
     def leave_out(self, name: str) -> None:
         """Neither save nor load the part with this name."""
@@ -369,7 +382,7 @@ class RLCheckpointManager(CheckpointManager):
         try:
             write_export(
                 path.with_name(f"hf-step-{marker.step}"),
-                checkpoint_weights(path, read_architecture(model)),
+                self._weights_of(path, model),
                 metadata=model,
                 dtype=self._hf_dtype,
                 record={"step": marker.step, "token": marker.token},

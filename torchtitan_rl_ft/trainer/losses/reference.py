@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ import torch.distributed.checkpoint as dcp
 
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
+from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
@@ -29,7 +31,7 @@ def load_hf_weights(
 ) -> None:
     """Load a Hugging Face directory in place. Raises OSError, CheckpointException."""
     model = ModelWrapper(model_parts)
-    weights = adapter.to_hf(model.state_dict())
+    weights = adapter.to_hf(without_adapter(model.state_dict()))
     dcp.load(
         weights, storage_reader=adapter.get_hf_storage_reader(directory), planner=LoadPlanner()
     )
@@ -62,16 +64,22 @@ def build_reference(
     with torch.no_grad():
         model.init_states(buffer_device=device if offload else None)
     torchtitan_cpu.prepare_model([model])
-    return model
+    return model.eval().requires_grad_(False)
 
 
 class ReferencePolicy:
     """Fills in the log-probs of a frozen model, one micro-batch at a time."""
 
     def __init__(
-        self, model: torch.nn.Module, context: SpmdContext, temperature: float = 1.0
+        self,
+        model: torch.nn.Module,
+        context: SpmdContext,
+        temperature: float = 1.0,
+        lora: Adapter | None = None,
     ) -> None:
-        self._model: Any = model.eval().requires_grad_(False)
+        """With `lora`, the reference is the base of the trained model."""
+        self._as_base = contextlib.nullcontext if lora is None else lora.switched_off
+        self._model: Any = model
         self._context = context
         # The policy's own arithmetic, so that equal weights give a KL of exactly 0.
         self._recorder = PolicyLoss(PolicyLoss.Config(temperature=temperature, record=True))
@@ -79,7 +87,7 @@ class ReferencePolicy:
     @torch.no_grad()
     def fill(self, row: MicroBatch, labels_BAC: torch.Tensor) -> None:
         """Set the reference channel of the row's labels, which are on the device that computes."""
-        with self._context():
+        with self._context(), self._as_base():
             packed_loss(self._model, self._recorder, row, labels_BAC)
         logprobs_A = self._recorder.take_logprobs().flatten()[: labels_BAC.shape[1]]
         labels_BAC[0, :, REFERENCE_LOGPROB] = logprobs_A

@@ -7,6 +7,7 @@ ledger gives the duty to another group, which writes the version again.
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import socket
 from collections.abc import Callable
@@ -17,16 +18,21 @@ from typing import Any, Literal
 import torch
 
 from torchtitan_rl_ft.config.derived.published import Precision, narrowed
+from torchtitan_rl_ft.export.adapters import store_published
+from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
-from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
+from torchtitan_rl_ft.trainer.publishing.uploads import Merge, Uploader
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter, ModelWrapper
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.publisher import image_of, publish
+
+logger = logging.getLogger(__name__)
 
 Tensors = dict[str, torch.Tensor]
 
@@ -39,7 +45,7 @@ class LiveWeights:
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Plain tensors or DTensors. They are copies only where the adapter makes one."""
-        return self._adapter.to_hf(self._model.state_dict())
+        return self._adapter.to_hf(without_adapter(self._model.state_dict()))
 
 
 @dataclass(frozen=True)
@@ -67,7 +73,10 @@ class PolicyPublisher:
         serving: RoleClient,
         link: GroupLink,
         run: RunFolder,
+        lora: Adapter | None = None,
     ) -> None:
+        """`lora` is merged into the weights, one buffer at a time."""
+        self._lora = lora
         self._settings, self._weights, self._link, self._run = settings, weights, link, run
         self._announcer = Announcer(serving, link)
         self._uploader = Uploader(link, settings.buffer_bytes)
@@ -101,11 +110,22 @@ class PolicyPublisher:
             elif name != precision.trained:
                 dtype = getattr(torch, name)
         tensors = self._weights.tensors()
-        fields = self._upload(version, tensors, dtype) if in_memory else None
-        return fields or self._write_folder(version, tensors, dtype, on_progress)
+        factors = self._lora.factors() if self._lora is not None else None
+        merge = factors.merge if factors else None
+        fields = self._upload(version, tensors, dtype, merge) if in_memory else None
+        fields = fields or self._write_folder(version, tensors, dtype, merge, on_progress)
+        if factors and precision and precision.last_step is not None:  # a run can end at any step
+            ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
+        return fields
+
+    def _store_adapter(self, version: Version, factors: Factors) -> None:
+        try:
+            store_published(self._run, version, factors.in_peft_format())
+        except OSError as e:  # only an export needs it, and that reports its absence
+            logger.warning("the adapter of step %d was not stored: %s", version.step, e)
 
     def _upload(
-        self, version: Version, tensors: Tensors, dtype: torch.dtype | None
+        self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None
     ) -> dict[str, Any] | None:
         """On one host, rank r of group g uses weight server g + r."""
         settings = self._settings
@@ -114,7 +134,7 @@ class PolicyPublisher:
         nbytes = self._uploader.plan(tensors, dtype).image.nbytes
         if not (uploads := self._announcer.reserve(version.step, nbytes, self._ranks)):
             return None
-        manifest, written = self._uploader.write(tensors, version, uploads, dtype)
+        manifest, written = self._uploader.write(tensors, version, uploads, dtype, merge)
         return {
             "nbytes": nbytes,
             "manifest": manifest,
@@ -128,6 +148,7 @@ class PolicyPublisher:
         version: Version,
         tensors: Tensors,
         dtype: torch.dtype | None,
+        merge: Merge | None,
         on_progress: Callable[[], None],
     ) -> dict[str, Any]:
         def on_writer(call: Callable[[], Any]) -> Any:
@@ -145,6 +166,7 @@ class PolicyPublisher:
             on_writer=on_writer,
             buffer_bytes=self._settings.buffer_bytes,
             dtype=dtype,
+            prepare=merge or dict,
         )
         nbytes = image_of(tensors, dtype).nbytes
         return {"nbytes": nbytes, "path": str(target), "manifest_digest": digest}

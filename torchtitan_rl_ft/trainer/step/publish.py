@@ -16,6 +16,7 @@ from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.trainer.process.addresses import role_client
 from torchtitan_rl_ft.trainer.publishing.publisher import (
@@ -63,6 +64,7 @@ def build_transport(
     assets: Path,
     replica_id: int,
     sync: bool,
+    lora: Adapter | None,
 ) -> PolicyPublisher:
     """`sync`: whether the next batch needs the new policy."""
     resolved = Resolved.read(run.path)
@@ -76,4 +78,4 @@ def build_transport(
         on_cluster=resolved.sections.cluster.on_ray,
     )
     serving = role_client(run, "serving", fail_with_job=True)
-    return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run)
+    return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run, lora)

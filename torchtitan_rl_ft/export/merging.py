@@ -1,0 +1,81 @@
+"""Adds a LoRA adapter to the weights of its base, for publishing and for exports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from safetensors import safe_open
+from torch.distributed.tensor import DTensor, distribute_tensor
+
+from torchtitan_rl_ft.export.writer import Weights
+from torchtitan_rl_ft.models.architecture import is_redundant
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import weight_files
+from torchtitan_rl_ft.models.lora import Lora
+from torchtitan_rl_ft.models.peft import peft_key
+
+PREFIX = "lora."
+"""Of the adapter's parameters, in the model and in checkpoints."""
+
+
+@dataclass(frozen=True)
+class Factors:
+    """An adapter's whole tensors, by the names of `Lora.factor_shapes`."""
+
+    lora: Lora
+    tensors: dict[str, torch.Tensor]
+
+    def merge(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Some of the base's tensors, by Hugging Face name, with the adapter added in float32.
+        They keep their dtype and sharding. Needs no communication."""
+        merged = dict(weights)
+        for name, weight in weights.items():
+            if (module := name.removesuffix(".weight")) in self.lora.modules:
+                a, b = (self.tensors[f"{module}.lora_{x}"] for x in "AB")
+                # Each rank computes the whole product, so that all layouts give the same bits.
+                update = sharded_like(weight, (b * self.lora.scale) @ a)
+                merged[name] = update.add_(weight).to(weight.dtype)
+        return merged
+
+    def merge_folder(self, base: Path, trained: str) -> Weights:
+        """The merged model in float32, read a tensor at a time. `trained` is the dtype in which
+        the trainer held the base. Raises ModelConfigError, OSError."""
+        tied = read_architecture(base).tied_embeddings
+        files = [safe_open(base / name, framework="pt") for name in weight_files(base)]
+        sources = {n: file for file in files for n in file.keys() if not is_redundant(n, tied)}  # noqa: SIM118
+
+        def merged(name: str) -> np.ndarray:
+            weight = sources[name].get_tensor(name).to(getattr(torch, trained)).float()
+            return _raw(self.merge({name: weight})[name])
+
+        specs = {name: ("F32", file.get_slice(name).get_shape()) for name, file in sources.items()}
+        return Weights(specs, map(merged, sorted(specs)))
+
+    def in_peft_format(self) -> Weights:
+        named = {peft_key(name): tensor for name, tensor in self.tensors.items()}
+        data = (_raw(named[key]) for key in sorted(named))
+        return Weights({key: ("F32", list(t.shape)) for key, t in named.items()}, data)
+
+
+def unstack(lora: Lora, stacks: Mapping[str, torch.Tensor]) -> Factors:
+    """Views of the whole parameters that `Lora.stacks` names."""
+    shapes, tensors = lora.factor_shapes(), {}
+    for name, factors in lora.stacks().items():
+        parts = stacks[name].split([shapes[factor][0] for factor in factors])
+        tensors.update(zip(factors, parts, strict=True))
+    return Factors(lora, tensors)
+
+
+def sharded_like(like: torch.Tensor, whole: torch.Tensor) -> torch.Tensor:
+    """This rank's part of a tensor that all ranks have."""
+    if isinstance(like, DTensor):
+        whole = distribute_tensor(whole, like.device_mesh, like.placements, src_data_rank=None)
+    return whole.to(like.device)
+
+
+def _raw(tensor: torch.Tensor) -> np.ndarray:
+    return tensor.cpu().reshape(-1).view(torch.uint8).numpy()
