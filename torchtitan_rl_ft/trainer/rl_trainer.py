@@ -44,6 +44,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.loop import Loop
 from torchtitan_rl_ft.trainer.lora import Adapter
+from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import (
@@ -70,6 +71,7 @@ from torchtitan_rl_ft.trainer.step.ledger import POLL_S, GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher, build_transport
 from torchtitan_rl_ft.trainer.step.recovery import Recovery
+from torchtitan_rl_ft.trainer.step.updates import Updates
 from torchtitan_rl_ft.trainer.throughput import ModelFlops, Throughput
 from torchtitan_rl_ft.trainer.titan import (
     FaultTolerantTrainer,
@@ -203,6 +205,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         before = random_state.state_dict()
         for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
             phase.enter("warm_up")  # each row has the whole time limit
+            if config.loss.decoupled:
+                self._logprobs(row)
             self._forward_backward(row).item()
         phase.enter("starting")
         random_state.load_state_dict(before)
@@ -263,7 +267,16 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         publisher = WeightPublisher(transport, ledger)
         self._cleanup.callback(publisher.close)
         attempt = self._build_attempt(ledger.phases)
-        window = dumps = None
+        window = dumps = updates = None
+        if config.rl.updates_per_batch > 1:
+            updates = Updates(
+                attempt,
+                config.rl.updates_per_batch,
+                link=self.link,
+                logprobs=self._logprobs,
+                step_optimizer=self._step_optimizer,
+                tensors=self.state.tensors,
+            )
         if self._outer is not None:
             window = WindowAttempt(
                 attempt,
@@ -294,6 +307,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             publisher=publisher,
             phases=ledger.phases,
             window=window,
+            updates=updates,
             dumps=dumps,
             turns=self.turns,
         )
@@ -479,14 +493,22 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._throughput.count(rows)
         return self._forward_backward(rows)
 
-    def _forward_backward(self, row: MicroBatch) -> torch.Tensor:
-        labels_BAC = row.labels_BAC.to(self.device)
+    def _parallelized(self, row: MicroBatch) -> MicroBatch:
         if self.config.parallelism.spmd_backend == "full_dtensor":
             inputs = row.input_BS.to(self.device), row.positions_BS.to(self.device)
             input_BS, positions_BS, _ = full_dtensor.parallelize_inputs(
                 self.parallel_dims, *inputs, {}
             )
             row = dataclasses.replace(row, input_BS=input_BS, positions_BS=positions_BS)
+        return row
+
+    def _logprobs(self, row: MicroBatch) -> torch.Tensor:
+        row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
+        with self.train_context():
+            return row_logprobs(self.model_parts[0], row, labels_BAC, self.config.loss.temperature)
+
+    def _forward_backward(self, row: MicroBatch) -> torch.Tensor:
+        row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
         if self._reference is not None:
             self._reference.fill(row, labels_BAC)
         with self.train_context():
@@ -520,6 +542,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.lr_schedulers.step()
         self.optimizers.zero_grad()
         return rates
+
+    def _step_optimizer(self) -> None:
+        self.checkpointer.maybe_wait_for_staging()
+        self.optimizers.step()
 
     def committed(self, metrics: dict[str, float]) -> None:
         """Log a committed step, and add its throughput and peak memory to `metrics`."""

@@ -11,8 +11,7 @@ import torch.distributed.checkpoint as dcp
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
-from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
 from torchtitan_rl_ft.trainer.titan import (
     TORCH_DTYPE_MAP,
@@ -80,14 +79,11 @@ class ReferencePolicy:
         """With `lora`, the reference is the base of the trained model."""
         self._as_base = contextlib.nullcontext if lora is None else lora.switched_off
         self._model: Any = model
-        self._context = context
-        # The policy's own arithmetic, so that equal weights give a KL of exactly 0.
-        self._recorder = PolicyLoss(PolicyLoss.Config(temperature=temperature, record=True))
+        self._context, self._temperature = context, temperature
 
     @torch.no_grad()
     def fill(self, row: MicroBatch, labels_BAC: torch.Tensor) -> None:
         """Set the reference channel of the row's labels, which are on the device that computes."""
         with self._context(), self._as_base():
-            packed_loss(self._model, self._recorder, row, labels_BAC)
-        logprobs_A = self._recorder.take_logprobs().flatten()[: labels_BAC.shape[1]]
+            logprobs_A = row_logprobs(self._model, row, labels_BAC, self._temperature)
         labels_BAC[0, :, REFERENCE_LOGPROB] = logprobs_A

@@ -378,9 +378,11 @@ class ReplicaGroup(TorchFTManager):
             load_s=self._load_s,
         )
 
-    def around_sum(self, quorum: Quorum) -> contextlib.AbstractContextManager[None]:
+    def around_sum(
+        self, quorum: Quorum, last: bool = True
+    ) -> contextlib.AbstractContextManager[None]:
         timeout_s = self.config.process_group_timeout_ms / 1000
-        return self.peers.around_sum(_replica_ids(quorum.members), timeout_s)
+        return self.peers.around_sum(_replica_ids(quorum.members), timeout_s, last)
 
     def all_reduce(self, tensor: torch.Tensor) -> Callable[[], None]:
         """Start the sum of `tensor` over the groups, in place; returns its wait.

@@ -31,6 +31,7 @@ class Peers:
         """`members` asks the ledger for that part of its status."""
         self._own_id, self._members, self.on_progress = own_id, members, on_progress
         self._slow: set[str] = set()
+        self._waited_s = 0.0  # the longest wait in this step
 
     def living(self) -> list[dict[str, Any]]:
         try:
@@ -39,15 +40,22 @@ class Peers:
             return []
 
     @contextlib.contextmanager
-    def around_sum(self, members: Mapping[str, int], timeout_s: float) -> Generator[None]:
+    def around_sum(
+        self, members: Mapping[str, int], timeout_s: float, last: bool = True
+    ) -> Generator[None]:
         """The timeout of a sum is fixed. If a member was still computing when it expired, later
-        sums start only once that member is ready. `members` maps torchft's ids to replica ids."""
+        sums start only once that member is ready. `members` maps torchft's ids to replica ids.
+        `last` marks the last sum of a step."""
         started_s, slow = time.monotonic(), self._slow & members.keys()
         while slow and slow & self._computing(members):
             self.on_progress()
             time.sleep(POLL_S)
-        if (ready_s := time.monotonic()) - started_s < max(timeout_s / 2, STALE_S):
-            self._slow -= slow
+        ready_s = time.monotonic()
+        self._waited_s = max(self._waited_s, ready_s - started_s)
+        if last:
+            if self._waited_s < max(timeout_s / 2, STALE_S):
+                self._slow -= slow
+            self._waited_s = 0.0
         yield
         if time.monotonic() - ready_s >= timeout_s:
             self._slow |= self._computing(members)
