@@ -5,15 +5,16 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
-from torchtitan_rl_ft.export.merging import PREFIX, Factors, unstack
+from torchtitan_rl_ft.export.merging import PREFIX, Factors, raw_bytes, unstack
 from torchtitan_rl_ft.export.writer import ExportError, Weights
-from torchtitan_rl_ft.models.architecture import Architecture
+from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.titan import titan_names
 from torchtitan_rl_ft.weights.publisher import chunks
@@ -28,11 +29,12 @@ def checkpoint_weights(path: Path, architecture: Architecture) -> Weights:
     keys, tensors = titan_names(architecture), {}
     for name, shape in architecture.tensor_shapes().items():
         found = stored.get(keys[name])
-        if not isinstance(found, TensorStorageMetadata) or list(found.size) != shape:
+        stacked = expert_index(name) is not None  # with the other experts of its layer
+        if not isinstance(found, TensorStorageMetadata) or list(found.size[stacked:]) != shape:
             raise ExportError(f"checkpoint {path} has no {name} of shape {shape}")
         tensors[name] = torch.empty(shape, dtype=found.properties.dtype, device="meta")
     specs = {name: (DTYPES[t.dtype], list(t.shape)) for name, t in tensors.items()}
-    return Weights(specs, _load(path, tensors, keys))
+    return Weights(specs, _load(path, tensors, keys, stored))
 
 
 def checkpoint_adapter(path: Path, lora: Lora) -> Factors:
@@ -43,13 +45,22 @@ def checkpoint_adapter(path: Path, lora: Lora) -> Factors:
 
 
 def _load(
-    path: Path, tensors: Mapping[str, torch.Tensor], keys: Mapping[str, str]
+    path: Path,
+    tensors: Mapping[str, torch.Tensor],
+    keys: Mapping[str, str],
+    stored: Mapping[str, Any],
 ) -> Iterator[np.ndarray]:
+    state: dict[str, torch.Tensor] = {}
     for names in chunks(tensors, BUFFER_BYTES):
-        state = {keys[name]: torch.empty_like(tensors[name], device="cpu") for name in names}
-        _read(path, state)
+        dtypes = {keys[name]: tensors[name].dtype for name in names}
+        state = {key: tensor for key, tensor in state.items() if key in dtypes}
+        new = {k: torch.empty(stored[k].size, dtype=dtypes[k]) for k in dtypes if k not in state}
+        if new:
+            _read(path, new)
+        state |= new
         for name in names:
-            yield state.pop(keys[name]).reshape(-1).view(torch.uint8).numpy()
+            expert = expert_index(name)
+            yield raw_bytes(state[keys[name]] if expert is None else state[keys[name]][expert])
 
 
 def _read(path: Path, state: dict[str, torch.Tensor]) -> None:

@@ -50,14 +50,14 @@ class Factors:
 
         def merged(name: str) -> np.ndarray:
             weight = sources[name].get_tensor(name).to(getattr(torch, trained)).float()
-            return _raw(self.merge({name: weight})[name])
+            return raw_bytes(self.merge({name: weight})[name])
 
         specs = {name: ("F32", file.get_slice(name).get_shape()) for name, file in sources.items()}
         return Weights(specs, map(merged, sorted(specs)))
 
     def in_peft_format(self) -> Weights:
         named = {peft_key(name): tensor for name, tensor in self.tensors.items()}
-        data = (_raw(named[key]) for key in sorted(named))
+        data = (raw_bytes(named[key]) for key in sorted(named))
         return Weights({key: ("F32", list(t.shape)) for key, t in named.items()}, data)
 
 
@@ -77,5 +77,5 @@ def sharded_like(like: torch.Tensor, whole: torch.Tensor) -> torch.Tensor:
     return whole.to(like.device)
 
 
-def _raw(tensor: torch.Tensor) -> np.ndarray:
+def raw_bytes(tensor: torch.Tensor) -> np.ndarray:
     return tensor.cpu().reshape(-1).view(torch.uint8).numpy()

@@ -74,6 +74,7 @@ from torchtitan_rl_ft.trainer.step.recovery import Recovery
 from torchtitan_rl_ft.trainer.step.updates import Updates
 from torchtitan_rl_ft.trainer.throughput import ModelFlops, Throughput
 from torchtitan_rl_ft.trainer.titan import (
+    BaseLoss,
     FaultTolerantTrainer,
     ParallelDims,
     dist_utils,
@@ -207,7 +208,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             phase.enter("warm_up")  # each row has the whole time limit
             if config.loss.decoupled:
                 self._logprobs(row)
-            self._forward_backward(row).item()
+            self.run_row(row, self.loss_fn).item()
         phase.enter("starting")
         random_state.load_state_dict(before)
         self.discard()
@@ -491,7 +492,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def forward_backward(self, rows: MicroBatch) -> torch.Tensor:
         """Accumulate the gradients of one micro-batch and return its loss."""
         self._throughput.count(rows)
-        return self._forward_backward(rows)
+        return self.run_row(rows, self.loss_fn)
 
     def _parallelized(self, row: MicroBatch) -> MicroBatch:
         if self.config.parallelism.spmd_backend == "full_dtensor":
@@ -507,13 +508,15 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         with self.train_context():
             return row_logprobs(self.model_parts[0], row, labels_BAC, self.config.loss.temperature)
 
-    def _forward_backward(self, row: MicroBatch) -> torch.Tensor:
+    def run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
+        """The forward pass of one row, and its backward pass if gradients are enabled."""
         row, labels_BAC = self._parallelized(row), row.labels_BAC.to(self.device)
-        if self._reference is not None:
+        if self._reference is not None and loss_fn is self.loss_fn:
             self._reference.fill(row, labels_BAC)
         with self.train_context():
-            loss = packed_loss(self.model_parts[0], self.loss_fn, row, labels_BAC)
-            loss.backward()
+            loss = packed_loss(self.model_parts[0], loss_fn, row, labels_BAC)
+            if torch.is_grad_enabled():
+                loss.backward()
         if self._lora is not None:
             self._lora.release()
         return loss

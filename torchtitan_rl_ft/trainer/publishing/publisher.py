@@ -166,7 +166,7 @@ class PolicyPublisher:
             on_writer=on_writer,
             buffer_bytes=self._settings.buffer_bytes,
             dtype=dtype,
-            **({"prepare": merge} if merge else {}),
+            prepare=merge or dict,
         )
         nbytes = image_of(tensors, dtype).nbytes
         return {"nbytes": nbytes, "path": str(target), "manifest_digest": digest}
