@@ -19,13 +19,13 @@ or a quorum.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Protocol
 
-from torchtitan_rl_ft.journal.records import Decision
+from torchtitan_rl_ft.journal.records import Decision, SealedBatch
 from torchtitan_rl_ft.trainer.colocation.turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
@@ -68,6 +68,7 @@ class Loop:
     updates: Updates | None = None  # with several updates per batch
     dumps: TrainDumps | None = None
     turns: Turns = field(default_factory=Turns)
+    check_model: Callable[[SealedBatch], None] = lambda batch: None  # before the first step
 
     def run(self, data_iterator: Iterator[Any]) -> RunStopped:
         """Train until the ledger ends the run, and return the reason."""
@@ -103,6 +104,8 @@ class Loop:
 
             assert answer.batch is not None
             batch = download(answer.batch)
+            if self.state.step == 0:
+                self.check_model(batch)
             work = self.attempt.plan(self.state.version, batch, answer.batch.digest, quorum, nonce)
             self.trainer.seed_step()
             result = self._train(work)
