@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from pathlib import Path
 
@@ -9,7 +10,14 @@ from safetensors import SafetensorError, safe_open
 
 from torchtitan_rl_ft.models.architecture import is_redundant
 from torchtitan_rl_ft.models.families import read_architecture
-from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json, refuse_lfs_pointer
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
+from torchtitan_rl_ft.models.hf_config import (
+    ModelConfigError,
+    optional_json,
+    read_hf_config,
+    read_json,
+    refuse_lfs_pointer,
+)
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
@@ -26,6 +34,9 @@ METADATA_PATTERNS = (
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/*.jinja",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
     "LICENSE",
     "LICENSE.txt",
     "NOTICE",
@@ -88,15 +99,56 @@ def check_weights(folder: Path) -> None:
     expected, stored = architecture.tensor_shapes(), _stored_tensors(folder)
     for name, shape in expected.items():
         if name not in stored:
-            raise ModelConfigError(f"the weights lack {name}, which config.json implies")
-        dtype, found = stored[name]
-        if found != shape:
+            hint = _other_prefix(name, stored.keys() - expected.keys())
+            raise ModelConfigError(f"the weights lack {name}, which config.json implies{hint}")
+        if (found := stored[name][1]) != shape:
             raise ModelConfigError(f"{name} has shape {found}, but config.json implies {shape}")
-        if dtype not in ("F64", "F32", "BF16", "F16"):
+    carried = [name for name in stored if name.startswith(architecture.carried)]
+    for name in (*expected, *carried):
+        if (dtype := stored[name][0]) not in ("F64", "F32", "BF16", "F16"):
             raise ModelConfigError(f"{name} is stored as {dtype}: use unquantized weights")
-    for name in sorted(stored.keys() - expected.keys()):
+    _check_vision_tower(folder, carried)
+    for name in sorted(stored.keys() - {*expected, *carried}):
         if not is_redundant(name, architecture.tied_embeddings):
             raise ModelConfigError(f"the weights hold {name}, which config.json does not imply")
+
+
+def _other_prefix(name: str, others: set[str]) -> str:
+    end = name.rpartition("model.")[2]
+    found = sorted(other for other in others if other.endswith(f"model.{end}"))
+    return f"; SGLang would not load {found[0]}, so rename the tensors" if found else ""
+
+
+def _check_vision_tower(folder: Path, carried: list[str]) -> None:
+    """SGLang builds the tower of a multimodal model even if no request has an image."""
+    family = WRAPPED.get(read_hf_config(folder)["model_type"])
+    if family is None or not family.text_type:
+        return
+    missing = [pattern for pattern in family.needs if not any(folder.glob(pattern))]
+    if not any(name.startswith(family.carried[0]) for name in carried):
+        missing.append(f"tensors named {family.carried[0]}*")
+    if missing:
+        raise ModelConfigError(
+            f"the model is multimodal, and SGLang needs its {' and '.join(missing)}: take them "
+            "from the released model"
+        )
+
+
+def carried_parameters(folder: Path) -> int:
+    """How many parameters are published but not trained. Before a download, this is an estimate
+    from the index, at 16 bits each. Raises ModelConfigError, OSError."""
+    architecture = read_architecture(folder)
+    if not architecture.carried:
+        return 0
+    if all((folder / name).exists() for name in weight_files(folder)):
+        stored = _stored_tensors(folder)
+        return sum(math.prod(stored[n][1]) for n in stored if n.startswith(architecture.carried))
+    match optional_json(folder / INDEX_FILE):
+        case {"metadata": {"total_size": int(size) | float(size)}}:
+            return max(
+                0, int(size) // 2 - sum(map(math.prod, architecture.tensor_shapes().values()))
+            )
+    return 0
 
 
 def _stored_tensors(folder: Path) -> dict[str, tuple[str, list[int]]]:

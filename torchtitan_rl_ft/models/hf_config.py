@@ -86,8 +86,10 @@ def configured_token_ids(folder: Path, *fields: str) -> set[int]:
     found: set[int] = set()
     for path in (folder / "config.json", folder / "generation_config.json"):
         config = optional_json(path)
+        text = config.get("text_config")
         for field in fields:
-            value = config.get(field)
+            if (value := config.get(field)) is None and isinstance(text, dict):
+                value = text.get(field)
             ids = value if isinstance(value, list) else [] if value is None else [value]
             if any(type(i) is not int for i in ids):
                 raise ModelConfigError(f"{path}: {field} = {value!r} is not a token id")

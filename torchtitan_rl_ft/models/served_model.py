@@ -4,18 +4,27 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from torchtitan_rl_ft.models.hf_config import HFConfig, ModelConfigError, read_hf_config
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
+from torchtitan_rl_ft.models.hf_config import HFConfig, ModelConfigError, integer, read_hf_config
 
 _LANGUAGE_MODEL = ("thinker_config", "llm_config", "language_config", "text_config")
 """Where multimodal models describe their language model, in SGLang's order of preference."""
 
 
 def text_config(config: HFConfig) -> HFConfig:
-    """The fields of a config.json, completed by those of its nested language model."""
+    """The fields of a config.json, completed by those of its nested language model and by the
+    defaults of its family."""
     for key in _LANGUAGE_MODEL:
         if isinstance(nested := config.get(key), dict):
             return {**text_config(nested), **{k: v for k, v in config.items() if v is not None}}
-    return config
+    family = WRAPPED.get(str(config.get("model_type")))
+    return {**family.defaults, **config} if family else config
+
+
+def context_length(config: HFConfig) -> int:
+    """The longest sample that an engine computes correctly. Raises ModelConfigError."""
+    family = WRAPPED.get(str(config.get("model_type")))
+    return family(config).max_positions if family else integer(config, "max_position_embeddings")
 
 
 def vocabulary_size(folder: Path) -> int:

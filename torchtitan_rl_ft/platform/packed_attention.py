@@ -7,6 +7,7 @@ index after the last descendant of token k, so a query attends to itself and its
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,16 +24,26 @@ def attends(ends_S: torch.Tensor, query: torch.Tensor, key: torch.Tensor) -> tor
     return (key <= query) & (query < ends_S[key])
 
 
+Rule = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+
+
+def _rule(ends_S: torch.Tensor, oldest_S: torch.Tensor | None, positions_S: Any) -> Rule:
+    """`oldest_S` is the first position within each query's sliding window."""
+    if oldest_S is None:
+        return lambda query, key: attends(ends_S, query, key)
+    return lambda query, key: attends(ends_S, query, key) & (positions_S[key] >= oldest_S[query])
+
+
 class DenseBlocks:
     """The mask of a row as one dense bias per block of queries, over the keys that the block can
     see. Its size grows with row length times sample length, not with the square of the row."""
 
-    def __init__(self, ends_S: torch.Tensor) -> None:
+    def __init__(self, ends_S: torch.Tensor, rule: Rule) -> None:
         self.ends_S = ends_S
         keys, self.biases = [], []
         for queries in torch.arange(len(ends_S), device=ends_S.device).split(QUERY_BLOCK):
             visible = torch.nonzero(ends_S[: queries[-1] + 1] > queries[0]).flatten()
-            allowed = attends(ends_S, queries[:, None], visible[None, :])
+            allowed = rule(queries[:, None], visible[None, :])
             keys.append(visible)
             self.biases.append(torch.where(allowed, 0.0, -torch.inf))
         self._keys, self._sizes = torch.cat(keys), [len(k) for k in keys]
@@ -79,11 +90,18 @@ class BlockwiseAttention(ScaledDotProductAttention):
         return torch.cat([out.transpose(1, 2) for out in outputs], dim=1)
 
 
-def packed_mask(inner_attention: object, ends_S: torch.Tensor) -> BlockMask | DenseBlocks:
-    """The `attention_masks` of a packed row for a model with this inner attention config."""
+def packed_mask(
+    inner_attention: object,
+    ends_S: torch.Tensor,
+    positions_S: Any = None,
+    window: int | None = None,
+) -> BlockMask | DenseBlocks:
+    """The `attention_masks` of a packed row for a model with this inner attention config. A sliding
+    `window` counts positions in a sample, not in the row, and includes the query."""
+    oldest_S = None if window is None else positions_S - window + 1
     if not isinstance(inner_attention, FlexAttention.Config):
-        return DenseBlocks(ends_S)
-    return _block_mask(ends_S, *_block_sizes(inner_attention))
+        return DenseBlocks(ends_S, _rule(ends_S, oldest_S, positions_S))
+    return _block_mask(ends_S, oldest_S, positions_S, *_block_sizes(inner_attention))
 
 
 def row_multiple(inner_attention: object) -> int:
@@ -97,7 +115,13 @@ def _block_sizes(flex: FlexAttention.Config) -> tuple[int, int]:
     return (size, size) if isinstance(size, int) else size
 
 
-def _block_mask(ends_S: torch.Tensor, query_block: int, key_block: int) -> BlockMask:
+def _block_mask(
+    ends_S: torch.Tensor,
+    oldest_S: torch.Tensor | None,
+    positions_S: Any,
+    query_block: int,
+    key_block: int,
+) -> BlockMask:
     """What `create_block_mask` returns for `attends`, without evaluating it for all pairs of tokens
     and without compiling. Dimension key: Q blocks of queries, K blocks of keys."""
     length, device = len(ends_S), ends_S.device
@@ -106,13 +130,23 @@ def _block_mask(ends_S: torch.Tensor, query_block: int, key_block: int) -> Block
     by_block = F.pad(ends_S, (0, -length % key_block)).view(-1, key_block)
     some_QK = (key_K < query_Q1 + query_block) & (query_Q1 < by_block.amax(1))
     full_QK = (key_K + key_block - 1 <= query_Q1) & (query_Q1 + query_block <= by_block.amin(1))
+    if oldest_S is not None:
+        oldest, keys = _extremes(oldest_S, query_block), _extremes(positions_S, key_block)
+        some_QK &= keys.max >= oldest.min[:, None]
+        full_QK &= keys.min >= oldest.max[:, None]
+    rule = _rule(ends_S, oldest_S, positions_S)
     return BlockMask.from_kv_blocks(
         *_listed(some_QK & ~full_QK),
         *_listed(full_QK),
         BLOCK_SIZE=(query_block, key_block),
-        mask_mod=lambda row, head, query, key: attends(ends_S, query, key),
+        mask_mod=lambda row, head, query, key: rule(query, key),
         seq_lengths=(length, length),
     )
+
+
+def _extremes(values_S: torch.Tensor, block: int) -> Any:
+    padded = torch.cat([values_S, values_S[-1:].expand(-len(values_S) % block)])
+    return padded.view(-1, block).aminmax(dim=1)
 
 
 def _listed(blocks_QK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -9,9 +9,16 @@ from typing import Any
 
 import torch
 
-from torchtitan_rl_ft.models.families import FAMILIES, architecture_of
+from torchtitan_rl_ft.models.families import SUPPORTED, architecture_of
+from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.titan import DecoderAdapter, model_config
+from torchtitan_rl_ft.models.wrapper import (
+    WrappedAdapter,
+    WrappedDecoder,
+    parallelize_wrapped,
+    wrapped_config,
+)
 from torchtitan_rl_ft.trainer.titan import ModelSpec, Qwen3Model, parallelize_qwen3, qwen3_registry
 
 __all__ = ["ModelConfigError", "build_model_spec"]
@@ -31,15 +38,19 @@ def build_model_spec(
     Without that file, as in a check before the download, a registry flavor is used as it is.
     `custom`, a registry function's model, is used instead if the engines can serve its weights.
     """
-    if name not in (*FAMILIES, "llama3") or (name != "qwen3" and flavor not in ("tiny", "hf")):
+    if name not in (*SUPPORTED, "llama3") or (name != "qwen3" and flavor not in ("tiny", "hf")):
         raise ModelConfigError(
             f"model.name {name!r} with model.flavor {flavor!r} is not supported: leave both out, "
-            f"config.json selects the family ({', '.join(FAMILIES)})"
+            f"config.json selects the family ({', '.join(SUPPORTED)})"
         )
     directory = Path(hf_assets_path) if hf_assets_path else None
     if directory is not None and (directory / "config.json").exists():
         hf = read_hf_config(directory)
-        model, name = model_config(architecture_of(hf), random_init=random_init), hf["model_type"]
+        arch, name = architecture_of(hf), hf["model_type"]
+        if isinstance(arch, WrappedArchitecture):
+            model = wrapped_config(arch)
+        else:
+            model = model_config(arch, random_init=random_init)
         if flavor not in ("tiny", "hf"):
             _require_same_size(model, _registry_model(flavor), flavor, directory)
     elif flavor in ("tiny", "hf"):
@@ -47,14 +58,15 @@ def build_model_spec(
         raise ModelConfigError(f"model.hf_assets_path {hf_assets_path!r} {problem}")
     else:
         model = _registry_model(flavor)
+    wrapped = isinstance(model, WrappedDecoder.Config)
     spec = ModelSpec(
         name=name,
         flavor=flavor,
         model=model,
-        parallelize_fn=parallelize_qwen3,
+        parallelize_fn=parallelize_wrapped if wrapped else parallelize_qwen3,
         pipelining_fn=None,
         post_optimizer_build_fn=None,
-        state_dict_adapter=DecoderAdapter,
+        state_dict_adapter=WrappedAdapter if wrapped else DecoderAdapter,
     )
     if custom is None:
         return spec
@@ -69,7 +81,7 @@ def build_model_spec(
 
 def _why_not_publishable(custom: ModelSpec, stock: ModelSpec) -> Iterator[str]:
     yield from _differences(custom.model, stock.model, "model")
-    if custom.state_dict_adapter is not DecoderAdapter:
+    if custom.state_dict_adapter is not stock.state_dict_adapter:
         yield "it has another state_dict_adapter"
     with torch.device("meta"):
         theirs, ours = (
@@ -107,9 +119,7 @@ def _registry_model(flavor: str) -> Qwen3Model.Config:
     return config
 
 
-def _require_same_size(
-    ours: Qwen3Model.Config, stock: Qwen3Model.Config, flavor: str, directory: Path
-) -> None:
+def _require_same_size(ours: Any, stock: Qwen3Model.Config, flavor: str, directory: Path) -> None:
     for field in ("dim", "vocab_size"):
         if getattr(ours, field) != getattr(stock, field):
             raise ModelConfigError(

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.files import check_no_adapter, check_tokenizer, check_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
@@ -79,10 +80,34 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
         hf = read_hf_config(folder)
         if field := next((name for name in _EXPERT_FIELDS if hf.get(name)), None):
             raise ModelConfigError(f"config.json has {field} = {hf[field]}: {NO_MOE}")
-        _check_room_for_episodes(resolved, read_architecture(folder))
+        if isinstance(model := read_architecture(folder), WrappedArchitecture):
+            _check_wrapped(resolved, model)
+        else:
+            _check_room_for_episodes(resolved, model)
         if weights:
             check_weights(folder)
     check_tokenizer(folder)
+
+
+def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
+    get, rollout = resolved.get, resolved.sections.rollout
+    for key, refused in {
+        "parallelism.tensor_parallel_degree": get("parallelism.tensor_parallel_degree") > 1,
+        "parallelism.spmd_backend": get("parallelism.spmd_backend") == "full_dtensor",
+        "compile.enable": get("compile.enable") and "model" in get("compile.components"),
+        "debug.spmd_typechecking": get("debug.spmd_typechecking"),
+    }.items():
+        if refused:
+            raise ModelConfigError(
+                f"{model.text['model_type']} models are trained through transformers, with FSDP "
+                f"alone and uncompiled: remove {resolved.where(key)}"
+            )
+    keys = ("rollout.max_prompt_tokens", "rollout.max_response_tokens")
+    if rollout.max_prompt_tokens + rollout.max_response_tokens > model.max_positions:
+        raise ModelConfigError(
+            f"a sample of this model can have {model.max_positions} tokens ({model.limit}): lower "
+            f"{' or '.join(map(resolved.where, keys))}"
+        )
 
 
 def _check_room_for_episodes(resolved: Resolved, model: Architecture) -> None:

@@ -6,16 +6,20 @@ from pathlib import Path
 
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import llama, qwen2, qwen3
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import HFConfig, read_hf_config, unsupported
 
 FAMILIES = {"llama": llama.architecture, "qwen2": qwen2.architecture, "qwen3": qwen3.architecture}
+"""The families that TorchTitan's own decoder computes."""
+
+SUPPORTED = FAMILIES | WRAPPED
 
 
 def architecture_of(hf: HFConfig) -> Architecture:
     """Raises ModelConfigError, naming the field that is missing or not supported."""
-    family = FAMILIES.get(str(hf.get("model_type")))
+    family = SUPPORTED.get(str(hf.get("model_type")))
     if family is None:
-        raise unsupported("model_type", hf.get("model_type"), f"only {', '.join(FAMILIES)}")
+        raise unsupported("model_type", hf.get("model_type"), f"only {', '.join(SUPPORTED)}")
     return family(hf)
 
 

@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
 
+from torchtitan_rl_ft.models.wrapper import WrappedDecoder
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import (
@@ -91,8 +92,11 @@ def _sample_log_ratios(
 
 
 def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.Tensor:
-    mask = packed_mask(model.config.first_attention.inner_attention, row.ends_S.to(device))
     input_BS, positions_BS = row.input_BS.to(device), row.positions_BS.to(device)
+    if isinstance(model, WrappedDecoder):
+        mask = model.packed_row(row.ends_S.to(device), positions_BS[0], row.n_tokens)
+    else:
+        mask = packed_mask(model.config.first_attention.inner_attention, row.ends_S.to(device))
     model._skip_lm_head = True
     try:
         return model(input_BS, positions=positions_BS, attention_masks=mask)

@@ -1,0 +1,203 @@
+"""transformers' text model of a family, as a TorchTitan decoder that FSDP can shard.
+
+transformers takes seconds to import, so that happens only when a model is built.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Self
+
+import torch
+from torchtitan.config import TORCH_DTYPE_MAP
+from torchtitan.distributed.fsdp import apply_fsdp_to_decoder
+from torchtitan.protocols import BaseModel
+from torchtitan.protocols.state_dict_adapter import StateDictAdapter
+
+from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
+from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
+from torchtitan_rl_ft.models.float32_head import Float32Head
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, follow_paths
+from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform.packed_attention import packed_mask
+
+ATTENTION = "torchtitan_rl_ft"
+
+
+class Attention(NamedTuple):
+    n_heads: int
+    head_dim: int
+    inner_attention: Any
+
+
+class WrappedDecoder(BaseModel):
+    """Parameters have the names of transformers' text-only class."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseModel.Config):
+        architecture: WrappedArchitecture
+        inner_attention: Any
+
+        # What the trainer reads from the config of any TorchTitan decoder.
+        dim = property(lambda self: self.architecture.dim)
+        vocab_size = property(lambda self: self.architecture.vocab_size)
+        layers = property(lambda self: [self.first_attention] * self.architecture.attention_layers)
+
+        @property
+        def first_attention(self) -> Attention:
+            arch = self.architecture
+            return Attention(arch.heads, arch.head_dim, self.inner_attention)
+
+        def to_dict(self) -> dict[str, Any]:
+            return self.architecture.text
+
+        def update_from_config(self, *, config: Any, **kwargs: Any) -> None:
+            """Nothing depends on the job. `check_model` has refused what is not supported."""
+
+        def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
+            arch, parameters = self.architecture, sum(p.numel() for p in model.parameters())
+            looked_up = 0 if arch.tied_embeddings else arch.vocab_size * arch.dim
+            per_pair = 12 * arch.attention_layers * arch.heads * arch.head_dim
+            return parameters, 6 * (parameters - looked_up) + per_pair * seq_len
+
+    _skip_lm_head = False
+
+    # What TorchTitan's FSDP reads from a decoder.
+    tok_embeddings = property(lambda self: self.model.embed_tokens)
+    norm = property(lambda self: self.model.norm)
+    layers = property(lambda self: dict(self.model.layers.named_children()))
+
+    def __init__(self, config: Config) -> None:
+        """Raises ModelConfigError."""
+        super().__init__()
+        self.config, arch = config, config.architecture
+        self.enable_weight_tying = arch.tied_embeddings
+        self.model = _text_model(arch)
+        self.lm_head = Float32Head.Config(
+            in_features=arch.dim, out_features=arch.vocab_size
+        ).build()
+        self.inner_attention = config.inner_attention.build()
+        self._constants = _buffer_values(self.model)
+        self._recurrent = [x.linear_attn for x in self.model.layers if hasattr(x, "linear_attn")]
+        for module in self._recurrent:
+            follow_paths(module)
+        self._tie()
+        self.eval()
+
+    def _tie(self) -> None:
+        if self.enable_weight_tying:
+            self.model.embed_tokens.weight = self.lm_head.weight
+
+    def train(self, mode: bool = True) -> Self:
+        """Dropout stays off, because the trainer must reproduce the engines' log-probs."""
+        return super().train(False)
+
+    def verify_module_protocol(self) -> None:
+        """transformers' modules do not follow it. `init_states` covers them."""
+
+    @torch.no_grad()
+    def init_states(self, *, buffer_device: torch.device | None = None) -> None:
+        """The parameters are zero until they are loaded."""
+        self._tie()
+        for parameter in (*self.model.parameters(), self.lm_head.weight):
+            parameter.zero_()
+        for module, name, value in self._constants:
+            setattr(module, name, value.to(buffer_device or self.lm_head.weight.device, copy=True))
+
+    def packed_row(self, ends_S: torch.Tensor, positions_S: torch.Tensor, tokens: int) -> PackedRow:
+        """The `attention_masks` of a row that has padding after so many `tokens`."""
+        masks = {
+            window: packed_mask(self.config.inner_attention, ends_S, positions_S, window)
+            for window in (None, self.config.architecture.text.get("sliding_window"))
+        }
+        paths = Paths(ends_S, tokens) if self._recurrent else None
+        return PackedRow(self.inner_attention, masks, paths)
+
+    def forward(
+        self, tokens: torch.Tensor, *, positions: torch.Tensor, attention_masks: PackedRow
+    ) -> torch.Tensor:
+        output = self.model(tokens, position_ids=positions, use_cache=False, row=attention_masks)
+        return output[0] if self._skip_lm_head else self.lm_head(output[0])
+
+
+def wrapped_config(arch: WrappedArchitecture) -> WrappedDecoder.Config:
+    inner = torchtitan_cpu.attention_config()
+    return WrappedDecoder.Config(architecture=arch, inner_attention=inner)
+
+
+def _text_model(arch: WrappedArchitecture) -> Any:
+    from huggingface_hub.errors import StrictDataclassError
+    from transformers import AttentionInterface, AutoConfig, AutoModel
+
+    AttentionInterface.register(ATTENTION, attention)
+    fields = {key: value for key, value in copy.deepcopy(arch.text).items() if key != "auto_map"}
+    try:
+        config, dtype = AutoConfig.for_model(**fields), torch.get_default_dtype()
+        return AutoModel.from_config(config, attn_implementation=ATTENTION, dtype=dtype)
+    except (StrictDataclassError, AssertionError, KeyError, TypeError, ValueError) as e:
+        problem = " ".join(str(e).split())
+        raise ModelConfigError(f"transformers refuses config.json: {problem}") from e
+
+
+def _buffer_values(model: Any) -> list[tuple[torch.nn.Module, str, torch.Tensor]]:
+    """Rotary frequencies and the like are in no file, and the meta device keeps no values."""
+    found = []
+    for module in model.modules():
+        if buffers := dict(module.named_buffers(recurse=False)):
+            for name, buffer in buffers.items():
+                setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
+            with torch.device("cpu"):
+                model._init_weights(module)
+            for name, buffer in buffers.items():
+                found.append((module, name, getattr(module, name)))
+                setattr(module, name, buffer)
+    return found
+
+
+def parallelize_wrapped(
+    model: Any,
+    *,
+    parallel_dims: Any,
+    training: Any,
+    parallelism: Any,
+    compile_config: Any,
+    ac_config: Any,
+    dump_folder: str,
+    skip_dp: bool = False,
+) -> Any:
+    """Activation checkpointing, and FSDP or HSDP."""
+    if ac_config is not None:
+        ac_config.build(dump_folder=dump_folder).apply(model.model)
+    if not skip_dp:
+        axes = ["dp_replicate"] if parallel_dims.dp_replicate_enabled else []
+        axes.append("dp_shard" if parallelism.spmd_backend == "spmd_types" else "fsdp")
+        apply_fsdp_to_decoder(
+            model,
+            parallel_dims.get_mesh(axes),
+            param_dtype=TORCH_DTYPE_MAP[training.mixed_precision_param],
+            reduce_dtype=TORCH_DTYPE_MAP[training.mixed_precision_reduce],
+            pp_enabled=False,
+            cpu_offload=training.enable_cpu_offload,
+            reshard_after_forward_policy=parallelism.fsdp_reshard_after_forward,
+            enable_symm_mem=parallelism.enable_fsdp_symm_mem,
+        )
+    return model
+
+
+class WrappedAdapter(StateDictAdapter):
+    """Renames the trained tensors. weights/carried.py reads the others."""
+
+    def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
+        super().__init__(model_config, None)  # see DecoderAdapter
+        self.hf_assets_path = hf_assets_path
+        self._names = model_config.architecture.trainer_names()
+        self._tied = model_config.architecture.tied_embeddings
+
+    def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        return {hf: state_dict[own] for hf, own in self._names.items() if own in state_dict}
+
+    def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
+        state = {self._names[hf]: value for hf, value in hf_state_dict.items()}
+        return state | {HEAD: state[EMBEDDING]} if self._tied and EMBEDDING in state else state

@@ -1,0 +1,21 @@
+"""The tensors of a model that are published and exported, but not trained."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from safetensors import safe_open
+
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import weight_files
+
+
+def carried_tensors(folder: str | Path) -> dict[str, torch.Tensor]:
+    """A vision tower, for example. The tensors map the files, so the ranks of a host share their
+    memory. Raises ModelConfigError, OSError."""
+    prefixes, found = read_architecture(folder).carried, {}
+    for name in weight_files(Path(folder)) if prefixes else ():
+        with safe_open(Path(folder, name), framework="pt") as file:
+            found |= {n: file.get_tensor(n) for n in file.offset_keys() if n.startswith(prefixes)}
+    return found
