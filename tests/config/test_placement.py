@@ -116,22 +116,12 @@ def test_trainers_avoid_an_engine_that_the_user_has_pinned():
         ("rollout.engine_args", '["--tp-size=two"]', "not a number"),
         ("rollout.engine_args", '["--tp-size=0"]', "at least 1"),
         ("parallelism.context_parallel_degree", "2", "context parallelism is not supported"),
-        ("parallelism.expert_parallel_degree", "2", "(MoE) models are not supported"),
+        ("parallelism.expert_parallel_degree", "2", "the model has no experts"),
     ],
 )
 def test_what_cannot_be_placed_is_refused_by_name(key, value, message):
     (problem,) = problems(f"--{key}", value)
     assert message in problem and key in problem
-
-
-def test_moe_is_refused_with_and_without_its_folder(tmp_path):
-    (problem,) = problems("--model.flavor", "30B-A3B", "--model.hf_assets_path", "./absent")
-    assert "(MoE) models are not supported" in problem
-    for name in ("tokenizer.json", "model.safetensors"):
-        (tmp_path / name).touch()
-    (tmp_path / "config.json").write_text('{"model_type": "qwen3_moe", "num_experts": 128}')
-    (problem,) = problems("--model.hf_assets_path", str(tmp_path))
-    assert "num_experts = 128: mixture-of-experts" in problem
 
 
 @pytest.mark.parametrize(

@@ -86,6 +86,10 @@ def _check_model(resolved: Resolved, config: Any) -> tuple[str, ModelSize]:
 
 def _size(model_config: Any, parameters: int) -> ModelSize:
     """Read from TorchTitan's config, because a registry flavor has no config.json."""
+    from torchtitan_rl_ft.models.wrapper import WrappedDecoder
+
+    if isinstance(model_config, WrappedDecoder.Config):
+        return ModelSize.of(model_config.architecture)
     layer = model_config.layers[0]
     attention = layer.attention
     if layer.moe is None:

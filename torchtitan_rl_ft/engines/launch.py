@@ -23,6 +23,7 @@ from torchtitan_rl_ft.platform import sglang_cpu, sglang_nixl, sglang_server, sg
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
+from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
 
@@ -110,6 +111,8 @@ class SGLangCommands:
         model = self.model_path(plan.group)
         wider, variables = widened_context(self._rollout, self._fixed(plan.group), model)
         shared += wider
+        if not self.on_cpu:
+            shared += layout_arguments(model, self._fixed(plan.group))
         colocated = self._rollout.placement == "colocated"
         hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
         if len(hosts) > 1:

@@ -19,6 +19,7 @@ from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
 
 from torchtitan_rl_ft.models.architecture import Architecture, expert_index
+from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.float32_head import Float32Head
 from torchtitan_rl_ft.models.titan_moe import local_experts, moe_config, stacked_names
 from torchtitan_rl_ft.models.titan_rope import rope_config
@@ -109,6 +110,8 @@ class DecoderAdapter(Qwen3StateDictAdapter):
 def titan_names(arch: Architecture) -> dict[str, str]:
     """Hugging Face name -> TorchTitan name, for every parameter. An expert is the entry
     `expert_index(name)` of its TorchTitan tensor."""
+    if isinstance(arch, WrappedArchitecture):
+        return arch.trainer_names()
     adapter = DecoderAdapter(model_config(arch), None)
     keys = adapter.from_hf(dict.fromkeys(arch.tensor_shapes()))
     names = adapter.to_hf({key: key for key in keys})

@@ -50,6 +50,7 @@ def publish(
     buffer_bytes: int,
     dtype: torch.dtype | None = None,
     prepare: Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]] = dict,
+    fill: Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]] = dict,
 ) -> str:
     """Replace `target` by the HF-named `tensors` (plain or DTensor). Collective over their mesh.
 
@@ -57,13 +58,14 @@ def publish(
     Only `on_writer` touches the file system, and no rank starts an all-gather before the previous
     batch is written. Returns the manifest's digest. Raises NonFiniteWeights on all ranks, and
     OSError through `on_writer`. `prepare` maps each batch of shards to the values that are written.
+    `fill` completes each batch (weights/scattered.py).
     """
     with ExitStack() as stack:
         writer = _FolderWriter(target, stack)
         on_writer(partial(writer.begin, assets, image_of(tensors, dtype).header))
         for names in chunks(tensors, buffer_bytes):
             shards = prepare({name: tensors[name] for name in names})
-            if bad := on_writer(partial(writer.add, _gather(shards, names, dtype))):
+            if bad := on_writer(partial(writer.add, fill(_gather(shards, names, dtype)))):
                 raise NonFiniteWeights(f"tensor {bad!r} holds NaN or infinity; not published")
         return on_writer(partial(writer.finish, version))
 

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.experts import check_experts
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.files import check_no_adapter, check_tokenizer, check_weights
-from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
 from torchtitan_rl_ft.models.served_model import check_unquantized
 
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 KEY = "model.hf_assets_path"
-NO_MOE = "mixture-of-experts (MoE) models are not supported; train a dense model"
-_EXPERT_FIELDS = ("num_experts", "num_local_experts", "n_routed_experts")
 
 
 def model_folder(resolved: Resolved) -> Path:
@@ -77,10 +76,9 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
     check_no_adapter(folder)
     check_unquantized(folder)
     if has_trainers(resolved):
-        hf = read_hf_config(folder)
-        if field := next((name for name in _EXPERT_FIELDS if hf.get(name)), None):
-            raise ModelConfigError(f"config.json has {field} = {hf[field]}: {NO_MOE}")
-        if isinstance(model := read_architecture(folder), WrappedArchitecture):
+        model = read_architecture(folder)
+        check_experts(resolved, model.experts, model.hidden_dim)
+        if isinstance(model, WrappedArchitecture):
             _check_wrapped(resolved, model)
         else:
             _check_room_for_episodes(resolved, model)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from torchtitan_rl_ft.config.derived.model_folder import KEY, NO_MOE, check_model, has_trainers
+from torchtitan_rl_ft.config.derived.model_folder import KEY, check_model
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.rules.job import Job
 from torchtitan_rl_ft.models.files import (
@@ -23,15 +22,6 @@ from torchtitan_rl_ft.models.hub import is_hub_name
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
 WEIGHT_FILES = (WEIGHTS_FILE, INDEX_FILE)
-_MOE_FLAVOR = re.compile(r"moe|-A\d+B", re.IGNORECASE)  # debugmodel_moe, 30B-A3B
-
-
-def dense_model(job: Job) -> Iterator[str]:
-    """Needs no model folder. `check_model` refuses a folder that holds such a model."""
-    if has_trainers(job.resolved) and _MOE_FLAVOR.search(job.resolved.sections.model.flavor):
-        yield job.broken(NO_MOE, "model.flavor")
-    if job.resolved.get(experts := "parallelism.expert_parallel_degree") > 1:
-        yield job.broken(NO_MOE, experts)
 
 
 def model_directory(job: Job) -> Iterator[str]:

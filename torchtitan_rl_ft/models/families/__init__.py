@@ -5,11 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 
 from torchtitan_rl_ft.models.architecture import Architecture
-from torchtitan_rl_ft.models.families import llama, qwen2, qwen3
+from torchtitan_rl_ft.models.families import llama, qwen2, qwen3, qwen3_moe
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import HFConfig, read_hf_config, unsupported
 
-FAMILIES = {"llama": llama.architecture, "qwen2": qwen2.architecture, "qwen3": qwen3.architecture}
+FAMILIES = {
+    "llama": llama.architecture,
+    "qwen2": qwen2.architecture,
+    "qwen3": qwen3.architecture,
+    "qwen3_moe": qwen3_moe.architecture,
+}
 """The families that TorchTitan's own decoder computes."""
 
 SUPPORTED = FAMILIES | WRAPPED

@@ -1,0 +1,127 @@
+"""On packed rows, the wrapped families compute what transformers computes on single samples."""
+
+import numpy as np
+import pytest
+import torch
+from test_policy_loss import sealed
+from torch.nn.attention.flex_attention import create_block_mask
+from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
+from torchtitan.models.common.attention import FlexAttention
+from transformers import AutoConfig
+from wrapped_models import CONFIGS, make_wrapped, released_class
+
+from torchtitan_rl_ft.journal.views import prefix_views
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
+from torchtitan_rl_ft.models.packed_layers import Paths
+from torchtitan_rl_ft.platform.packed_attention import packed_mask
+from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
+from torchtitan_rl_ft.trainer.model_spec import build_model_spec
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+
+def samples():
+    """A long prompt and a short one with a common start, and a sample of one input."""
+    rng, found = np.random.default_rng(0), [([5], [6], 1.0, [-2.8])]
+    for size in (140, 3):
+        prompt = [1, 3, *rng.integers(0, 16, size)]
+        for n in (1, 2, 7, 12, 20):
+            found.append((prompt, list(rng.integers(3, 6, n)), rng.normal(), [-2.8] * n))
+    return found
+
+
+SAMPLES = samples()
+BATCH = sealed(SAMPLES)
+(BRANCHES,) = plan_rows(BATCH, prefix_views(BATCH, np.arange(len(SAMPLES)), 1)[0], 256)
+ROW = pack(BATCH, BRANCHES, 256)
+
+
+def wrapped_model(folder, checkpointing=None, flex=False):
+    """Built as a trainer builds it."""
+    spec = build_model_spec("qwen3", "hf", str(folder))
+    if flex:
+        spec.model.inner_attention = FlexAttention.Config()
+    with torch.device("meta"):
+        model = spec.model.build()
+    unused = dict.fromkeys(("parallel_dims", "training", "parallelism", "compile_config"))
+    spec.parallelize_fn(model, ac_config=checkpointing, dump_folder="", skip_dp=True, **unused)
+    model.to_empty(device="cpu").init_states()
+    load_hf_weights([model], spec.state_dict_adapter(spec.model, str(folder)), str(folder))
+    return model.train()
+
+
+def gradients(model, row=ROW):
+    packed_loss(model, PolicyLoss(PolicyLoss.Config()), row, row.labels_BAC).backward()
+    return [p.grad for p in model.parameters()]
+
+
+@pytest.mark.parametrize("variant", CONFIGS)
+def test_log_probs_and_gradients_equal_transformers(tmp_path, variant):
+    folder = make_wrapped(tmp_path / "model", variant)
+    model, theirs = wrapped_model(folder), released_class(folder)
+    logits, targets = [], []
+    for prompt, answer, *_ in (SAMPLES[i] for i in ROW.samples):
+        logits.append(theirs(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1])
+        targets += answer
+    expected = torch.cat(logits).log_softmax(-1)[range(len(targets)), targets]
+    found = row_logprobs(model, ROW, ROW.labels_BAC, 1.0)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
+
+    PolicyLoss(PolicyLoss.Config())(torch.cat(logits)[None], ROW.labels_BAC, None)[0].backward()
+    wanted = [(name, p.grad) for name, p in theirs.named_parameters() if p.grad is not None]
+    for ours, (name, gradient) in zip(gradients(model), wanted, strict=True):
+        assert (ours - gradient).norm() < 1e-3 * gradient.norm(), name
+
+    arch = read_architecture(folder)
+    shapes = {arch.trainer_names()[name]: shape for name, shape in arch.tensor_shapes().items()}
+    assert shapes == {name: list(p.shape) for name, p in model.named_parameters()}
+
+
+@pytest.mark.parametrize("family", WRAPPED)
+def test_each_family_is_tested_and_has_the_defaults_of_transformers(family):
+    assert CONFIGS[family]["model_type"] == family
+    config, defaults = AutoConfig.for_model(family).get_text_config(), WRAPPED[family].defaults
+    assert defaults == {name: getattr(config, name) for name in defaults}
+
+
+@pytest.mark.parametrize("checkpointing", [FullAC, SelectiveAC])
+@pytest.mark.parametrize("variant", ["qwen3_5_text", "gemma3_text"])
+def test_recomputation_changes_no_gradient(tmp_path, variant, checkpointing):
+    folder, roomy = make_wrapped(tmp_path / "model", variant), pack(BATCH, BRANCHES, 512)
+    assert [Paths(row.ends_S, row.n_tokens).recomputes for row in (ROW, roomy)] == [True, False]
+    expected = gradients(wrapped_model(folder), roomy)
+    found = gradients(wrapped_model(folder, checkpointing.Config()))
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
+
+
+def test_a_row_of_padding_gives_every_parameter_a_zero_gradient(tmp_path):
+    """Otherwise the ranks of FSDP would reduce different tensors."""
+    model = wrapped_model(make_wrapped(tmp_path / "model", "qwen3_5_text"))
+    assert not any(gradient.any() for gradient in gradients(model, pack(BATCH, [], 16)))
+
+
+@pytest.mark.parametrize("window", [1, 5, 40, 300])
+@pytest.mark.parametrize("block", [8, (16, 4), 24])
+def test_the_blocks_of_a_sliding_window_cover_its_mask(window, block):
+    config = FlexAttention.Config(block_size=block)
+    found = packed_mask(config, ROW.ends_S, ROW.positions_BS[0], window)
+    exact = create_block_mask(found.mask_mod, 1, 1, 256, 256, "cpu", block)
+    assert (found.to_dense() >= exact.to_dense()).all()
+    skips = found.to_dense().sum() < packed_mask(config, ROW.ends_S).to_dense().sum()
+    assert skips == (window < 256)
+    assert torch.equal(found.full_kv_num_blocks, exact.full_kv_num_blocks)
+    assert torch.equal(found.full_kv_indices, exact.full_kv_indices)
+
+
+@pytest.mark.filterwarnings("ignore:flex_attention called without")
+def test_flex_attention_gives_the_same_log_probs(tmp_path, monkeypatch):
+    uncompiled = torch.nn.attention.flex_attention.flex_attention
+    monkeypatch.setattr(FlexAttention, "_compiled_flex_attn", uncompiled)
+    folder = make_wrapped(tmp_path / "model", "gemma3_text")
+    models = (wrapped_model(folder, flex=flex) for flex in (True, False))
+    torch.testing.assert_close(*(row_logprobs(m, ROW, ROW.labels_BAC, 1.0) for m in models))
