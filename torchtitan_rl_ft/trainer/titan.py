@@ -13,12 +13,19 @@ from torchtitan.components.checkpoint import (
     ModelWrapper,
 )
 from torchtitan.components.dataloader import BaseDataLoader
-from torchtitan.components.loss import IGNORE_INDEX, BaseLoss, ChunkedLossWrapper, compute_logprobs
+from torchtitan.components.loss import (
+    IGNORE_INDEX,
+    BaseLoss,
+    ChunkedLossWrapper,
+    compute_logprobs,
+    spmd,
+)
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
 from torchtitan.components.optimizer.utils import init_optim_state
 from torchtitan.config import TORCH_DTYPE_MAP, CommConfig, CompileConfig, Configurable
 from torchtitan.distributed import ParallelDims, full_dtensor
 from torchtitan.distributed import utils as dist_utils
+from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
 from torchtitan.distributed.utils import SpmdContext
 from torchtitan.experiments.torchft.manager import TorchFTManager
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
@@ -57,10 +64,13 @@ __all__ = [
     "TorchFTManager",
     "Trainer",
     "compute_logprobs",
+    "current_spmd_mesh",
     "dist_utils",
     "full_dtensor",
     "init_optim_state",
     "parallelize_qwen3",
     "qwen3_registry",
     "set_default_dtype",
+    "spmd",
+    "spmd_mesh_size",
 ]
