@@ -47,7 +47,7 @@ class Adapter(torch.nn.Module):
             names = spec.state_dict_adapter(spec.model, config.hf_assets_path)
             tp = parallel_dims.get_optional_mesh("tp")
             # First, because tensor parallelism wraps each layer's forward method.
-            self._adapt_targets(model, names, tp.get_local_rank() if tp is not None else 0)
+            self.adapt_targets(model, names, tp.get_local_rank() if tp is not None else 0)
             model = spec.parallelize_fn(model, parallel_dims=parallel_dims, **settings)
             mesh = None
             if parallel_dims.world_size > 1:
@@ -60,7 +60,8 @@ class Adapter(torch.nn.Module):
         adapted = dataclasses.replace(spec, parallelize_fn=parallelize)
         return dataclasses.replace(config, model_spec=adapted)
 
-    def _adapt_targets(self, model: torch.nn.Module, names: Any, tp_rank: int) -> None:
+    def adapt_targets(self, model: torch.nn.Module, names: Any, tp_rank: int = 0) -> None:
+        """`names` is the model's state dict adapter."""
         for name, shape in self.lora.modules.items():
             (key,) = names.from_hf({f"{name}.weight": torch.empty(shape, device="meta")})
             self._targets[name] = model.get_submodule(key.removesuffix(".weight"))

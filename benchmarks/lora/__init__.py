@@ -1,0 +1,1 @@
+"""What LoRA saves in heals and checkpoints, and whether it learns under kills."""
