@@ -122,7 +122,9 @@ def _export(
         from torchtitan_rl_ft.export import dcp  # imports torch
 
         if recorded is None:
-            weights = dcp.checkpoint_weights(path, read_architecture(metadata))
+            architecture = read_architecture(metadata)
+            initial = _find_base(job, model) if architecture.carried else None
+            weights = dcp.checkpoint_weights(path, architecture, initial)
         else:
             factors = dcp.checkpoint_adapter(path, recorded.lora)
             if adapter:
@@ -135,12 +137,12 @@ def _export(
 
 
 def _find_base(job: Resolved, given: Path | None) -> Path:
-    """The checkpoint of a LoRA run holds only the adapter."""
+    """A checkpoint lacks the tensors that are not trained."""
     folder, digest = given or model_folder(job), (metadata_folder(job) / DIGEST_FILE).read_text()
     if not has_weights(folder) or weights_digest(folder) != digest:
         raise ExportError(
-            f"{folder} does not hold the weights that the adapter was trained on: name the "
-            "initial model's folder with --model, or export only the --adapter"
+            f"{folder} does not hold the weights that the run started from: name the "
+            "initial model's folder with --model"
         )
     return folder
 

@@ -17,14 +17,18 @@ from torchtitan_rl_ft.export.writer import ExportError, Weights
 from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.titan import titan_names
+from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.publisher import chunks
 from torchtitan_rl_ft.weights.shards import DTYPES
 
 BUFFER_BYTES = 256 * 2**20
 
 
-def checkpoint_weights(path: Path, architecture: Architecture) -> Weights:
-    """Tensors are loaded a buffer at a time, as they are consumed. Raises ExportError, OSError."""
+def checkpoint_weights(
+    path: Path, architecture: Architecture, initial: Path | None = None
+) -> Weights:
+    """Tensors are loaded a buffer at a time, as they are consumed. The untrained ones come from
+    the folder `initial`. Raises ExportError, ModelConfigError, OSError."""
     stored = dcp.FileSystemReader(path).read_metadata().state_dict_metadata
     keys, tensors = titan_names(architecture), {}
     for name, shape in architecture.tensor_shapes().items():
@@ -34,7 +38,13 @@ def checkpoint_weights(path: Path, architecture: Architecture) -> Weights:
             raise ExportError(f"checkpoint {path} has no {name} of shape {shape}")
         tensors[name] = torch.empty(shape, dtype=found.properties.dtype, device="meta")
     specs = {name: (DTYPES[t.dtype], list(t.shape)) for name, t in tensors.items()}
-    return Weights(specs, _load(path, tensors, keys, stored))
+    carried, dtype = carried_tensors(initial) if initial else {}, next(iter(tensors.values())).dtype
+    specs |= {name: (DTYPES[dtype], list(t.shape)) for name, t in carried.items()}
+    trained = _load(path, tensors, keys, stored)
+    data = (
+        raw_bytes(carried[n].to(dtype)) if n in carried else next(trained) for n in sorted(specs)
+    )
+    return Weights(specs, data)
 
 
 def checkpoint_adapter(path: Path, lora: Lora) -> Factors:

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.models.hf_config import (
     read_hf_config,
     read_json,
 )
+from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.tensor_files import has_non_finite
@@ -104,9 +105,12 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     config = read_hf_config(source)
     copy_metadata(source, folder)
     # transformers 5 reads "dtype"; transformers 4 reads "torch_dtype".
+    for part in filter(None, map(config.get, ("text_config", "vision_config"))):
+        part.update(dict.fromkeys(part.keys() & {"dtype", "torch_dtype"}, dtype))
     write_json(folder / "config.json", {**config, "dtype": dtype, "torch_dtype": dtype})
     path = folder / "generation_config.json"
-    tokens = {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
+    text = text_config(config)
+    tokens = {key: text.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
     generation = read_json(path) if path.exists() else tokens
     # Training ends an answer at any end token, so the trained model may use any of them.
     listed = generation.get("eos_token_id")

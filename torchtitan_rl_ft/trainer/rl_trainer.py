@@ -30,6 +30,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator, layout_of, model_id
@@ -55,6 +56,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
 from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
+from torchtitan_rl_ft.trainer.model_check import check_model
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, signals, standby
 from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.process.long_work import long_work
@@ -309,6 +311,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             phases=ledger.phases,
             window=window,
             updates=updates,
+            check_model=functools.partial(check_model, self),
             dumps=dumps,
             turns=self.turns,
         )
@@ -630,7 +633,8 @@ def without_needless_fsdp(config: RLFaultTolerantTrainer.Config) -> RLFaultToler
         and training.dtype == training.mixed_precision_param == "float32"
         and config.parallelism.spmd_backend == "spmd_types"
     )
-    if spec is None or spec.parallelize_fn is not parallelize_qwen3 or not needless:
+    ours = (parallelize_qwen3, parallelize_wrapped)
+    if spec is None or spec.parallelize_fn not in ours or not needless:
         return config
     unsharded = functools.partial(spec.parallelize_fn, skip_dp=True)
     return dataclasses.replace(

@@ -11,6 +11,7 @@ from torchtitan_rl_ft.host.atomic_folder import link_or_copy
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
+from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import replacing_folder
 from torchtitan_rl_ft.weights.manifest import (
@@ -49,12 +50,17 @@ def check_tied_head(folder: Path) -> None:
 
     Raises ModelConfigError, OSError.
     """
-    if not read_hf_config(folder).get("tie_word_embeddings"):
+    if not text_config(read_hf_config(folder)).get("tie_word_embeddings"):
         return
     with ExitStack() as stack:
         names = files.weight_files(folder)
         opened = [stack.enter_context(closing(TensorFile(folder / name))) for name in names]
-        both = [file.raw(n) for file in opened for n in (EMBEDDING, HEAD) if n in file.tensors]
+        both = [
+            file.raw(n)
+            for file in opened
+            for n in file.tensors
+            if n.endswith(("embed_tokens.weight", HEAD)) and not n.startswith("mtp.")
+        ]
         if len(both) == 2 and xxh3_128_digest(both[0]) != xxh3_128_digest(both[1]):
             raise ModelConfigError(
                 f"config.json sets tie_word_embeddings, but the stored {HEAD} differs from "

@@ -57,3 +57,6 @@ class ExportSection:
 
     best: bool = False
     """Keep the model with the highest evaluation reward in RUN/export_best."""
+
+    best_set: str = ""
+    """Name of the evaluation set whose reward selects the best model. Empty: all sets together."""

@@ -144,7 +144,7 @@ class RLCheckpointManager(CheckpointManager):
         self._in_flight: _Save | None = None
         self._saves_last = True
         self._exiting = False
-        self._weights_of = lambda path, model: checkpoint_weights(path, read_architecture(model))
+        self._weights_of = _saved_weights
 
     def bind(
         self,
@@ -474,6 +474,10 @@ class RLCheckpointManager(CheckpointManager):
         self._remover.wait()
         self.write_lock.release()
         super()._close()
+
+
+def _saved_weights(path: Path, model: Path) -> Weights:
+    return checkpoint_weights(path, read_architecture(model), model)
 
 
 def _require_pinnable(config: CheckpointManager.Config) -> None:

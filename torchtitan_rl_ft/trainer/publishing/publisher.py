@@ -30,7 +30,9 @@ from torchtitan_rl_ft.trainer.publishing.uploads import Merge, Uploader
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter, ModelWrapper
 from torchtitan_rl_ft.version import Version
+from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.publisher import image_of, publish
+from torchtitan_rl_ft.weights.scattered import Scattered
 
 logger = logging.getLogger(__name__)
 
@@ -38,14 +40,15 @@ Tensors = dict[str, torch.Tensor]
 
 
 class LiveWeights:
-    """The parameters of the model, by their Hugging Face names."""
+    """The parameters of the model and then its untrained tensors, by their Hugging Face names."""
 
     def __init__(self, model_parts: list[torch.nn.Module], adapter: BaseStateDictAdapter) -> None:
         self._model, self._adapter = ModelWrapper(model_parts), adapter
+        self._carried = carried_tensors(adapter.hf_assets_path) if adapter.hf_assets_path else {}
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Plain tensors or DTensors. They are copies only where the adapter makes one."""
-        return self._adapter.to_hf(without_adapter(self._model.state_dict()))
+        return self._adapter.to_hf(without_adapter(self._model.state_dict())) | self._carried
 
 
 @dataclass(frozen=True)
@@ -110,6 +113,8 @@ class PolicyPublisher:
             elif name != precision.trained:
                 dtype = getattr(torch, name)
         tensors = self._weights.tensors()
+        if precision is not None:  # untrained tensors have the dtype of their file
+            dtype = dtype or getattr(torch, precision.trained)
         factors = self._lora.factors() if self._lora is not None else None
         merge = factors.merge if factors else None
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
@@ -158,17 +163,19 @@ class PolicyPublisher:
         if epoch := os.environ.get(EPOCH_ENV):  # a node that comes back replaces no newer folder
             name += f"-{epoch[:8]}"
         target = self._run.weights / name
+        group = Scattered(tensors, self._link.gather)
         digest = publish(
-            tensors,
+            group.tensors,
             version,
             target=target,
             assets=self._settings.assets,
             on_writer=on_writer,
             buffer_bytes=self._settings.buffer_bytes,
             dtype=dtype,
+            fill=group.fill,
             prepare=merge or dict,
         )
-        nbytes = image_of(tensors, dtype).nbytes
+        nbytes = image_of(group.tensors, dtype).nbytes
         return {"nbytes": nbytes, "path": str(target), "manifest_digest": digest}
 
     def close(self) -> None:
