@@ -163,6 +163,22 @@ optimizer_kwargs = { lr = 0.2 }
     assert config.optimizer.param_groups[0].optimizer_kwargs == {"lr": 0.1}
 
 
+@pytest.mark.parametrize(
+    ("groups", "argv", "rates"),
+    [
+        (["lr = 0.1"], [], [0.1]),
+        (["lr = 0.1", "weight_decay = 0.0"], [], [0.1, 1e-6]),
+        (["lr = 0.1"], ["--optimizer.lr", "0.5"], [0.5]),
+    ],
+)
+def test_the_default_rate_is_only_for_groups_without_one(tmp_path, groups, argv, rates) -> None:
+    table = '[[optimizer.param_groups]]\npattern = ".*"\noptimizer_name = "AdamW"\n'
+    text = "".join(f"{table}optimizer_kwargs = {{ {group} }}\n" for group in groups)
+    resolved = job(tmp_path, text, *argv, registry=lambda *_: {"optimizer": {"lr": 1e-6}})
+    found = apply(trainer(), resolved).optimizer.param_groups
+    assert [group.optimizer_kwargs["lr"] for group in found] == rates
+
+
 def test_another_optimizer_drops_what_only_the_former_knew(tmp_path: Path) -> None:
     group = ParamGroupConfig(
         pattern=".*",

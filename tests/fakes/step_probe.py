@@ -21,6 +21,7 @@ from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer
 
 POINTS = {  # point: what is called, and whether it is before or after it
     "reducing": (ReplicaGroup, "all_reduce", "after"),  # a sum has begun
+    "updated": (RLFaultTolerantTrainer, "_step_optimizer", "after"),  # between two updates
     "announced": (Announcer, "announce", "after"),  # serving has the policy
     "written": (RLCheckpointManager, "_commit", "before"),  # a checkpoint's files, no marker yet
     "marked": (RLCheckpointManager, "_commit", "after"),  # the ledger has not heard of it

@@ -6,13 +6,15 @@ that only this feature exposes. `pytest -rP` prints the distances.
 
 import json
 import math
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import pytest
 import token_rewards
 from job_run import COMMAND, FAKES, SUPERVISOR, Job
-from reference_trainer import Reference, Reward, SemiSyncReference, served_steps
+from phase_strike import strike
+from reference_trainer import Reference, Reward, SemiSyncReference, UpdatesReference, served_steps
 from weight_distance import load_weights, share_of_update
 
 from torchtitan_rl_ft.events.log import Kind
@@ -96,6 +98,44 @@ class ForgetsInnerMoments(SemiSyncReference):
         super().train_step(step, batch)
 
 
+class KeepsARefusedUpdate(UpdatesReference):
+    def parts(self, batch):
+        parts = super().parts(batch)
+        return [parts[0], *parts] if len(self.policies) == 3 else parts
+
+
+class RenewsOldLogprobs(UpdatesReference):
+    def old_logprobs(self, batch):
+        return self.logprobs(self.model, batch).detach()
+
+
+class ClipsAgainstTheEngine(UpdatesReference):
+    def old_logprobs(self, batch):
+        return batch.engine_logprobs
+
+
+class IgnoresTheEngine(UpdatesReference):
+    def engine_weights(self, batch):
+        return 1.0
+
+
+def kill_between_updates(job):
+    """Each update ends in the phase "commit". A kill after the last one is repeated."""
+    job.wait_step(1)
+    while not any(re.match("update [2-4] of 4", e.cause) for e in job.events(Kind.REFUSE)):
+        job.wait_step(strike(job.folder.events, "trainer-1", "commit").step)
+
+
+def clipped_in_every_step(job):
+    shares = [row["ratio/clipped"] for row in job.metrics()]
+    print(f"ratio/clipped: {min(shares):.2f} to {max(shares):.2f}")
+    return min(shares) > 0
+
+
+def published_once_per_batch(job):
+    return [row["policy_version"] for row in job.metrics()] == list(range(job.step()))
+
+
 def healed_both_groups(job):
     return {event.name for event in job.events(Kind.HEAL)} >= {"trainer-0", "trainer-1"}
 
@@ -118,6 +158,7 @@ class Case:
     reward: Reward = token_rewards.graded
     reference: type[Reference] = Reference
     faults: tuple[str, ...] = ()
+    meanwhile: Callable[[Job], None] = lambda job: None
     exits: tuple[ExitCode, ...] = (ExitCode.DONE,)  # the job is started once for each
     shows: tuple[Callable[[Job], bool], ...] = ()  # what must have happened in the job
     # Each of these mistakes alone must make the reference disagree with the job.
@@ -183,6 +224,46 @@ CASES = {
         wrong_keys={"rl.loss": "grpo", "rollout.temperature": 1.0, "training.max_norm": math.inf},
         wrong_references=(AveragesWithoutFlatGroups, IgnoresSampleAge),
     ),
+    # The survivor undoes its updates, and the victim heals from it.
+    "grpo_four_updates": Case(
+        {
+            "training.steps": 6,
+            "lr_scheduler.warmup_steps": 2,
+            "fault_tolerance.min_replica_size": 2,
+            "rl.groups_per_step": 10,
+            "rl.updates_per_batch": 4,
+            "rl.advantage_norm": "rloo",
+            "rl.entropy_coef": 0.02,
+        },
+        reference=UpdatesReference,
+        meanwhile=kill_between_updates,
+        shows=(clipped_in_every_step, published_once_per_batch),
+        wrong_keys={
+            "rl.updates_per_batch": 3,
+            "rl.loss": "cispo",
+            "rl.clip_ratio_high": 0.28,
+            "rl.advantage_norm": "none",
+            "rl.entropy_coef": 0,
+        },
+        wrong_references=(KeepsARefusedUpdate, RenewsOldLogprobs),
+    ),
+    "gspo_async_updates": Case(
+        {
+            **ASYNC,
+            "training.steps": 8,
+            "rl.updates_per_batch": 2,
+            "rl.loss": "gspo",
+            "rl.loss_norm": "sample",
+            "rl.clip_ratio_low": 0.03,
+            "rl.clip_ratio_high": 0.04,
+            "rl.kl_coef": 0.1,
+            "rl.mask_truncated": True,
+            "rollout.temperature": 0.8,
+        },
+        reference=UpdatesReference,
+        wrong_keys={"rl.loss": "grpo", "rl.mask_truncated": False, "rl.ratio_cap": 10.0},
+        wrong_references=(ClipsAgainstTheEngine, IgnoresTheEngine, RenewsOldLogprobs),
+    ),
     "tis_local_sgd": Case(
         {
             **WINDOWS,
@@ -227,6 +308,7 @@ def run_job(folder, case):
         job.import_from(FAKES)
         for code in case.exits:
             job.spawn(SUPERVISOR, *COMMAND, "run", "job.toml")
+            case.meanwhile(job)
             assert job.end(timeout_s=240) == code, job.story()
     return job
 

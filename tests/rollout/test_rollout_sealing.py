@@ -95,6 +95,19 @@ def test_layout_and_round_trip():
         np.testing.assert_array_equal(array, a[name])
 
 
+def test_rloo_subtracts_the_mean_of_the_other_known_rewards():
+    assert group_advantages(np.array([4.0, NAN, 0.0, 2.0]), "rloo").tolist() == [3, 0, -3, 0]
+    assert not group_advantages(np.array([4.0, NAN]), "rloo").any()
+
+
+def test_a_masked_truncated_sample_has_no_weight_but_counts_in_the_advantages():
+    cut = Sample([10], [-0.5], [3], "length"), 0.0
+    batch = sealed([group(1, [sample(2, 1.0), cut], (5,))], mask_truncated=True)
+    assert batch.arrays["weights"].tolist() == [0, 0.5, 0.5, 0, 0]
+    assert batch.arrays["advantages"][0] == pytest.approx(1, abs=1e-5)
+    assert not sealed([group(1, [cut, cut])], mask_truncated=True).arrays["weights"].any()
+
+
 def objective(batch: SealedBatch, losses: np.ndarray) -> float:
     return float((batch.arrays["weights"] * losses).sum())
 

@@ -43,6 +43,21 @@ CASES: dict[str, dict[str, Any]] = {
 }
 """Arguments of GRPOConfig."""
 
+CASES["entropy"] = CASES["dapo"] | {"entropy_coef": 0.3}
+# A later update of a batch: "behaviour" holds the trainer's old log-probs.
+for _name in ("grpo", "dapo", "gspo", "gspo_wide_with_kl", "cispo"):
+    CASES[f"{_name}_decoupled"] = CASES[_name] | {
+        "use_vllm": True,
+        "vllm_importance_sampling_mode": "token_truncate",
+        "vllm_importance_sampling_clip_max": CASES[_name].get("delta", 2.0),
+    }
+
+
+def engine_input(arguments: dict[str, Any]) -> str:
+    """Under GSPO, TRL's gradient has the mean of a sample's engine weights where ours has each
+    token's own. They agree if those weights are equal."""
+    return "even_engine" if "importance_sampling_level" in arguments else "engine"
+
 
 def logprobs_of(table: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     """Of each token but the first."""
@@ -60,14 +75,17 @@ def make_inputs() -> dict[str, torch.Tensor]:
     noise = torch.randn(trained.shape) * trained
     noise -= noise.sum(1, keepdim=True) / trained.sum(1, keepdim=True)
     logprobs = logprobs_of(table, ids)
+    behaviour = logprobs - torch.where(trained, noise + torch.tensor(DRIFTS)[:, None], 3.0)
     return {
         "table": table,
         "ids": ids,
         "response": response.long(),
         "trained": trained.long(),
         "advantages": torch.tensor(ADVANTAGES),
-        "behaviour": logprobs - torch.where(trained, noise + torch.tensor(DRIFTS)[:, None], 3.0),
+        "behaviour": behaviour,
         "reference": logprobs + 0.3 * torch.randn(trained.shape),
+        "engine": behaviour + torch.randn(trained.shape),
+        "even_engine": behaviour + torch.randn(len(LENGTHS), 1),
     }
 
 
@@ -79,6 +97,7 @@ def trl_loss(inputs: dict[str, torch.Tensor], arguments: dict[str, Any]) -> dict
     args = GRPOConfig(use_cpu=True, bf16=False, **arguments)
     table, ids = inputs["table"].clone().requires_grad_(), inputs["ids"]
     logprobs = logprobs_of(table, ids)
+    entropies = torch.distributions.Categorical(logits=table / TEMPERATURE).entropy()[ids[:, :-1]]
     trainer = object.__new__(GRPOTrainer)
     vars(trainer).update(
         vars(args),
@@ -89,9 +108,9 @@ def trl_loss(inputs: dict[str, torch.Tensor], arguments: dict[str, Any]) -> dict
         model=SimpleNamespace(training=True),
         current_gradient_accumulation_steps=1,
         aux_loss_enabled=False,
-        _entropy_bonus_enabled=False,
+        _entropy_bonus_enabled=args.entropy_coef > 0,
         _metrics={"train": defaultdict(list)},
-        _get_per_token_logps_and_entropies=lambda *_, **__: (logprobs, logprobs.detach(), None),
+        _get_per_token_logps_and_entropies=lambda *_, **__: (logprobs, entropies, None),
     )
     batch = {
         "prompt_ids": ids[:, :1],
@@ -101,6 +120,7 @@ def trl_loss(inputs: dict[str, torch.Tensor], arguments: dict[str, Any]) -> dict
         "tool_mask": inputs["trained"],
         "advantages": inputs["advantages"],
         "old_per_token_logps": inputs["behaviour"],
+        "sampling_per_token_logps": inputs[engine_input(arguments)],
         "ref_per_token_logps": inputs["reference"],
         "num_items_in_batch": inputs["trained"].sum(),
     }

@@ -1,9 +1,9 @@
 """A plain trainer that repeats the batches of a real job: transformers, AdamW and padded rows.
 
-It imports nothing of the package and follows docs/algorithms.md and docs/semi_sync.md. From a
-rollout dump it takes tokens, prompt lengths, prompt groups and the engines' log-probs. It computes
-rewards, advantages, masks, loss weights and learning rates itself. Each rule is one method, so a
-subclass can add a feature or make a deliberate mistake.
+It imports nothing of the package and follows docs/algorithms.md, updates.md and semi_sync.md.
+From a rollout dump it takes tokens, prompt lengths, prompt groups and the engines' log-probs. It
+computes rewards, advantages, masks, loss weights and learning rates itself. Each rule is one
+method, so a subclass can add a feature or make a deliberate mistake.
 
 Shapes: N samples, L predicted tokens of the longest one.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +44,8 @@ DOCUMENTED_DEFAULTS = {
     "rl.clip_ratio_high": 0.2,
     "rl.ratio_cap": 2.0,
     "rl.kl_coef": 0.0,
+    "rl.entropy_coef": 0.0,
+    "rl.mask_truncated": False,
     "rl.max_policy_age": 0,
     "rl.overlong_buffer_tokens": 0,
     "rl.overlong_penalty": 1.0,
@@ -69,7 +71,10 @@ class Batch:
         shares: list[list[int]] = [[] for _ in range(parts)]
         for row in sorted(range(len(self)), key=lambda i: -lengths[i]):
             min(shares, key=lambda rows: (sum(lengths[i] for i in rows), len(rows))).append(row)
-        return [Batch(**{k: v[rows] for k, v in vars(self).items()}) for rows in shares]
+        return [self.take(rows) for rows in shares]
+
+    def take(self, rows: list[int] | Tensor) -> Batch:
+        return Batch(**{k: v[rows] for k, v in vars(self).items()})
 
 
 class Reference:
@@ -112,6 +117,8 @@ class Reference:
         scores = [self.score(row[keep].tolist()) for row, keep in zip(tokens, sampled, strict=True)]
         rewards = torch.tensor(scores, dtype=torch.float64)
         mask = sampled & rewards.isfinite()[:, None]
+        if self.keys["rl.mask_truncated"]:
+            mask &= tokens.gather(1, lengths[:, None] - 1) == self.model.config.eos_token_id
         advantages = self.advantages(rewards, dump["group_ids"])
         return Batch(
             tokens.long(), lengths, advantages, mask[:, 1:], logprobs[:, 1:], versions[:, 1:]
@@ -139,15 +146,19 @@ class Reference:
             r = rewards[members]
             if len(r.unique()) > 1:
                 scale = r.std(correction=0) + 1e-6 if self.keys["rl.advantage_norm"] == "std" else 1
-                advantages[members] = (r - r.mean()) / scale
+                others = (r.sum() - r) / (len(r) - 1)
+                baseline = others if self.keys["rl.advantage_norm"] == "rloo" else r.mean()
+                advantages[members] = (r - baseline) / scale
         return advantages.float()
 
     # Loss -------------------------------------------------------------------------------
 
-    def logprobs(self, model: nn.Module, batch: Batch) -> Tensor:
+    def every_logprob(self, model: nn.Module, batch: Batch) -> Tensor:
         logits = model(batch.tokens[:, :-1], use_cache=False).logits
-        every = (logits / self.keys["rollout.temperature"]).log_softmax(-1)
-        return every.gather(-1, batch.tokens[:, 1:, None])[..., 0]
+        return (logits / self.keys["rollout.temperature"]).log_softmax(-1)
+
+    def logprobs(self, model: nn.Module, batch: Batch) -> Tensor:
+        return self.every_logprob(model, batch).gather(-1, batch.tokens[:, 1:, None])[..., 0]
 
     def ratio(self, logprobs: Tensor, batch: Batch) -> Tensor:
         log_ratio = (logprobs - batch.engine_logprobs) * batch.mask
@@ -170,9 +181,12 @@ class Reference:
         if kl_coef := self.keys["rl.kl_coef"]:
             gap = (self.logprobs(self.policies[0], batch).detach() - logprobs) * batch.mask
             losses = losses + kl_coef * (gap.exp() - gap - 1)
+        if entropy_coef := self.keys["rl.entropy_coef"]:
+            policy = torch.distributions.Categorical(logits=self.every_logprob(model, batch))
+            losses = losses - entropy_coef * policy.entropy()
         if self.keys["rl.loss_norm"] == "sample":
-            return _mean_by_sample(losses, batch.mask).sum() / batch.mask.any(1).sum()
-        return (losses * batch.mask).sum() / batch.mask.sum()
+            return _mean_by_sample(losses, batch.mask).sum() / batch.mask.any(1).sum().clamp(min=1)
+        return (losses * batch.mask).sum() / batch.mask.sum().clamp(min=1)
 
     # Optimizer --------------------------------------------------------------------------
 
@@ -202,6 +216,34 @@ class Reference:
         nn.utils.clip_grad_norm_(model.parameters(), self.keys["training.max_norm"])
         optimizer.param_groups[0]["lr"] = lr
         optimizer.step()
+
+
+class UpdatesReference(Reference):
+    """Several optimizer steps per batch, with the clip against the policy before the first."""
+
+    def train_step(self, step: int, batch: Batch) -> None:
+        for part in self.parts(batch):
+            super().train_step(step, part)
+
+    def parts(self, batch: Batch) -> list[Batch]:
+        groups = torch.arange(len(batch)).view(-1, self.keys["rl.samples_per_prompt"])
+        runs = groups.tensor_split(self.keys["rl.updates_per_batch"])
+        return [batch.take(run.flatten()) for run in runs]
+
+    def old_logprobs(self, batch: Batch) -> Tensor:
+        return self.logprobs(self.policies[-1], batch).detach()
+
+    def engine_weights(self, batch: Batch) -> Tensor:
+        ratio = (self.old_logprobs(batch) - batch.engine_logprobs).exp()
+        return ratio.clamp(max=self.keys["rl.ratio_cap"])
+
+    def ratio(self, logprobs: Tensor, batch: Batch) -> Tensor:
+        """Under gspo, a token has its sample's ratio and its own gradient."""
+        value = super().ratio(logprobs, replace(batch, engine_logprobs=self.old_logprobs(batch)))
+        return value.detach() * (logprobs - logprobs.detach()).exp()
+
+    def token_losses(self, logprobs: Tensor, batch: Batch) -> Tensor:
+        return self.engine_weights(batch) * super().token_losses(logprobs, batch)
 
 
 class SemiSyncReference(Reference):

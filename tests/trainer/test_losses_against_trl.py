@@ -6,7 +6,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from record_trl import CASES, DRIFTS, OUTPUTS, TEMPERATURE, VOCAB
+from record_trl import CASES, DRIFTS, OUTPUTS, TEMPERATURE, VOCAB, engine_input
 from test_packing import model_in
 from test_policy_loss import sealed
 
@@ -14,7 +14,7 @@ from torchtitan_rl_ft.rollout.sealing import loss_weights
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
+from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, REFERENCE_LOGPROB
 
 TRL = json.loads(OUTPUTS.read_text())
 LENGTHS = np.sum(TRL["response"], axis=1)
@@ -23,6 +23,7 @@ GSPO = {"kind": "gspo", "clip_ratio_low": 3e-4, "clip_ratio_high": 4e-4}
 OURS = {
     "grpo": ("sample", {}),
     "dapo": ("token", {"clip_ratio_high": 0.28, "ratio_cap": 10.0}),
+    "entropy": ("token", {"clip_ratio_high": 0.28, "ratio_cap": 10.0, "entropy_coef": 0.3}),
     "gspo": ("sample", GSPO),
     "gspo_by_token": ("token", GSPO),
     "gspo_wide_with_kl": ("sample", {"kind": "gspo", "ratio_cap": 3.0, "kl_coef": 0.1}),
@@ -66,10 +67,12 @@ def batch_of(loss_norm, masked_by):
 
 def run(model, loss, batch, *, shares=1, capacity=99, chunk_tokens=0):
     total, reference = 0.0, torch.tensor(by_token("reference")).float()
+    old = torch.tensor(by_token("behaviour")).float()
     for share in range(shares):
         for plan in [*plan_rows(batch, np.arange(share, batch.n_samples, shares), capacity), []]:
             row = pack(batch, plan, capacity)
             row.labels_BAC[0, :, REFERENCE_LOGPROB] = reference[row.tokens_A]
+            row.labels_BAC[0, :, OLD_LOGPROB] = old[row.tokens_A]
             value = packed_loss(model, loss, row, row.labels_BAC, chunk_tokens)
             value.backward()
             total += value.item()
@@ -79,9 +82,11 @@ def run(model, loss, batch, *, shares=1, capacity=99, chunk_tokens=0):
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("masked_by", ["loss_mask", "weights"])
 def test_any_split_gives_the_loss_and_gradient_of_trl(config, case, masked_by):
-    loss_norm, keys = OURS[case]
+    loss_norm, keys = OURS[case.removesuffix("_decoupled")]
     batch, gradient = batch_of(loss_norm, masked_by), torch.tensor(TRL[case]["gradient"])
-    loss = PolicyLoss.Config(temperature=TEMPERATURE, **keys).build()
+    if decoupled := case not in OURS:
+        batch.arrays["logprobs"][:] = by_token(engine_input(CASES[case]))
+    loss = PolicyLoss.Config(temperature=TEMPERATURE, decoupled=decoupled, **keys).build()
     splits = {}, {"chunk_tokens": 2}, {"chunk_tokens": 5, "shares": 3, "capacity": 16}
     for split in splits:
         model = Bigram(config)

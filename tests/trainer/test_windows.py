@@ -66,7 +66,7 @@ class FakeGroup:
         self.meeting = self.rank = self.error = None
         self.steps_set = []
 
-    def around_sum(self, quorum):
+    def around_sum(self, quorum, last):
         return contextlib.nullcontext()
 
     def join(self, meeting, rank):

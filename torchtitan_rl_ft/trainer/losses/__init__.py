@@ -9,6 +9,7 @@ To add a loss:
 
     objectives.py    the per-token losses
     policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
+    entropy.py       the entropy with a gradient, for its bonus
     reference.py     the frozen reference policy of the KL term
     batching.py      splits a rank's samples into micro-batches (rows.py) of one row each
     row_shapes.py    the row lengths that attention and parallelism allow

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
@@ -141,7 +142,10 @@ class PolicyLoss(BaseLoss):
         c = self.config
         targets = labels[..., TARGET].long()
         weight, advantage = labels[..., WEIGHT], labels[..., ADVANTAGE]
-        logprob, entropy = compute_logprobs(self.tempered(pred), targets, return_entropy=True)
+        if c.entropy_coef > 0:
+            logprob, entropy = logprobs_and_entropy(self.tempered(pred), targets)
+        else:
+            logprob, entropy = compute_logprobs(self.tempered(pred), targets, return_entropy=True)
         trained = weight > 0
         # Tokens without weight keep a finite value, so that 0 * loss stays 0.
         behaviour = torch.where(trained, labels[..., BEHAVIOUR_LOGPROB], logprob.detach())

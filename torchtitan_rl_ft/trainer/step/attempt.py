@@ -161,7 +161,7 @@ class Attempt:
         gradients = local_gradients(self.parameters)
         own = fingerprint(local.loss, gradients, with_total=self.guards.rerun is not None)
         self.phases.enter("reduce")
-        with self.group.around_sum(work.quorum):
+        with self.group.around_sum(work.quorum, work.update.last):
             sum_over_groups(gradients, self.group.all_reduce)
         vector = coverage.fill(
             work.claim,

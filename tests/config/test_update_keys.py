@@ -1,0 +1,30 @@
+"""What `check` says about several updates per batch and the entropy bonus."""
+
+import pytest
+
+from torchtitan_rl_ft.config.checks import check
+from torchtitan_rl_ft.config.resolve import resolve
+
+
+def report(arguments, file="rl_ft.toml"):
+    return check(resolve(["--job.config_file", file, *arguments.split()]))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "file", "words"),
+    [
+        ("--rl.updates_per_batch 0", "rl_ft.toml", "rl.updates_per_batch must"),
+        ("--rl.updates_per_batch 33", "rl_ft.toml", "rl.groups_per_step = 32"),
+        ("--rl.updates_per_batch 2", "rl_ft_semi_sync.toml", "set fault_tolerance.sync_steps"),
+        ("--rl.entropy_coef -1", "rl_ft.toml", "rl.entropy_coef must"),
+    ],
+)
+def test_a_bad_value_gets_one_error(arguments, file, words):
+    (problem,) = report(arguments, file).problems
+    assert words in problem
+
+
+def test_cispo_uses_the_cap_only_with_several_updates():
+    keys = "--rl.loss cispo --rl.clip_ratio_low 1 --rl.ratio_cap 3"
+    assert "has no effect" in report(keys).warnings[0]
+    assert report(f"{keys} --rl.updates_per_batch 2").warnings == []
