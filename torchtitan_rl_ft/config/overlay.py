@@ -77,7 +77,20 @@ def _set_values(resolved: Resolved) -> dict[str, dict[str, Any]]:
             section, _, key = path.partition(".")
             # A copy: the config must not share lists with the resolved job.
             found.setdefault(section, {})[key] = copy.deepcopy(resolved.get(path))
+    if resolved.given("optimizer.param_groups") and resolved.get("optimizer.param_groups"):
+        _yield_to_groups(found["optimizer"], resolved)
     return found
+
+
+def _yield_to_groups(values: dict[str, Any], resolved: Resolved) -> None:
+    """The user's parameter groups replace the flat keys that the user did not set. A group without
+    a learning rate keeps the default, because PyTorch's is far higher."""
+    if "lr" in values:
+        for group in values["param_groups"]:
+            group.setdefault("optimizer_kwargs", {}).setdefault("lr", values["lr"])
+    for key in FLAT_OPTIMIZER:
+        if not resolved.given(f"optimizer.{key}"):
+            values.pop(key, None)
 
 
 def refusing(build: Callable[[], Any], resolved: Resolved | None = None, section: str = "") -> Any:
