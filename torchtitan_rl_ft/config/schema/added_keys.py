@@ -15,8 +15,15 @@ _KEYS = frozenset(
         "recovery.logprob_tolerance",
         "recovery.parked_retry_s",
         "rl.dynamic_sampling",
+        "rl.entropy_coef",
+        "rl.epochs",
         "rl.eval_interval",
+        "rl.eval_samples_per_prompt",
+        "rl.eval_temperature",
+        "rl.eval_top_k",
+        "rl.eval_top_p",
         "rl.isolate_rewards",
+        "rl.mask_truncated",
         "rl.max_reward_failures",
         "rl.overlong_buffer_tokens",
         "rl.overlong_penalty",
@@ -24,6 +31,8 @@ _KEYS = frozenset(
         "rl.reward_weights",
         "rl.reward_workers",
         "rl.skip_zero_gradient",
+        "rl.updates_per_batch",
+        "rollout.eval_max_response_tokens",
     }
 )
 
