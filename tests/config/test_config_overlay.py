@@ -266,6 +266,7 @@ def test_our_own_config_takes_every_key(tmp_path: Path) -> None:
     others = {
         "job",
         "model",
+        "lora",
         "data",
         "environment",
         "export",

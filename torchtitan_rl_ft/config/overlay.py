@@ -21,6 +21,7 @@ _FIELDS = {"profiling": "profiler"}
 _WITHOUT_FIELD = {
     "job",
     "model",
+    "lora",
     "data",
     "export",
     "observability",
