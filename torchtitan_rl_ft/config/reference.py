@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.loading.data_defaults import (
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import Section, load_schema, section_of
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.config.sections.data import EvalSet
 
 BEGIN = "<!-- keys: begin -->"
 END = "<!-- keys: end -->"
@@ -28,8 +29,10 @@ END = "<!-- keys: end -->"
 def tables() -> str:
     """One Markdown table for each section of this package, then the conditional defaults."""
     own = [s for s in load_schema().sections.values() if s.dataclass is not None]
-    after_rollout = [s.name for s in own].index("rollout") + 1
-    own.insert(after_rollout, section_of("[rollout.groups]", EngineGroup))
+    for section, key, table in (("rollout", "groups", EngineGroup), ("data", "eval_sets", EvalSet)):
+        own.insert(
+            [s.name for s in own].index(section) + 1, section_of(f"[{section}.{key}]", table)
+        )
     defaults = [_data_defaults(), _real_size_defaults(), _environment_defaults()]
     return "\n\n".join([*map(_table, own), *defaults])
 

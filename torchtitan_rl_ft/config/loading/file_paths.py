@@ -23,6 +23,9 @@ def anchor_paths(values: Values, folder: Path) -> None:
     data, rl, environment = (values.get(name, {}) for name in ("data", "rl", "environment"))
     for key in data.keys() & {"path", "eval_path"}:
         data[key] = _anchored(data[key], folder)
+    for table in data.get("eval_sets", ()):
+        if "path" in table:
+            table["path"] = _anchored(table["path"], folder)
     for section in (rl, environment):
         for key in section.keys() & {"data_source", "filter", "factory", "agent"}:
             section[key] = _anchored_plugin(section[key], folder)

@@ -11,6 +11,39 @@ _ROW_SIZES = Range(lambda x: 0 < x <= 1 << 30, "be from 1 byte to 1 GiB", "[1, 2
 
 
 @dataclass(kw_only=True, slots=True)
+class EvalSet:
+    """One `[[data.eval_sets]]` table."""
+
+    name: str
+    """Name in metrics and reports. Rewards get it in the column eval_set."""
+
+    path: str = ""
+    """The set's prompts, in the forms of data.path. Empty: a split of data.path or, without a
+    split, rows that are held out of it."""
+
+    split: str = ""
+    """Split to evaluate on. Empty: the validation, test or only split of path."""
+
+    subset: str = ""
+    """Subset of path. Empty: data.subset if both come from the same path."""
+
+    prompt_key: str = ""
+    """Replaces data.prompt_key and data.prompt_template for this set."""
+
+    prompt_template: str = ""
+    """Replaces data.prompt_key and data.prompt_template for this set."""
+
+    answer_key: str = ""
+    """Replaces data.answer_key for this set."""
+
+    prompts: int = 0
+    """Maximum number of prompts. 0: rl.eval_prompts."""
+
+    samples_per_prompt: int = 0
+    """Responses to each prompt. 0: rl.eval_samples_per_prompt."""
+
+
+@dataclass(kw_only=True, slots=True)
 class DataSection:
     path: str = ""
     """Training prompts: a file, a folder, a glob or a Hugging Face data set (docs/data.md).
@@ -18,6 +51,10 @@ class DataSection:
 
     eval_path: str = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
+
+    eval_sets: list[EvalSet] = field(default_factory=list)
+    """Named evaluation sets, as [[data.eval_sets]] tables, instead of eval_path and eval_split
+    (docs/evaluation.md)."""
 
     eval_fraction: Annotated[float, BELOW_ONE] = 0.1
     """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows. Applies when
@@ -68,3 +105,10 @@ class DataSection:
 
     max_row_bytes: Annotated[int, _ROW_SIZES] = 1_048_576
     """Maximum size of one row in bytes, with all its columns encoded as JSON."""
+
+    @property
+    def sets(self) -> list[EvalSet]:
+        """Without tables, the job has one evaluation set, whose name is empty."""
+        return self.eval_sets or [
+            EvalSet(name="", path=self.eval_path, split=self.eval_split, subset=self.eval_subset)
+        ]

@@ -6,12 +6,15 @@ from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from torchtitan_rl_ft.config.ranges import (
+    NOT_NEGATIVE,
+    UP_TO_ONE,
     ZERO_TO_ONE,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
 )
+from torchtitan_rl_ft.config.sections.rollout import TOP_K
 
 
 @dataclass(kw_only=True, slots=True)
@@ -28,6 +31,10 @@ class RLSection:
     """Maximum number of steps between the policy that generates a sample and the one that trains on
     it. A prompt whose samples come later is generated again. semi_async and async need at least
     1."""
+
+    epochs: NonNegativeFloat = 0.0
+    """Length of the run in passes over data.path. It sets training.steps; if you set both, the
+    shorter applies (docs/data.md). 0: training.steps alone."""
 
     groups_per_step: PositiveInt = 16
     """Prompts per training step. In semi-sync training, prompts per inner step."""
@@ -124,12 +131,25 @@ class RLSection:
     """Seed for the order of prompts and for sampling."""
 
     eval_prompts: NonNegativeInt = 100
-    """Maximum number of held-out prompts that an evaluation answers greedily (docs/evaluation.md).
+    """Maximum number of held-out prompts in each evaluation set (docs/evaluation.md).
     0: no evaluation."""
 
     eval_interval: NonNegativeInt = 0
     """Steps between evaluations. One also runs before the first step and at the end. 0: evaluate
     only at the end."""
+
+    eval_samples_per_prompt: PositiveInt = 1
+    """Responses to each evaluation prompt: the k of mean@k and pass@k."""
+
+    eval_temperature: Annotated[float | None, NOT_NEGATIVE] = None
+    """Sampling temperature of an evaluation. 0: greedy. none: greedy for one response per prompt,
+    and rollout.temperature for several."""
+
+    eval_top_p: Annotated[float | None, UP_TO_ONE] = None
+    """top_p of a sampled evaluation. none: rollout.top_p."""
+
+    eval_top_k: Annotated[int | None, TOP_K] = None
+    """top_k of a sampled evaluation. none: rollout.top_k."""
 
     mask_off_policy_prefix: bool = False
     """When several policy versions generated one sample, train only on the newest version's

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.ranges import (
     Range,
 )
 
-_TOP_K = Range(lambda k: k == -1 or k >= 1, "be -1 (all tokens) or at least 1", "-1 or > 0")
+TOP_K = Range(lambda k: k == -1 or k >= 1, "be -1 (all tokens) or at least 1", "-1 or > 0")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -170,11 +170,15 @@ class RolloutSection:
     top_p: Annotated[float, UP_TO_ONE] = 1.0
     """Sample from the most likely tokens whose probabilities add up to this. 1: all tokens."""
 
-    top_k: Annotated[int, _TOP_K] = -1
+    top_k: Annotated[int, TOP_K] = -1
     """Sample from this many of the most likely tokens. -1: all tokens."""
 
     max_response_tokens: PositiveInt = 16
     """Maximum length of a response, in tokens. Generation stops there."""
+
+    eval_max_response_tokens: NonNegativeInt = 0
+    """Maximum length of a response in an evaluation. It must fit the engines' context, but not
+    training.seq_len. 0: max_response_tokens."""
 
     max_prompt_tokens: PositiveInt = 64
     """Maximum length of a prompt, in tokens. Longer prompts are dropped and counted."""
@@ -205,3 +209,11 @@ class RolloutSection:
     journal: bool = True
     """Store every accepted sample on disk before it is trained on, so that faults lose no samples
     (docs/journal.md)."""
+
+    def response_limit(self, held_out: bool) -> int:
+        return (held_out and self.eval_max_response_tokens) or self.max_response_tokens
+
+    @property
+    def longest_sample(self) -> int:
+        """The most tokens that an engine holds for one sample, in training or evaluation."""
+        return self.max_prompt_tokens + max(self.max_response_tokens, self.eval_max_response_tokens)
