@@ -1,9 +1,7 @@
 """Which rewards give an evaluation an accuracy."""
 
 import pytest
-
-from torchtitan_rl_ft.rewards.scores import Score, reward_log
-from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracy_of
+from scripted_evaluation import evaluate
 
 
 def logging(key, values):
@@ -28,10 +26,7 @@ def logging(key, values):
         ({"a": logging("acc", [1]), "b": logging("acc", [0])}, None),
     ],
 )
-def test_accuracy(results, accuracy):
+async def test_accuracy(results, accuracy):
     answers = zip(*results.values(), strict=True)
-    logs = [
-        reward_log({name: [Score.of(one)] for name, one in zip(results, answer, strict=True)})
-        for answer in answers
-    ]
-    assert accuracy_of(logs) == accuracy
+    record = await evaluate([dict(zip(results, answer, strict=True)) for answer in answers])
+    assert record["accuracy"] == accuracy

@@ -2,19 +2,16 @@
 
 import json
 import shutil
-from types import SimpleNamespace
 
 import pytest
 from rollout_parts import EventList, Host, Running, ScriptedServing
+from scripted_evaluation import evaluate
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.writer import RECORD_FILE, read_record
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.history import PluginHistory
-from torchtitan_rl_ft.rewards.scores import Score, reward_log, weighted_sum
-from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
-from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series, series_of
@@ -71,23 +68,10 @@ async def test_a_new_series_evaluates_again_and_keeps_the_old_answers(tmp_path):
         old = json.loads(host.eval_path.read_text())
         log = EvaluationLog(RunFolder(tmp_path), host.journal, 1, 1, series=1)
         assert log.series_changed and log.awaits(1) and log.metrics(1) == {}
-        log.add(old | {"series": 1, "reward/floor": -3.0}, host.journal.tokens[1])
+        await log.add(old | {"series": 1, "reward/floor": -3.0}, host.journal.tokens[1])
         assert not log.awaits(1) and log.metrics(1)["eval/reward/initial"] is None
         assert EvaluationLog(RunFolder(tmp_path), host.journal, 1, 1, series=1).floor == -3.0
     assert json.loads((tmp_path / "eval/series-0-step-1.json").read_text()) == old
-
-
-async def evaluate(results, floor=0.0):
-    async def run(name, prompt, partial, **_):
-        if prompt.answer == "dropped":
-            raise GroupDropped("generation failed")
-        scores = [Score(error="timeout") if prompt.answer == "timeout" else Score(prompt.answer)]
-        return SimpleNamespace(
-            texts=[""], rewards=[weighted_sum(scores, [1])], reward_log=reward_log({"f": scores})
-        )
-
-    prompts, policy = [Prompt("?", result) for result in results], ServedPolicy(1, Version(0, "t"))
-    return await evaluate_greedily(SimpleNamespace(run=run), prompts, policy, 2, floor)
 
 
 @pytest.mark.parametrize(

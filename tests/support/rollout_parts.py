@@ -30,6 +30,7 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings, DumpWriter
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluation.sets import evaluation_sets
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.judging import Judge
@@ -192,7 +193,9 @@ class Host:
                 shared, source, rollout, batches, TranscriptLog(RunFolder(folder), 0, shared.events)
             ),
             batches,
-            Evaluator(shared, source, rollout, evaluations, exports=None),
+            Evaluator(
+                shared, evaluation_sets(source, config, codec), rollout, evaluations, exports=None
+            ),
             ExitNote(folder / "drain.json", attempt),
         )
 

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.derived.model_folder import preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.rules.evaluation import require_context
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
@@ -38,7 +39,7 @@ from torchtitan_rl_ft.rollout.settings import load_codec
 
 def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
     """The object that `--json` prints. Raises ConfigError."""
-    with _opened(resolved) as inputs:
+    with opened(resolved) as inputs:
         if resolved.sections.environment.key:
             found = asyncio.run(_episode(inputs, replies, warn))
             turns = len(found.get("turns", ()))
@@ -59,7 +60,7 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
 def check_inputs(resolved: Resolved, warn: Warn) -> str:
     """Open the data and score its first reference answer, as the one reply of an episode if there
     is an environment. Returns a line for the user. Raises ConfigError."""
-    with _opened(resolved, may_be_missing=True) as inputs:
+    with opened(resolved, may_be_missing=True) as inputs:
         answer = inputs.prompts(1)[0].answer
         answer = answer[0] if answer and isinstance(answer, list) else answer
         response = "I do not know." if answer is None else str(answer)
@@ -81,7 +82,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
 def check_data(resolved: Resolved, warn: Warn) -> None:
     """Refuse bad data before a run downloads weights or starts a role. This calls none of the
     user's code, which is left to the rollout role. Raises ConfigError."""
-    with _opened(resolved) as inputs:
+    with opened(resolved) as inputs:
         _require_usable_prompts(resolved, _facts(inputs, warn))
 
 
@@ -105,6 +106,10 @@ def render(found: dict[str, Any]) -> str:
         "first prompt": found["prompt"],
         "first answer": json.dumps(found["answer"], ensure_ascii=False),
     }
+    if found["epochs"]:
+        rows["run length"] = f"{found['steps']} steps, with rl.epochs = {found['epochs']:g}"
+    if found["eval_prompts"]:
+        rows["evaluation"] = "\n".join(map(_set_text, found["eval_sets"]))
     if unknown := found["unknown_tokens"]:
         rows["unknown tokens"] = f"{unknown} in the first prompt; the model cannot read their text"
     if "tools" in found:
@@ -128,19 +133,21 @@ def render(found: dict[str, Any]) -> str:
 
 
 @contextlib.contextmanager
-def _opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inputs]:
+def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inputs]:
     """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
     in for a model that is not on this machine."""
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
         folder = preview_folder(resolved, Path(scratch))
-        if may_be_missing and not folder.exists():
+        if stand_in := may_be_missing and not folder.exists():
             folder = make_tiny_model(Path(scratch) / "stand-in", 0)
         codec = load_codec(resolved, folder)
+        if not stand_in:
+            require_context(resolved, folder)
         context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, folder)
         continues = resolved.sections.recovery.auto_continue_train
         source = plugins.open_source(resolved.sections, context, continues=continues)
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
-        yield Inputs(resolved, context, codec, source, drawn)
+        yield Inputs(resolved, context, codec, source, drawn, stand_in)
 
 
 async def _episode(inputs: Inputs, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
@@ -165,10 +172,13 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
     text, ids = first.text, codec.encode(first.text)
     if start := inputs.start:
         text, ids = "\n\n".join(str(m.get("content")) for m in start.messages), start.prompt_ids
-    unknown = codec.unknown_tokens(text)
+    unknown, sets = codec.unknown_tokens(text), _set_facts(inputs)
     return {
         "rows": None if data is None else data.rows,
-        "eval_prompts": sum(n <= rollout.max_prompt_tokens for n in inputs.held_out_lengths),
+        "eval_prompts": sum(each["prompts"] for each in sets),
+        "eval_sets": sets,
+        "steps": inputs.resolved.get("training.steps"),
+        "epochs": rl.epochs,
         "source": rl.data_source if data is None else data.description,
         # Decoded, the toy model's prompts would be little but its unknown token.
         "prompt": text if unknown else codec.tokenizer.decode(ids, skip_special_tokens=False),
@@ -185,6 +195,31 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
         },
         "max_response_tokens": rollout.max_response_tokens,
     }
+
+
+def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
+    rollout, lengths = inputs.resolved.sections.rollout, inputs.held_out_lengths
+    return [
+        {
+            "name": each.name,
+            "prompts": sum(n <= rollout.max_prompt_tokens for n in lengths[each.name]),
+            "samples_per_prompt": each.samples,
+            **each.sampling._asdict(),
+            "max_response_tokens": rollout.response_limit(held_out=True),
+            "prompt": each.prompts[0].text if each.prompts else None,
+            "answer": each.prompts[0].answer if each.prompts else None,
+        }
+        for each in inputs.held_out
+    ]
+
+
+def _set_text(facts: dict[str, Any]) -> str:
+    sampled = "{samples_per_prompt} at temperature {temperature:g}, top_p {top_p:g}, top_k {top_k}"
+    text = "{prompts} prompts x " + (sampled if facts["temperature"] else "1 greedy")
+    text += ", up to {max_response_tokens} tokens"
+    if facts["name"]:
+        text = "{name}: " + text + "\n  first prompt {prompt!r}\n  first answer {answer!r}"
+    return text.format(**facts)
 
 
 def _first_batch(resolved: Resolved, source: DataSource) -> Sequence[Prompt]:
@@ -241,7 +276,8 @@ async def _reward(
 def _rows(found: dict[str, Any]) -> str:
     source = "numbered rows" if found["source"] == NUMBERED_ROWS else "a plug-in"
     rows = source if found["rows"] is None else f"{found['rows']:,} rows"
-    return f"{rows}, {found['eval_prompts']} prompts for evaluation"
+    sets = ", ".join(f"{s['name']} {s['prompts']}" for s in found["eval_sets"] if s["name"])
+    return f"{rows}, {found['eval_prompts']} prompts for evaluation" + (sets and f" ({sets})")
 
 
 def _number(reward: float | None) -> str:

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import xxhash
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.sections.data import DataSection
+from torchtitan_rl_ft.config.sections.data import DataSection, EvalSet
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset
 from torchtitan_rl_ft.data.locate import locate
 from torchtitan_rl_ft.data.messages import has_question
 from torchtitan_rl_ft.data.overlap import relabelled_tasks, shared_questions
-from torchtitan_rl_ft.data.records import ReadOptions
+from torchtitan_rl_ft.data.records import DataError, ReadOptions
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
@@ -30,6 +30,9 @@ logger = logging.getLogger(__name__)
 
 MIN_TASKS = 10
 """If data repeats fewer different rows than this, the environment's seed tells its tasks apart."""
+
+SET_COLUMN = "eval_set"
+"""With named evaluation sets, this column has a row's set, or None in a training row."""
 
 
 class DatasetSource:
@@ -50,28 +53,36 @@ class DatasetSource:
         eval_prompts: int,
         state: Any = None,
         environment: EnvironmentSection | None = None,
+        epochs: float = 0.0,
     ) -> None:
         """Hub data sets are opened at the commits in `state`, a `state_dict` that the caller will
-        load. Raises ConfigError."""
+        load. The source ends after `epochs`, unless that is 0. Raises ConfigError."""
         commits = _commits(data, state)
         self._config, self._environment = data, environment or EnvironmentSection()
-        read = functools.partial(_open, data, commits, self._environment.sets_task)
+        whole_rows, tables = self._environment.sets_task, data.sets if eval_prompts > 0 else []
         self.resume_warnings: list[str] = []
         try:
-            self._data = self._eval = read(data.path, SplitChoice(data.split))
-            if eval_prompts > 0 and (data.eval_path or data.eval_split):
-                split = SplitChoice(data.eval_split, evaluation=True)
-                self._eval = read(data.eval_path or data.path, split)
+            self._data = _open(data, commits, whole_rows, SplitChoice(data.split))
+            self._sets = {
+                t.name: _open_set(data, commits, whole_rows, t) if t.path or t.split else self._data
+                for t in tables
+            }
+            self._datasets = list(dict.fromkeys([self._data, *self._sets.values()]))
             self._renderer = Renderer(data, context)
         except ValueError as e:
             raise ConfigError(str(e).split("\n")) from e
         self.rows = len(self._data)
         self.description = self._data.layout.describe()
-        self.warnings = list(dict.fromkeys(self._input_warnings()))
+        self.warnings = list(self._input_warnings())
         self.row(0)  # a template that refuses this kind of prompt fails here
-        self._seed = context.seed
-        self._other_rows, self._eval_rows = self._hold_out(max(eval_prompts, 0))
-        self._train_on(self._without_shared_questions(self._other_rows))
+        self._seed, self._epochs = context.seed, epochs
+        self._other_rows = np.arange(self.rows)
+        self._set_rows = {t.name: self._hold_out(t, t.prompts or eval_prompts) for t in tables}
+        rows = self._other_rows
+        for name, chosen in self._set_rows.items():
+            rows = self._without_shared_questions(rows, self._sets[name], chosen)
+        self._train_on(rows)
+        self.warnings = list(dict.fromkeys(self.warnings))
         self._unrenderable: set[int] = set()
 
     def row(self, index: int) -> Prompt:
@@ -82,6 +93,8 @@ class DatasetSource:
         """Rows that the chat template refuses are logged and passed over."""
         prompts: list[Prompt] = []
         while len(prompts) < n and len(self._unrenderable) < self.training_rows:
+            if self._epochs and self._visits.drawn >= self._epochs * self.training_rows:
+                break
             ((epoch, i),) = self._visits.next(1)
             if i in self._unrenderable:
                 continue
@@ -92,11 +105,19 @@ class DatasetSource:
         return prompts
 
     def held_out(self, n: int) -> Sequence[Prompt]:
-        return [p for i in self._eval_rows[:n] if (p := self._try_prompt(self._eval, int(i), 0))]
+        return [prompt for name in self._sets for prompt in self.prompts_of(name)][:n]
+
+    def prompts_of(self, eval_set: str) -> list[Prompt]:
+        data, rows = self._sets[eval_set], self._set_rows[eval_set]
+        return [p for i in rows if (p := self._try_prompt(data, int(i), 0, eval_set))]
+
+    def training_prompts(self) -> Iterator[Prompt]:
+        """One epoch in file order. This does not move the position."""
+        return filter(None, (self._try_prompt(self._data, int(i), 0) for i in self._train_rows))
 
     def state_dict(self) -> dict[str, Any]:
         state = self._visits.state_dict() | self._identity | {"commit": self._data.commit}
-        commits = {data.name: data.commit for data in (self._eval, self._data) if data.commit}
+        commits = {data.name: data.commit for data in self._datasets if data.commit}
         return state | ({"commits": commits} if commits else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -120,7 +141,8 @@ class DatasetSource:
             "columns": f"the run was started with the columns {state.get('columns')}; restore "
             "data.prompt_key, data.prompt_template and data.answer_key",
             "training_rows": "the held-out rows have changed since the run started; restore "
-            "data.eval_fraction, data.eval_path, data.eval_split and rl.eval_prompts",
+            "data.eval_fraction, data.eval_path, data.eval_split, data.eval_sets and "
+            "rl.eval_prompts",
         }
         for key, problem in changes.items():
             if state.get(key) != self._identity[key]:
@@ -139,8 +161,10 @@ class DatasetSource:
 
     def _input_warnings(self) -> Iterator[str]:
         config = self._config
-        for data in dict.fromkeys([self._data, self._eval]):
+        for data in self._datasets:
             yield from data.warnings
+            if config.eval_sets and SET_COLUMN in data.columns:
+                yield f"{data.name}: data.eval_sets replaces the column '{SET_COLUMN}'; rename it"
             if not self._environment.sets_task:
                 yield from unseen_warnings(
                     data, config.ignore_columns, bool(self._environment.tools)
@@ -151,7 +175,7 @@ class DatasetSource:
                     f"data.prompt_template shows the model the answer '{data.layout.answer}'; "
                     "remove it, or set data.answer_key to confirm"
                 )
-        sample = self._data.sample + self._eval.sample
+        sample = [example for data in self._datasets for example in data.sample]
         columns = Columns("", [example.columns for example in sample])
         optional = [field.column for field in self._data.layout.fields if field.optional]
         for key, names in (
@@ -170,17 +194,16 @@ class DatasetSource:
                 "double quotes or a multi-line string in TOML, or $'...' in a shell"
             )
 
-    def _hold_out(self, limit: int) -> tuple[np.ndarray, np.ndarray]:
-        """(training rows, evaluation rows). Evaluation takes the prompts with the smallest hashes,
-        which depends on neither the seed nor the order of the file."""
-        tasks, eval_tasks = self._data.entries["prompt"], self._eval.entries["prompt"]
+    def _hold_out(self, table: EvalSet, limit: int) -> np.ndarray:
+        """Returns the rows of a set, and removes its prompts from `_other_rows`. It takes those with
+        the smallest hashes, which depends on neither the seed nor the order of the file."""
+        data = self._sets[table.name]
+        tasks, eval_tasks = self._data.entries["prompt"], data.entries["prompt"]
         if self._has_only_copies():
             tasks = np.random.RandomState(0).permutation(self.rows)  # NumPy keeps this stream
-            eval_tasks = (
-                tasks if self._eval is self._data else self.rows + np.arange(len(self._eval))
-            )
+            eval_tasks = tasks if data is self._data else self.rows + np.arange(len(data))
         hashes, first_rows = np.unique(eval_tasks, return_index=True)
-        if self._eval is self._data:
+        if data is self._data:
             fraction = self._config.eval_fraction
             share = int(round(len(hashes) * fraction, 6))
             if limit and fraction and not share:
@@ -191,18 +214,25 @@ class DatasetSource:
             limit = min(limit, share)
             hashes = hashes[:limit]
         train = np.flatnonzero(~np.isin(tasks, hashes))
-        if not len(train):
+        self._other_rows = np.intersect1d(self._other_rows, train, assume_unique=True)
+        if not len(self._other_rows):
+            key = f"the set {table.name} of data.eval_sets" if table.name else "data.eval_path"
             raise ConfigError(
                 f"{self._data.name}: every prompt is also an evaluation prompt, so none is left "
-                "to train on; change data.eval_path or data.eval_fraction"
+                f"to train on; change {key} or data.eval_fraction"
             )
-        if self._eval is not self._data and len(train) < self.rows:
+        if data is not self._data and len(train) < self.rows:
             which = "which" if self._environment.sets_task else "whose prompts"
             self.warnings.append(
                 f"{self._data.name}: not training on {self.rows - len(train):,} of {self.rows:,} "
-                f"rows, {which} are also in {self._eval.name}"
+                f"rows, {which} are also in {data.name}"
             )
-        return train, np.sort(first_rows[:limit])
+        if table.name and not table.prompts and len(hashes) > limit:
+            self.warnings.append(
+                f"evaluation set {table.name}: using {limit:,} of its {len(hashes):,} prompts; "
+                "raise rl.eval_prompts, or set prompts in its table"
+            )
+        return np.sort(first_rows[:limit])
 
     def _has_only_copies(self) -> bool:
         if not self._environment.sets_task:
@@ -210,10 +240,12 @@ class DatasetSource:
         different = len(np.unique(self._data.entries["prompt"]))
         return different == 1 or different < min(MIN_TASKS, self.rows / 2)
 
-    def _without_shared_questions(self, rows: np.ndarray) -> np.ndarray:
+    def _without_shared_questions(
+        self, rows: np.ndarray, data: Dataset, chosen: np.ndarray
+    ) -> np.ndarray:
         """`rows` without those that differ from an evaluation prompt only in other messages."""
-        entries, held_out = self._data.entries, self._eval is self._data
-        evaluation = entries[self._eval_rows] if held_out else self._eval.entries
+        entries, held_out = self._data.entries, data is self._data
+        evaluation = entries[chosen] if held_out else data.entries
         if self._environment.sets_task:
             if len(alike := rows[relabelled_tasks(entries[rows], evaluation)]):
                 self.warnings.append(
@@ -226,7 +258,7 @@ class DatasetSource:
         same, similar = shared_questions(entries[asking], evaluation, held_out)
         if same.sum() == len(rows):  # none would be left
             same, similar = similar, same
-        where = "held out" if held_out else f"in {self._eval.name}"
+        where = "held out" if held_out else f"in {data.name}"
         which = f"of {self.rows:,} rows, whose last user messages are also {where}"
         if same.any() and not held_out:
             self.warnings.append(
@@ -240,19 +272,22 @@ class DatasetSource:
             )
         return rows[~np.isin(rows, asking[same])]
 
-    def _try_prompt(self, dataset: Dataset, index: int, epoch: int) -> Prompt | None:
+    def _try_prompt(
+        self, dataset: Dataset, index: int, epoch: int, eval_set: str = ""
+    ) -> Prompt | None:
         try:
-            return self._prompt(dataset, index, epoch)
+            return self._prompt(dataset, index, epoch, eval_set)
         except ConfigError as e:
             logger.warning("%s; skipping the row", e)
             return None
 
-    def _prompt(self, dataset: Dataset, index: int, epoch: int) -> Prompt:
+    def _prompt(self, dataset: Dataset, index: int, epoch: int, eval_set: str = "") -> Prompt:
         row = dataset[index]
         unfinished = self._environment.sets_task and not has_question(row.prompt)
         text = "" if unfinished else self._renderer.text(row)
         raw = row.prompt if isinstance(row.prompt, str) else self._renderer.messages(row)
-        return Prompt(text, row.answer, epoch, index, row.columns, raw or None, row.origin)
+        columns = row.columns | ({SET_COLUMN: eval_set or None} if self._config.eval_sets else {})
+        return Prompt(text, row.answer, epoch, index, columns, raw or None, row.origin)
 
 
 def _digest(rows: np.ndarray) -> str:
@@ -268,7 +303,7 @@ def _commits(data: DataSection, state: Any) -> dict[str, str]:
 
 
 def _open(
-    data: DataSection, commits: dict[str, str], whole_rows: bool, path: str, split: SplitChoice
+    data: DataSection, commits: dict[str, str], whole_rows: bool, split: SplitChoice
 ) -> Dataset:
     options = ReadOptions(
         max_row_bytes=data.max_row_bytes,
@@ -280,7 +315,21 @@ def _open(
         skip_bad_rows=data.skip_bad_rows,
         whole_rows=whole_rows,
     )
-    subset = data.subset if path == data.path else ""
-    if split.evaluation:
-        subset = data.eval_subset or subset
-    return Dataset(locate(path, split, subset, commits.get(path, "")), options)
+    return Dataset(locate(data.path, split, data.subset, commits.get(data.path, "")), options)
+
+
+def _open_set(
+    data: DataSection, commits: dict[str, str], whole_rows: bool, table: EvalSet
+) -> Dataset:
+    path = table.path or data.path
+    subset = table.subset or (data.subset if path == data.path else "")
+    data = replace(data, path=path, subset=subset, answer_key=table.answer_key or data.answer_key)
+    if table.prompt_key or table.prompt_template:
+        data = replace(data, prompt_key=table.prompt_key, prompt_template=table.prompt_template)
+    try:
+        return _open(data, commits, whole_rows, SplitChoice(table.split, evaluation=True))
+    except DataError as e:
+        if not table.name:
+            raise
+        keys = r"\bdata\.(?:eval_)?(split|subset|prompt_key|prompt_template|answer_key)\b"
+        raise type(e)(f"evaluation set {table.name}: " + re.sub(keys, r"its \1", str(e))) from e

@@ -17,6 +17,10 @@ class ShuffledVisits:
         self._epoch = self._position = 0
         self._order = self._shuffled()
 
+    @property
+    def drawn(self) -> int:
+        return self._epoch * self._size + self._position
+
     def next(self, n: int) -> list[tuple[int, int]]:
         """The next `n` visits as (epoch, index)."""
         visits = []

@@ -111,6 +111,7 @@ class RunModel:
         self.metric_keys: Recent[str, None] = Recent()  # of all rows, in order of appearance
         self.curves = {name: Curve() for name in CURVES}
         self.eval_curve, self._eval_series = Curve(), 0
+        self.set_curves: dict[str, Curve] = {}
         # The last events, numbered from 1. Routine ones must not push out the others.
         self.notable: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_NOTABLE)
         self.routine: deque[tuple[int, ev.TypedEvent]] = deque(maxlen=MAX_ROUTINE)
@@ -214,7 +215,11 @@ class RunModel:
             case ev.Eval(reward=float(reward)):
                 if event.series != self._eval_series:
                     self.eval_curve, self._eval_series = Curve(), event.series
+                    self.set_curves = {}
                 self.eval_curve.add(event.step, reward)
+                for name, score in event.sets.items():
+                    if score.reward is not None:
+                        self.set_curves.setdefault(name, Curve()).add(event.step, score.reward)
             case ev.Begin():
                 self.training_began = True
             case ev.Quorum():

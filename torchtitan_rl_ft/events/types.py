@@ -261,6 +261,17 @@ class Dump(TypedEvent, frozen=True):
     reward: float | None = None
 
 
+class SetScore(msgspec.Struct, frozen=True):
+    """The fields of `Eval`, for one named evaluation set."""
+
+    reward: float | None = None
+    accuracy: float | None = None
+    prompts: int = 0
+    unjudged: int = 0
+    k: int = 1
+    pass_at_k: float | None = None
+
+
 class Eval(TypedEvent, frozen=True):
     """The policy was evaluated on held-out prompts."""
 
@@ -270,6 +281,9 @@ class Eval(TypedEvent, frozen=True):
     prompts: int = 0
     unjudged: int = 0
     series: int = 0  # evaluations of another reward or other prompts have another number
+    k: int = 1  # answers per prompt, unless the sets differ in it
+    pass_at_k: float | None = None
+    sets: dict[str, SetScore] = {}
 
 
 # Training -----------------------------------------------------------------------------------

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
+
+from torchtitan_rl_ft.events import evaluation_file
 
 MAX_ANSWERS = 20
 MAX_CHARS = 2000
@@ -13,19 +17,26 @@ MAX_CHARS = 2000
 def eval_samples(path: Path) -> dict[str, Any]:
     """`path` is the run's eval.json. There are no answers before the first evaluation."""
     try:
-        record = json.loads(path.read_bytes())
+        with open(path, "rb") as file:
+            record = evaluation_file.figures(file)
+            sets = len(record.get("sets", ())) or 1
+            return record | {"answers": list(_first(evaluation_file.answers(file), sets))}
     except FileNotFoundError:
         return {"answers": []}
-    answers = [
-        {
-            "prompt": shortened(_question(answer)),
-            "response": shortened(answer.get("response", answer.get("failed"))),
-            "answer": shortened(answer["answer"]),
-            "reward": answer.get("reward"),
-        }
-        for answer in record["answers"][:MAX_ANSWERS]
-    ]
-    return {**record, "answers": answers}
+
+
+def _first(answers: Iterable[dict[str, Any]], sets: int) -> Iterator[dict[str, Any]]:
+    """One answer to each of the first prompts of each set."""
+    by_set = itertools.groupby((a for a in answers if not a.get("sample")), lambda a: a.get("set"))
+    for name, same in itertools.islice(by_set, sets):
+        for answer in itertools.islice(same, max(1, MAX_ANSWERS // sets)):
+            yield {
+                **({"set": name} if name else {}),
+                "prompt": shortened(_question(answer)),
+                "response": shortened(answer.get("response", answer.get("failed"))),
+                "answer": shortened(answer["answer"]),
+                "reward": answer.get("reward"),
+            }
 
 
 def _question(answer: dict[str, Any]) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.events.history import Segment
@@ -16,19 +16,37 @@ class Evaluation:
     accuracy: float | None
     prompts: int
     unjudged: int
+    k: int = 1
+    pass_at_k: float | None = None
 
 
-def evaluations_of(segments: Sequence[Segment]) -> list[Evaluation]:
-    """The newest series' evaluations that have a reward and that no rewind undid, in step order."""
+def evaluations_of(segments: Sequence[Segment]) -> dict[str, list[Evaluation]]:
+    """The newest series' evaluations that have a reward and that no rewind undid, in step order,
+    by set. Those of all prompts together have an empty name."""
     events = [event for segment in segments for event in segment.evaluations]
     rows = committed_rows(
         {"step": e.step, "event": e} for e in events if e.series == events[-1].series
     )
-    return [
-        Evaluation(e.step, e.reward, e.accuracy, e.prompts, e.unjudged)
-        for e in (row["event"] for row in rows)
-        if e.reward is not None
-    ]
+    found: dict[str, list[Evaluation]] = {"": []}
+    for event in (row["event"] for row in rows):
+        for name, e in {"": event, **event.sets}.items():
+            if e.reward is not None:
+                figures = e.reward, e.accuracy, e.prompts, e.unjudged, e.k, e.pass_at_k
+                found.setdefault(name, []).append(Evaluation(event.step, *figures))
+    return found
+
+
+def ends_of(evaluations: list[Evaluation]) -> list[Evaluation]:
+    """The first and the last, or the only one."""
+    return evaluations[:1] + evaluations[1:][-1:]
+
+
+def set_lines(sets: Mapping[str, list[Evaluation]]) -> list[str]:
+    lines, width = [], max(map(len, sets), default=0)
+    for name, evaluations in sets.items():
+        label, text = held_out_rows(ends_of(evaluations))[0]
+        lines.append(f"{name:<{width}}  " + (text if label == "held-out" else f"{label} {text}"))
+    return lines
 
 
 def held_out_rows(ends: Sequence[Evaluation]) -> list[tuple[str, str]]:
@@ -37,7 +55,11 @@ def held_out_rows(ends: Sequence[Evaluation]) -> list[tuple[str, str]]:
         return [("held-out", "not evaluated")]
     rows = [("held-out", "mean reward " + _change(ends, [f"{e.reward:.3f}" for e in ends]))]
     if all(e.accuracy is not None for e in ends):
-        rows.insert(0, ("accuracy", _change(ends, [f"{e.accuracy:.1%}" for e in ends])))
+        label, text = "accuracy", _change(ends, [f"{e.accuracy:.1%}" for e in ends])
+        if all(e.pass_at_k is not None for e in ends):
+            label = f"mean@{ends[0].k}"
+            text += f"; pass@{ends[0].k} " + " -> ".join(f"{e.pass_at_k:.1%}" for e in ends)
+        rows.insert(0, (label, text))
     return rows
 
 

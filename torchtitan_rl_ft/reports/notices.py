@@ -45,11 +45,9 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"{standby} replaces {subject}"
         case ev.Promote(replaces=str(lost)):
             return f"standby {subject} replaces {lost}"
-        case ev.Eval(reward=float(reward)):
-            unscored = f", {event.unjudged} unscored" if event.unjudged else ""
-            prompts = f"{event.prompts} held-out prompts{unscored}"
-            right = "" if event.accuracy is None else f"accuracy {event.accuracy:.1%}, "
-            return f"evaluation at step {event.step}: {right}reward {reward:.3f} on {prompts}"
+        case ev.Eval(reward=float()):
+            sets = "; ".join(f"{name}: {_score(score)}" for name, score in event.sets.items())
+            return f"evaluation at step {event.step}: {sets or _score(event)}"
         case ev.Chaos():
             return f"chaos: {event.phase}: {cause} ({subject}{where})"
         case ev.Partial(lost_worker=True):
@@ -64,6 +62,16 @@ def notice(event: ev.TypedEvent) -> str | None:
         case ev.Warn():
             return f"warning: {subject}{where or on_nodes([event.node])}: {cause}"
     return None
+
+
+def _score(score: ev.Eval | ev.SetScore) -> str:
+    shares = {"accuracy": score.accuracy}
+    if score.k > 1:
+        shares = {f"mean@{score.k}": score.accuracy, f"pass@{score.k}": score.pass_at_k}
+    parts = [f"{name} {share:.1%}" for name, share in shares.items() if share is not None]
+    parts.append("no reward" if score.reward is None else f"reward {score.reward:.3f}")
+    unscored = f", {score.unjudged} unscored" if score.unjudged else ""
+    return f"{', '.join(parts)} on {score.prompts} held-out prompts{unscored}"
 
 
 def _exit_line(event: ev.Exit, cause: str) -> str:

@@ -75,6 +75,7 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         "metrics": model.metrics,
         "curves": {name: curve.points for name, curve in model.curves.items()},
         "eval_curve": model.eval_curve.points,
+        "eval_set_curves": {name: curve.points for name, curve in model.set_curves.items()},
         "last_event": model.last_number,
         "measured": _measured_json(model, measured),
     }

@@ -127,7 +127,7 @@ class StatusPage:
         return _json(events_json(self._model, int(after)))
 
     async def _evaluation(self, request: web.Request) -> web.Response:
-        return _json(eval_samples(self._follower.folder.latest_evaluation))
+        return _json(await asyncio.to_thread(eval_samples, self._follower.folder.latest_evaluation))
 
     async def _transcripts(self, request: web.Request) -> web.Response:
         transcripts = await asyncio.to_thread(recent_transcripts, self._follower.folder)

@@ -17,7 +17,13 @@ from torchtitan_rl_ft.events.outage import Outage
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
 from torchtitan_rl_ft.reports.fault_count import FaultCount
-from torchtitan_rl_ft.reports.held_out import Evaluation, evaluations_of, held_out_rows
+from torchtitan_rl_ft.reports.held_out import (
+    Evaluation,
+    ends_of,
+    evaluations_of,
+    held_out_rows,
+    set_lines,
+)
 from torchtitan_rl_ft.reports.reward_curve import terminal_curve
 from torchtitan_rl_ft.reports.save_advice import SaveAdvice
 from torchtitan_rl_ft.reports.time_lost import TimeLost
@@ -52,6 +58,7 @@ class Summary:
     rewards: list[float]
     evaluations: list[tuple[int, float]]  # step and held-out reward
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
+    eval_sets: dict[str, list[Evaluation]]  # all evaluations of each named set
     task_changed: bool  # the evaluations belong to several series
     episodes: EpisodeSums
     fault_count: FaultCount
@@ -105,7 +112,8 @@ def summarise(
     else:
         reward_steps = [d.step for d in dumps if d.reward is not None]
         rewards = [d.reward for d in dumps if d.reward is not None]
-    evaluations = evaluations_of(model.segments)
+    eval_sets = evaluations_of(model.segments)
+    evaluations = eval_sets.pop("")
     evaluation = next((e for e in reversed(last.evaluations) if e.reward is not None), None)
     balance = model.balance()
     ettr = None if balance is None else balance.ettr()
@@ -128,7 +136,8 @@ def summarise(
         reward_steps=reward_steps,
         rewards=rewards,
         evaluations=[(e.step, e.reward) for e in evaluations],
-        held_out=evaluations[:1] + evaluations[1:][-1:],
+        held_out=ends_of(evaluations),
+        eval_sets=eval_sets,
         task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
         episodes=model.episodes,
         fault_count=FaultCount.of(model),
@@ -212,6 +221,7 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
     result = [
         ("outcome", summary.outcome),
         held_out_rows(summary.held_out)[0],
+        *labeled("sets", set_lines(summary.eval_sets)),
         ("faults", _faults_text(summary)),
         ("time lost", "" if rollouts else _time_lost_text(summary)),
         *labeled("model", [] if rollouts else _model_lines(summary, run_folder)),

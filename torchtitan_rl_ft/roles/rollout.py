@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.rules.evaluation import require_context
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -42,17 +43,18 @@ from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
-from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator, evaluation_prompts
+from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
+from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, evaluation_sets
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
 from torchtitan_rl_ft.rollout.judging import Judge, open_environment, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
-from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, PluginContext
+from torchtitan_rl_ft.rollout.protocols import DataSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
 from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rollout.settings import (
@@ -128,7 +130,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
                 resolved, codec, events, stack, step=lambda: journal.tip.step
             )
         journal = stack.enter_context(_journal(resolved, events))
-        evaluations = _evaluations(resolved, journal, plugged, codec, events)
+        evaluations = _evaluations(resolved, journal, plugged, events)
         ledger = _ledger(resolved, journal, evaluations, events)
         if sections.recovery.exit_signal_handler and ATTEMPT_ENV in os.environ:
             # SIGTERM goes to the whole job, and the trainers need the ledger until they exit.
@@ -228,6 +230,7 @@ def _ledger(
 class _Plugins(NamedTuple):
     source: DataSource
     judge: Judge
+    held_out: list[EvaluationSet]
 
 
 async def _load_plugins(
@@ -243,6 +246,7 @@ async def _load_plugins(
         events.emit(Kind.WARN, cause=cause)
 
     context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, model_folder(resolved))
+    require_context(resolved, context.model_path)
     source = plugins.open_source(resolved.sections, context)
     environment = await stack.enter_async_context(
         open_environment(resolved, context, codec, warn, step)
@@ -250,25 +254,21 @@ async def _load_plugins(
     judge = await stack.enter_async_context(open_judge(resolved, context, warn, step, environment))
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     await stack.enter_async_context(checking(Inputs(resolved, context, codec, source), note, warn))
-    return _Plugins(source, judge)
+    return _Plugins(source, judge, evaluation_sets(source, resolved.sections, codec))
 
 
 def _evaluations(
-    resolved: Resolved,
-    journal: Journal,
-    plugged: _Plugins | None,
-    codec: Codec,
-    events: EventLog,
+    resolved: Resolved, journal: Journal, plugged: _Plugins | None, events: EventLog
 ) -> EvaluationLog:
     sections, folder, steps = resolved.sections, resolved.run_folder, resolved.get("training.steps")
-    if not (plugged and isinstance(plugged.source, HeldOutSource) and sections.rl.eval_prompts):
+    if not (plugged and plugged.held_out):
         return EvaluationLog(folder, journal, 0, steps)
-    prompts = evaluation_prompts(plugged.source, sections, lambda p: codec.encode(p.text))
+    prompts = [prompt for each in plugged.held_out for prompt in each.prompts]
     interval = sections.rl.eval_interval if debug_mode(sections.rollout) is DebugMode.NONE else 0
     log = EvaluationLog(folder, journal, interval, steps, series_of(resolved, prompts))
     if log.series_changed:
         cause = (
-            "the reward, the prompts or the response limits of the evaluation have changed, so its "
+            "the reward, the prompts or the settings of the evaluation have changed, so its "
             "results are not compared with those of the last job"
         )
         events.emit(Kind.WARN, cause=cause)
@@ -293,7 +293,7 @@ def _loop(
     for cause in getattr(plugged.source, "resume_warnings", ()):
         context.events.emit(Kind.WARN, cause=cause)
     exports = RunExports(resolved, context.events) if context.trains else None
-    evaluator = Evaluator(context, plugged.source, rollout, evaluations, exports)
+    evaluator = Evaluator(context, plugged.held_out, rollout, evaluations, exports)
     drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")
     return RolloutLoop(context, groups, batches, evaluator, drain_note)
 

@@ -130,6 +130,8 @@ class BatchBuilder:
         cause = f"{what} ran out after step {sealed} of {rules.total_steps}, so the job ends"
         if no_signal:
             cause += f": {no_signal}"
+        elif epochs := self._context.config.rl.epochs:
+            cause += f": dropped prompts count toward rl.epochs = {epochs:g}"
         elif self.accepted:
             cause += f"; the last {rest}"
         self._context.events.emit(Kind.WARN, cause=cause)

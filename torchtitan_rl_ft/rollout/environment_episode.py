@@ -88,7 +88,9 @@ class EnvironmentEpisode(Episode):
         visit = (0, -1) if held_out else (self._config.rl.seed, prompt.epoch)
         self._seed = sample_seed(*visit, prompt.index, -1)
         self._state = EpisodeState(
-            self._config, lambda start: environment.chat.open(prompt, start.messages, start.tools)
+            self._config,
+            lambda start: environment.chat.open(prompt, start.messages, start.tools),
+            held_out,
         )
         self._instance: Instance | None = None
         self._loss = ROLE_RESTARTED
@@ -247,7 +249,7 @@ class EnvironmentEpisode(Episode):
         return Observation(messages, ids, step.reward, step.done, 0.0), step.snapshot
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
-        await event_loop.turn(self._config.rollout.max_response_tokens - self._state.room)
+        await event_loop.turn(self._state.max_tokens - self._state.room)
         reward, scores = await self._call(instance.finish(self._prompt, self.response()))
         await self._record(End(outcome, "", self.times.unsettled_s, reward, scores))
 

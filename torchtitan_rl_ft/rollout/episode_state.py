@@ -76,8 +76,11 @@ class Turn:
 
 
 class EpisodeState:
-    def __init__(self, config: Sections, open_dialogue: Callable[[Start], Dialogue]) -> None:
+    def __init__(
+        self, config: Sections, open_dialogue: Callable[[Start], Dialogue], held_out: bool
+    ) -> None:
         self._config, self._open_dialogue = config, open_dialogue
+        self.max_tokens = config.rollout.response_limit(held_out)
         self.start: Start | None = None
         self.dialogue: Dialogue
         self.turns: list[Turn] = []
@@ -119,10 +122,10 @@ class EpisodeState:
 
     @property
     def room(self) -> int:
-        """What is left of rollout.max_response_tokens."""
+        """What is left of `max_tokens`."""
         used = sum(len(turn.reply.output_ids) for turn in self.turns)
         used += sum(len(observation.ids) for observation in self.observations)
-        return self._config.rollout.max_response_tokens - used
+        return self.max_tokens - used
 
     @property
     def outcome(self) -> Outcome | None:

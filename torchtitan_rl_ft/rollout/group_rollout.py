@@ -33,7 +33,7 @@ from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.judging import Judge
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.protocols import Prompt
-from torchtitan_rl_ft.rollout.replies import Replies
+from torchtitan_rl_ft.rollout.replies import Evaluated, Replies
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
@@ -60,6 +60,8 @@ class ScoredGroup:
     """Empty without an environment."""
 
     trace: dict[str, Any] | None = None  # see sample_times.py
+    sample_logs: Sequence[RewardLog] = ()
+    """In an evaluation, each sample's part of `reward_log`."""
 
 
 class GroupRollout:
@@ -80,18 +82,17 @@ class GroupRollout:
         partial: PartialGroup,
         why_too_old: Callable[[int], str | None] = lambda version: None,
         *,
-        eval_version: int | None = None,
+        evaluated: Evaluated | None = None,
     ) -> ScoredGroup:
         """Play and score the group. Raises GroupDropped, RewardBroken.
 
         It resumes from `partial`, but discards open replies if `why_too_old` objects to their
-        oldest version. With `eval_version`, the group is one greedy sample from exactly that
-        version, without filters or a length penalty. The caller closes `partial`; until then,
-        a cancelled group can be run again with its environments.
+        oldest version. An `evaluated` group has no filters and no length penalty. The caller closes
+        `partial`; until then, a cancelled group can be run again with its environments.
         """
-        config, held_out = self._context.config, eval_version is not None
+        config, held_out = self._context.config, evaluated is not None
         started_s = time.monotonic()
-        replies = Replies(self._context, name, prompt, partial, why_too_old, eval_version)
+        replies = Replies(self._context, name, prompt, partial, why_too_old, evaluated)
         episodes = partial.episodes or self._start(name, prompt, partial, held_out)
         partial.episodes = episodes
 
@@ -117,7 +118,7 @@ class GroupRollout:
     ) -> list[Episode]:
         context, indices = self._context, range(len(partial.samples))
         if self.environment is None:
-            ids, limit = self.encode(prompt), context.config.rollout.max_response_tokens
+            ids, limit = self.encode(prompt), context.config.rollout.response_limit(held_out)
             return [Episode(i, ids, limit, context.codec) for i in indices]
 
         def emit(**fields: Any) -> None:
@@ -173,6 +174,13 @@ class GroupRollout:
             transcripts,
         )
         if held_out:
+            scores = {name: iter(results) for name, results in judged.scores.items()}
+            group.sample_logs = [
+                reward_log(
+                    {name: [next(scores[name])] for name in scores if e.fixed_reward is None}
+                )
+                for e in episodes
+            ]
             return group
         if (reason := await self._judge.filter(prompt, group.rewards)) is not None:
             raise GroupDropped(f"{FILTER}: {reason}")

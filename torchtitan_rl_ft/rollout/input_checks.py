@@ -20,8 +20,9 @@ from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
-from torchtitan_rl_ft.plugins.protocols import DataSource, HeldOutSource, PluginContext, Prompt
+from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext, Prompt
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
+from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
 from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_reference
 
 if TYPE_CHECKING:
@@ -55,6 +56,9 @@ class Inputs:
     drawn: Sequence[Prompt] = ()
     """Training prompts of a plug-in source, which a running job cannot spare."""
 
+    stand_in: bool = False
+    """The tiny model stands in for one that is not on this machine."""
+
     start: Start | None = None
     """The environment's reset on the first prompt, which a running job must not repeat."""
 
@@ -72,13 +76,20 @@ class Inputs:
         return list(map(self._length, self.prompts(MEASURED_ROWS)))
 
     @functools.cached_property
-    def held_out(self) -> Sequence[Prompt]:
-        count, source = self.resolved.sections.rl.eval_prompts, self.source
-        return source.held_out(count) if count and isinstance(source, HeldOutSource) else ()
+    def held_out(self) -> list[EvaluationSet]:
+        return held_out_sets(self.source, self.resolved.sections)
 
     @functools.cached_property
-    def held_out_lengths(self) -> list[int]:
-        return list(map(self._length, self.held_out))
+    def held_out_lengths(self) -> dict[str, list[int]]:
+        return {each.name: list(map(self._length, each.prompts)) for each in self.held_out}
+
+    def prompts_per_epoch(self) -> int:
+        """The training rows that are not too long. All are measured only if a sample has one."""
+        data, limit = self.dataset, self.resolved.sections.rollout.max_prompt_tokens
+        assert data is not None
+        if self.stand_in or max(self.lengths) <= limit:
+            return data.training_rows
+        return sum(self._length(prompt) <= limit for prompt in data.training_prompts())
 
     def warnings(self) -> Iterator[str]:
         """All that need no call of the reward."""
@@ -90,13 +101,17 @@ class Inputs:
                 yield f"data.chat_template_kwargs: the model's chat template does not use '{name}'"
         yield from self._tokenizer_warnings()
         yield from self._too_long("prompts", self.lengths)
-        yield from self._too_long("evaluation prompts", self.held_out_lengths)
+        for name, lengths in self.held_out_lengths.items():
+            yield from self._too_long(
+                f"prompts of {name}" if name else "evaluation prompts", lengths
+            )
         yield from self._no_room_for_a_call()
 
     async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
         timeout_s = self.resolved.sections.rl.reward_timeout_s
-        if warning := await reference_warning(rewards, self.codec, self._probed, timeout_s):
-            warn(warning)
+        for name, prompts in self._probed.items():
+            if warning := await reference_warning(rewards, self.codec, prompts, timeout_s):
+                warn(f"evaluation set {name}: {warning}" if name else warning)
 
     async def check_reward_in_worker(self, warn: Warn) -> None:
         """These calls can neither end this process nor change the state of its rewards."""
@@ -118,12 +133,18 @@ class Inputs:
         return self.dataset is None or inspect.isclass(loading.find("rl.reward", spec))
 
     @functools.cached_property
-    def _probed(self) -> list[Prompt]:
+    def _probed(self) -> dict[str, list[Prompt]]:
+        """By the name of the evaluation set. The training prompts have none."""
         if self.resolved.sections.environment.key:  # a right answer alone may deserve nothing
-            return []
+            return {}
         limit = self.resolved.sections.rollout.max_prompt_tokens
-        prompts = self.prompts(CANDIDATE_ROWS) or self.held_out[:CANDIDATE_ROWS]
-        return with_reference([prompt for prompt in prompts if self._length(prompt) <= limit])
+        sets = {each.name: each.prompts[:CANDIDATE_ROWS] for each in self.held_out}
+        sets[""] = self.prompts(CANDIDATE_ROWS) or sets.get("", ())
+        return {
+            name: found
+            for name in sorted(sets)
+            if (found := with_reference([p for p in sets[name] if self._length(p) <= limit]))
+        }
 
     def _length(self, prompt: Prompt) -> int:
         return len(self.codec.encode(prompt.text)) + self._added_by_reset

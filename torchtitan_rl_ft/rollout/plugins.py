@@ -27,9 +27,12 @@ def open_source(
     from torchtitan_rl_ft.data.locate import is_hub_name
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
-    pinned = continues and journaling and (is_hub_name(data.path) or is_hub_name(data.eval_path))
+    paths = [data.path, *(table.path for table in data.sets)]
+    pinned = continues and journaling and any(map(is_hub_name, paths))
     cursor = _cursor(sections) if pinned else None
-    return DatasetSource(data, context, sections.rl.eval_prompts, cursor, sections.environment)
+    return DatasetSource(
+        data, context, sections.rl.eval_prompts, cursor, sections.environment, sections.rl.epochs
+    )
 
 
 def _cursor(sections: Sections) -> Any:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -22,7 +25,16 @@ from torchtitan_rl_ft.rollout.serving_client import (
 )
 from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
-GREEDY = {"temperature": 0.0, "top_p": 1.0, "top_k": 1}
+
+class Evaluated(NamedTuple):
+    """What makes a prompt group part of an evaluation."""
+
+    version: int
+    """The only policy version that may answer."""
+
+    sampling: Sampling
+    eval_set: str
+    first_sample: int
 
 
 class Replies:
@@ -33,11 +45,11 @@ class Replies:
         prompt: Prompt,
         partial: PartialGroup,
         why_too_old: Callable[[int], str | None],
-        eval_version: int | None,
+        evaluated: Evaluated | None,
     ) -> None:
         """The arguments are those of `GroupRollout.run`."""
         self._context, self._name, self._prompt, self._partial = context, name, prompt, partial
-        self._why_too_old, self._eval_version = why_too_old, eval_version
+        self._why_too_old, self._evaluated = why_too_old, evaluated
         self.retries = 0
         self.asked_s = time.monotonic()
         """When the last request for a first reply was sent."""
@@ -74,7 +86,8 @@ class Replies:
                     context.starvation.working()
                     for episode, sample in zip(episodes, samples, strict=True):
                         episode.times.replied(sample, samples)
-                _require_version(samples, self._eval_version)
+                if self._evaluated:
+                    _require_version(samples, self._evaluated.version)
                 return samples
             except ServingUnavailable as e:
                 context.starvation.unavailable(str(e))
@@ -91,7 +104,7 @@ class Replies:
         """Count a failed attempt and pause. Raises `error` if that attempt was the last."""
         context = self._context
         self.retries += 1
-        if self._eval_version is None:
+        if self._evaluated is None:
             context.metrics.failures += 1
         context.starvation.failed(str(error))
         if failures >= context.config.rl.max_prompt_failures:
@@ -107,7 +120,6 @@ class Replies:
 
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
         config, prompt, first = self._context.config, self._prompt, episodes[0]
-        greedy = self._eval_version is not None
         sampling = {
             "temperature": config.rollout.temperature,
             "top_p": config.rollout.top_p,
@@ -115,24 +127,28 @@ class Replies:
             "max_new_tokens": first.max_reply_tokens,
             "stop_token_ids": list(self._context.codec.end_ids),
         }
+        epoch, offset = prompt.epoch, 0
+        if evaluated := self._evaluated:  # its seeds are the same at every step
+            sampling |= evaluated.sampling._asdict()
+            epoch, offset = -1 - zlib.crc32(evaluated.eval_set.encode()), evaluated.first_sample
         return GenerateRequest(
             request_id=self._name + first.request_suffix,
             input_ids=first.input_ids(),
             n=len(episodes),
-            sampling=sampling | GREEDY if greedy else sampling,
+            sampling=sampling,
             # Every turn has its sample's seed, because SGLang draws from seed and position.
             seeds=[
-                sample_seed(config.rl.seed, prompt.epoch, prompt.index, e.index) for e in episodes
+                sample_seed(config.rl.seed, epoch, prompt.index, offset + e.index) for e in episodes
             ],
             timeout_s=config.rollout.request_timeout_s,
-            partial_interval_tokens=0 if greedy else config.recovery.partial_interval_tokens,
-            trace=config.observability.trace_samples and not greedy,
+            partial_interval_tokens=0 if evaluated else config.recovery.partial_interval_tokens,
+            trace=config.observability.trace_samples and not evaluated,
             packed=True,
             affinity=self._name if config.environment.key else "",
         )
 
 
-def _require_version(samples: Sequence[Sample], version: int | None) -> None:
+def _require_version(samples: Sequence[Sample], version: int) -> None:
     found = {v for sample in samples for v in (sample.min_version, sample.max_version)}
-    if version is not None and found != {version}:
+    if found != {version}:
         raise GenerationFailed(f"answered by policy versions {sorted(found)}, not by {version}")

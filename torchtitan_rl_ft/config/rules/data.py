@@ -16,6 +16,7 @@ _LOST_BACKSLASH = {
         ("system_prompt", "prompt_template"), r"[\x08\x1b\f\r][a-z]|\t(imes|heta|ext\w*\{)"
     ),
 }
+_QUOTES = "a backslash in double quotes became a control character; use 'single quotes'"
 _CHAT_KEYS = ("system_prompt", "chat_template_kwargs", "apply_chat_template")
 """They apply to every episode, wherever its row comes from."""
 
@@ -40,11 +41,13 @@ def data_section(job: Job) -> Iterator[str]:
         yield job.broken("set data.eval_path or data.eval_split too", "data.eval_subset")
     for key, pattern in _LOST_BACKSLASH.items():
         if re.search(pattern, getattr(data, key)):
-            yield job.broken(
-                "a backslash in double quotes became a control character; use 'single quotes'",
-                f"data.{key}",
-            )
+            yield job.broken(_QUOTES, f"data.{key}")
+        for i, table in enumerate(data.eval_sets):
+            if re.search(pattern, getattr(table, key, "")):
+                yield f"data.eval_sets[{i}].{key}: {_QUOTES} ({job.resolved.origins['data.eval_sets']})"
     if not data.path:
+        if job.resolved.sections.rl.epochs:
+            yield job.broken("only data.path has a known size; use training.steps", "rl.epochs")
         default = DataSection()
         used = _CHAT_KEYS if job.resolved.sections.environment.key else ()
         for key in DataSection.__dataclass_fields__:

@@ -3,37 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sized
+from collections.abc import Sequence
+from typing import Any
 
-from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.rollout.context import RolloutContext
-from torchtitan_rl_ft.rollout.evaluation.greedy import evaluate_greedily
+from torchtitan_rl_ft.rollout.evaluation.answers import sample_answers
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
+from torchtitan_rl_ft.rollout.evaluation.record import record_of
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
+from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
-from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
-
-
-def evaluation_prompts(
-    source: HeldOutSource, config: Sections, encode: Callable[[Prompt], Sized]
-) -> list[Prompt]:
-    """The held-out prompts, without those that training would drop as too long."""
-    limit = config.rollout.max_prompt_tokens
-    return [p for p in source.held_out(config.rl.eval_prompts) if len(encode(p)) <= limit]
 
 
 class Evaluator:
     def __init__(
         self,
         context: RolloutContext,
-        source: DataSource,
+        sets: Sequence[EvaluationSet],
         rollout: GroupRollout,
         log: EvaluationLog,
         exports: RunExports | None,
     ) -> None:
-        self._context, self._source, self._rollout = context, source, rollout
+        self._context, self._sets, self._rollout = context, sets, rollout
         self._log, self._exports = log, exports
         self._policy: ServedPolicy | None = None
         self._task: asyncio.Task[None] | None = None
@@ -69,36 +62,56 @@ class Evaluator:
 
     async def _run(self, policy: ServedPolicy) -> None:
         config, events = self._context.config, self._context.events
-        if not isinstance(self._source, HeldOutSource):
+        if not self._sets:
             events.emit(Kind.WARN, cause="no evaluation: the data source has no held_out(n)")
             return
-        prompts = evaluation_prompts(self._source, config, self._rollout.encode)
-        concurrency = config.rollout.max_concurrent_groups
-        record = await evaluate_greedily(
-            self._rollout, prompts, policy, concurrency, self._log.floor
-        )
+        answers = await sample_answers(self._rollout, self._sets, policy.version, config)
+        record = await asyncio.to_thread(record_of, self._sets, answers, policy, self._log.floor)
         record["series"] = self._log.series
-        reward = record["reward/mean"]
-        if reward is not None and self._exports is not None:
-            await self._exports.evaluated(policy, record)  # while the engines still serve it
-        self._log.add(record, policy.state.history_id)
-        if reward is None:
-            why = (
-                "no answer could be judged"
-                if record["prompts"]
-                else "no prompts are held out, or all are too long"
+        ranked = record | record.get("sets", {}).get(config.export.best_set, {})
+        if ranked["reward/mean"] is not None and self._exports is not None:
+            await self._exports.evaluated(policy, ranked)  # while the engines still serve it
+        # A thread that writes the files cannot be cancelled, and they need their event.
+        storing = asyncio.create_task(self._store(record, policy))
+        try:
+            await asyncio.shield(storing)
+        finally:
+            await storing
+
+    async def _store(self, record: dict[str, Any], policy: ServedPolicy) -> None:
+        events, sets = self._context.events, record.get("sets", {})
+        warnings = await asyncio.to_thread(_warnings, record)
+        await self._log.add(record, policy.state.history_id)
+        for cause in warnings:
+            events.emit(Kind.WARN, cause=cause)
+        if record["reward/mean"] is not None:
+            events.emit(
+                Kind.EVAL,
+                step=policy.state.step,
+                version=policy.version,
+                series=self._log.series,
+                **_headline(record),
+                **({"sets": {name: _headline(sets[name]) for name in sets}} if sets else {}),
             )
-            why = next((a["failed"] for a in record["answers"] if "failed" in a), why)
-            events.emit(Kind.WARN, cause=f"evaluation without a reward: {why}")
-            return
-        events.emit(
-            Kind.EVAL,
-            step=policy.state.step,
-            version=policy.version,
-            reward=reward,
-            accuracy=record["accuracy"],
-            prompts=record["prompts"],
-            failed=record["failed"],
-            unjudged=record["unjudged"],
-            series=self._log.series,
-        )
+
+
+def _headline(figures: dict[str, Any]) -> dict[str, Any]:
+    found = {key: figures[key] for key in ("accuracy", "prompts", "failed", "unjudged")}
+    if k := figures.get("samples_per_prompt"):
+        found |= {"k": k, "pass_at_k": figures[f"pass@{k}"]}
+    return {"reward": figures["reward/mean"], **found}
+
+
+def _warnings(record: dict[str, Any]) -> list[str]:
+    causes = []
+    for name, figures in record.get("sets", {"": record}).items():
+        what = f"evaluation of {name}" if name else "evaluation"
+        failures = (a.get("failed") for a in record["answers"] if a.get("set", "") == name)
+        why = next(filter(None, failures), "no answer could be judged")
+        if not figures["prompts"]:
+            why = "no prompts are held out, or all are too long"
+        if figures["reward/mean"] is None:
+            causes.append(f"{what} without a reward: {why}")
+        elif (failed := figures["failed_samples"]) > figures["failed"]:  # not shown as unscored
+            causes.append(f"{what}: {failed} of {figures['samples']} answers count as wrong: {why}")
+    return causes

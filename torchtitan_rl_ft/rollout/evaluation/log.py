@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
+import asyncio
 from typing import Any
 
+from torchtitan_rl_ft.events import evaluation_file
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.rollout.evaluation.series import latest_evaluation
+from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 CACHED_RECORDS = 8
@@ -20,7 +21,7 @@ class EvaluationLog:
         self, folder: RunFolder, journal: Journal, interval: int, last_step: int, series: int = 0
     ) -> None:
         """`interval`: steps between evaluations; 0 schedules none."""
-        latest = latest_evaluation(folder)
+        latest = stored_figures(folder.latest_evaluation)
         self.series = series
         self.series_changed = bool(latest) and latest.get("series", 0) != series
         self.floor: float = 0.0 if self.series_changed else latest.get("reward/floor", 0.0)
@@ -29,6 +30,8 @@ class EvaluationLog:
         self._interval, self._last_step = interval, last_step
         self._records: dict[int, dict[str, Any]] = {}  # by step, without the answers
         self._newest: dict[tuple[int, int], dict[str, Any] | None] = {}
+        self._adding = asyncio.Lock()
+        self._unfinished: int | None = None  # the step whose files are being written
 
     def awaits(self, step: int) -> bool:
         """True if training must not go past `step` before its policy is evaluated. Batches that
@@ -38,18 +41,21 @@ class EvaluationLog:
         due = step % self._interval == 0 and step == len(self._journal.plan)
         return (due or step == self._last_step) and self._record(step) is None
 
-    def add(self, record: dict[str, Any], history_id: str) -> None:
+    async def add(self, record: dict[str, Any], history_id: str) -> None:
         """Store the evaluation of the policy with this history id. Raises OSError."""
         record = {"history": self._history(history_id), **record}
-        text = json.dumps(record, indent=1, allow_nan=False, ensure_ascii=False) + "\n"
-        file, stored = self._folder.evaluation(record["step"]), self._stored(record["step"])
-        if stored is not None and stored["series"] != self.series:
-            file.replace(file.with_name(f"series-{stored['series']}-{file.name}"))
+        async with self._adding:
+            self._unfinished, self.floor = record["step"], record["reward/floor"]
+            await asyncio.to_thread(self._write, record)
+            self._records.pop(record["step"], None)
+            self._unfinished, self._newest = None, {}
+
+    def _write(self, record: dict[str, Any]) -> None:
+        data, file = evaluation_file.encode(record), self._folder.evaluation(record["step"])
+        if (stored := stored_figures(file)) and (other := stored.get("series", 0)) != self.series:
+            file.replace(file.with_name(f"series-{other}-{file.name}"))
         for path in (self._folder.latest_evaluation, file):
-            write_atomic(path, text.encode(errors="replace"))
-        self._records.pop(record["step"], None)
-        self._newest = {}
-        self.floor = record["reward/floor"]
+            write_atomic(path, data)
 
     def metrics(self, step: int) -> dict[str, Any]:
         """The newest evaluation up to `step`, for that step's line of metrics.jsonl."""
@@ -59,7 +65,9 @@ class EvaluationLog:
         if record is None:
             return {}
         initial = (self._record(0) or {}).get("reward/mean")
-        values = {f"eval/{key}": value for key, value in record.items() if key != "history"}
+        values = {f"eval/{k}": v for k, v in record.items() if k not in ("history", "sets")}
+        for name, figures in record.get("sets", {}).items():
+            values |= {f"eval/sets/{name}/{key}": value for key, value in figures.items()}
         return {**values, "eval/reward/initial": initial}
 
     def _newest_scheduled(self, step: int) -> dict[str, Any] | None:
@@ -70,17 +78,16 @@ class EvaluationLog:
         return self._newest[key]
 
     def _record(self, step: int) -> dict[str, Any] | None:
-        if step > self._journal.tip.step or (record := self._stored(step)) is None:
+        if step > self._journal.tip.step or step == self._unfinished:
+            return None
+        if (record := self._stored(step)) is None:
             return None
         current = record.get("history") == self._history(self._journal.tokens[step])
         return record if current and record["series"] == self.series else None
 
     def _stored(self, step: int) -> dict[str, Any] | None:
         if step not in self._records:
-            try:
-                record = json.loads(self._folder.evaluation(step).read_bytes())
-                del record["answers"]
-            except (OSError, ValueError, KeyError, TypeError):  # evaluate again
+            if not (record := stored_figures(self._folder.evaluation(step))):  # evaluate again
                 return None
             if len(self._records) >= CACHED_RECORDS:
                 del self._records[next(n for n in self._records if n)]  # every row needs step 0

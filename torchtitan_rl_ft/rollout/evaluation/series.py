@@ -13,7 +13,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from torchtitan_rl_ft.config.derived.evaluation import GREEDY, samples_of, sampling_of
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+from torchtitan_rl_ft.events import evaluation_file
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
@@ -31,8 +33,6 @@ KEYS = (
     "data.ignore_columns",
     "data.system_prompt",
     "rl.reward_weights",
-    "rollout.max_response_tokens",
-    "rollout.stop_token_ids",
 )
 """They change the result for the same rows and the same reward functions."""
 
@@ -54,7 +54,7 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     digest = hashlib.sha256(text.encode()).hexdigest()
     digests = _read(run.path / FILE).get("digests")
     if digests is None:
-        digests = [] if _same_prompts(latest_evaluation(run), prompts) else [UNKNOWN]
+        digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]
     if digest not in digests:
         digests.append(digest)
         _write(run, digests)
@@ -75,8 +75,13 @@ def close_unlisted_series(earlier: Resolved, resolved: Resolved) -> None:
         _write(run, [UNKNOWN])
 
 
-def latest_evaluation(run: RunFolder) -> dict[str, Any]:
-    return _read(run.latest_evaluation)
+def stored_figures(path: Path) -> dict[str, Any]:
+    """An evaluation without its answers. Empty if the file is missing or damaged."""
+    try:
+        with open(path, "rb") as file:
+            return evaluation_file.figures(file)
+    except (OSError, ValueError):
+        return {}
 
 
 def _same_prompts(record: dict[str, Any], prompts: Sequence[Prompt]) -> bool:
@@ -85,9 +90,14 @@ def _same_prompts(record: dict[str, Any], prompts: Sequence[Prompt]) -> bool:
 
 
 def _scoring(resolved: Resolved) -> list[Any]:
-    environment, values = resolved.sections.environment, list(map(resolved.get, KEYS))
+    config, environment = resolved.sections, resolved.sections.environment
+    values = list(map(resolved.get, KEYS))
+    values += [config.rollout.response_limit(held_out=True), config.rollout.stop_token_ids]
+    sets = [(t.name, samples_of(config, t), sampling_of(config, t)) for t in config.data.sets]
+    if sets != [("", 1, GREEDY)]:  # the digests of other jobs are stored
+        values += [sets, config.export.best_set]
     plugins = [spec for _, spec in environment.plugins]
-    if environment.key:  # the digests of other jobs are stored
+    if environment.key:
         values += map(resolved.get, ENVIRONMENT_KEYS)
         values.append(json.dumps(environment.options, sort_keys=True))
         if not plugins:  # an id or a URL

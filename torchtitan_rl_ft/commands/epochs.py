@@ -1,0 +1,67 @@
+"""Turns `rl.epochs` into `training.steps`, once for all roles of a job."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+
+from torchtitan_rl_ft.commands.preview import opened
+from torchtitan_rl_ft.config import checks
+from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.debug_mode import journaling
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import COMMAND_LINE, Resolved
+from torchtitan_rl_ft.data.records import DataNotFound
+from torchtitan_rl_ft.rollout.input_checks import Warn
+
+EPOCHS, STEPS = "rl.epochs", "training.steps"
+
+
+def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved:
+    """Unless the job is `starting`, its data may be on another host. Raises ConfigError."""
+    rl = job.sections.rl
+    batch = groups_per_batch(rl, job.sections.fault_tolerance)
+    if not rl.epochs or batch < 1 or checks.check_inputs(job).problems:  # the caller reports these
+        return job
+    try:
+        with opened(job, may_be_missing=True) as inputs:
+            prompts = inputs.prompts_per_epoch()
+    except ConfigError as e:
+        if starting or not isinstance(e.__context__, DataNotFound):
+            raise
+        warn(f"{job.where(EPOCHS)} cannot be counted without the data; assuming {job.where(STEPS)}")
+        return job
+    # As in verl, an epoch counts only its full batches.
+    whole = prompts - prompts % rl.groups_per_step
+    steps = int(round(rl.epochs * whole, 6)) // batch
+    if not steps:
+        raise ConfigError(
+            f"{job.where(EPOCHS)} of {prompts:,} prompts that fit rollout.max_prompt_tokens give "
+            f"no step of {batch}: add data or epochs, or lower {job.where('rl.groups_per_step')}"
+        )
+    why = f"{EPOCHS} = {rl.epochs:g} of {prompts:,} prompts, {batch} a step"
+    if surplus := _surplus(job, batch):
+        steps = max(1, (steps * batch - surplus) // batch)
+        why += ", after steps of another size"
+    overridden = job.origins[EPOCHS] == COMMAND_LINE != job.origins[STEPS]
+    if job.given(STEPS) and not overridden:
+        if job.get(STEPS) != steps:
+            warn(f"the shorter of {job.where(STEPS)} and {steps} steps ({why}) applies")
+        if job.get(STEPS) <= steps:
+            return job
+    return job.with_choice(STEPS, steps, why)
+
+
+def _surplus(job: Resolved, batch: int) -> int:
+    """How many more prompts the run's sealed steps hold than steps of this `batch` would."""
+    query = (
+        f"SELECT count(*) - {batch} * (SELECT count(*) FROM plan) FROM all_groups "
+        "WHERE state = 'sealed'"
+    )
+    if journaling(job.sections.rollout):
+        with contextlib.suppress(sqlite3.Error):  # a new run; the rollout role reports damage
+            return start_state.journal_value(
+                job.run_folder.journal / start_state.JOURNAL_FILE, query
+            )
+    return 0

@@ -1,0 +1,57 @@
+"""The file of one evaluation: a JSON object with its figures and a list of `answers`.
+
+The answers can take gigabytes, and one call of a JSON parser holds the GIL until it ends. Readers
+therefore split the file at its indentation, which every release wrote alike. A file that was
+formatted differently is parsed whole.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Any, BinaryIO
+
+_START, _END = b' "answers": [\n', b"\n ]"
+_TAIL_BYTES = 4096
+
+
+def encode(record: dict[str, Any]) -> bytes:
+    """Lets other threads run."""
+    encoder = json.JSONEncoder(indent=1, allow_nan=False, ensure_ascii=False)
+    pieces = [bytearray()]
+    for text in encoder.iterencode(record):
+        if len(pieces[-1]) > 1 << 20:
+            pieces.append(bytearray())
+        pieces[-1] += text.encode(errors="replace")
+    return b"".join([*map(bytes, pieces), b"\n"])  # a long join of bytes releases the GIL
+
+
+def figures(file: BinaryIO) -> dict[str, Any]:
+    """Everything but the answers, which are not read. Raises ValueError."""
+    text = _head(file)
+    if (size := os.fstat(file.fileno()).st_size) > len(text):
+        file.seek(max(len(text), size - _TAIL_BYTES))
+        text += _START + _END + file.read().partition(_END)[2]
+    record = json.loads(text)
+    if not isinstance(record, dict) or record.pop("answers", None) is None:
+        raise ValueError("the file holds no evaluation")
+    return record
+
+
+def answers(file: BinaryIO) -> Iterator[dict[str, Any]]:
+    """Of a file that has `figures`. Raises ValueError."""
+    if len(text := _head(file)) == file.tell():
+        yield from json.loads(text)["answers"]
+    lines = []
+    for line in file:
+        lines.append(line)
+        if line.startswith(b"  }"):
+            yield json.loads(b"".join(lines).rstrip(b",\n"))
+            lines = []
+
+
+def _head(file: BinaryIO) -> bytes:
+    file.seek(0)
+    return b"".join(takewhile(lambda line: line != _START, file))

@@ -1,0 +1,92 @@
+"""Samples and scores the answers of one policy to the evaluation sets."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from torchtitan_rl_ft.config.derived.evaluation import Sampling
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT
+from torchtitan_rl_ft.rewards.scores import RewardLog
+from torchtitan_rl_ft.rollout.episode import GroupDropped
+from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
+from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.rollout.replies import Evaluated
+from torchtitan_rl_ft.rollout.transcript import Transcript
+
+
+@dataclass(slots=True)
+class Answer:
+    eval_set: str
+    number: int
+    """Of the prompt, in its set."""
+
+    sample: int
+    prompt: Prompt
+    response: str | None = None
+    reward: float | None = None
+    log: RewardLog = field(default_factory=dict)
+    failed: str = ""
+    """Why its generation, episode or reward function failed."""
+
+    truncated: bool = False
+    transcript: Transcript | None = None
+
+
+async def sample_answers(
+    rollout: GroupRollout, sets: Sequence[EvaluationSet], version: int, config: Sections
+) -> list[Answer]:
+    """In no fixed order. A prompt's k answers are split into groups of the size that training
+    uses, so that no request, reward call or number of open episodes grows with k."""
+    size, numbers = config.rl.samples_per_prompt, itertools.count()
+    answers: list[Answer] = []
+
+    def groups_of(sampling: Sampling) -> Iterator[list[Answer]]:
+        for each in (each for each in sets if each.sampling == sampling):
+            for number, prompt in enumerate(each.prompts):
+                for first in range(0, each.samples, size):
+                    samples = range(first, min(first + size, each.samples))
+                    yield [Answer(each.name, number, sample, prompt) for sample in samples]
+
+    async def work(groups: Iterator[list[Answer]], sampling: Sampling) -> None:
+        for group in groups:
+            evaluated = Evaluated(version, sampling, group[0].eval_set, group[0].sample)
+            await _fill(group, rollout, f"eval-{version}-{next(numbers)}", evaluated)
+            answers.extend(group)
+
+    # A greedy request changes what SGLang draws for the seeds in its batch.
+    for sampling in dict.fromkeys(each.sampling for each in sets):
+        groups, workers = groups_of(sampling), range(config.rollout.max_concurrent_groups)
+        await asyncio.gather(*(work(groups, sampling) for _ in workers))
+    return answers
+
+
+async def _fill(
+    answers: list[Answer], rollout: GroupRollout, name: str, evaluated: Evaluated
+) -> None:
+    partial = PartialGroup(len(answers))
+    try:
+        group = await rollout.run(name, answers[0].prompt, partial, evaluated=evaluated)
+    except GroupDropped as e:
+        for answer in answers:
+            answer.failed = str(e)
+        return
+    finally:
+        for episode in partial.episodes:
+            answers[episode.index].transcript = episode.transcript
+        partial.close()
+    for i, answer in enumerate(answers):
+        answer.response, answer.log = group.texts[i], group.sample_logs[i]
+        answer.truncated = group.samples[i].finish_reason == "length"
+        if math.isfinite(group.rewards[i]):
+            answer.reward = group.rewards[i]
+        elif any(sum(values) for key, values in answer.log.items() if key.endswith("/failed")):
+            answer.failed = "a reward function failed"
+        elif answer.transcript and not answer.log:
+            answer.failed = f"{ENVIRONMENT} failed: {answer.transcript.error}"
