@@ -29,7 +29,9 @@ def job(tmp_path):
 
     def make(text="", flags=""):
         file = write(tmp_path / "job.toml", JOB + text)
-        return resolve([f"--job.config_file={file}", f"--job.dump_folder={tmp_path}", *flags.split()])
+        return resolve(
+            [f"--job.config_file={file}", f"--job.dump_folder={tmp_path}", *flags.split()]
+        )
 
     return make
 
@@ -93,7 +95,9 @@ def test_every_set_is_held_out_and_names_its_rows(job):
     held_out, training = source.held_out(9), source.next(100)
     assert [p.columns["eval_set"] for p in held_out] == ["own"] * 2 + ["other"] * 3
     assert {p.columns["eval_set"] for p in training} == {None}
-    assert {p.text for p in training} == {r["problem"] for r in sums(20)} - {p.text for p in held_out}
+    assert {p.text for p in training} == {r["problem"] for r in sums(20)} - {
+        p.text for p in held_out
+    }
 
 
 def test_a_resume_can_add_a_set_unless_the_run_trains_on_it(job, tmp_path):

@@ -240,9 +240,10 @@ async def _reward(
     episode: Episode | None = None,
     given: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Score a response to the first prompt, then check the reference answers. `given` names the
-    rewards that the `episode` already has."""
+    """Score a response to the first prompt, then check the evaluation sets and the reference
+    answers. `given` names the rewards that the `episode` already has."""
     resolved, (prompt,) = inputs.resolved, inputs.prompts(1)
+    others = [p for s in inputs.held_out if s.name and not episode for p in s.prompts[:1]]
     episode = episode or Episode(0, [], 0, inputs.codec)
     failures: list[str] = []
     async with contextlib.AsyncExitStack() as stack:
@@ -250,6 +251,8 @@ async def _reward(
         stack.push_async_callback(rewards.close)
         try:
             judged = await Judge(rewards).score(prompt, [episode], [response])
+            for prompt in others:  # their columns may differ
+                await rewards.judge(prompt, [response])
         except RewardFailed as e:
             where = resolved.where("rl.reward")
             raise ConfigError(f"{where} failed on {describe_prompt(prompt)}: {e}") from e

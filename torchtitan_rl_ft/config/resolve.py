@@ -46,8 +46,9 @@ from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import EnvironmentSection, Sections
-from torchtitan_rl_ft.models.hf_config import ModelConfigError, integer, read_hf_config
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.models.served_model import context_length
 from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
 
 DEFAULT = "default"
@@ -343,7 +344,7 @@ class _Draft:
             return self.get("training.seq_len")
         with contextlib.suppress(ModelConfigError):  # a hub name, or the rules report it
             if model := self.get("model.hf_assets_path"):
-                positions = integer(read_hf_config(model), "max_position_embeddings")
+                positions = context_length(read_hf_config(model))
                 return positions - positions % ROW_MULTIPLE
         return 0
 

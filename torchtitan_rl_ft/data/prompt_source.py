@@ -195,7 +195,7 @@ class DatasetSource:
             )
 
     def _hold_out(self, table: EvalSet, limit: int) -> np.ndarray:
-        """Returns the rows of a set, and removes its prompts from `_other_rows`. It takes those with
+        """Returns a set's rows, and removes its prompts from `_other_rows`. It takes those with
         the smallest hashes, which depends on neither the seed nor the order of the file."""
         data = self._sets[table.name]
         tasks, eval_tasks = self._data.entries["prompt"], data.entries["prompt"]

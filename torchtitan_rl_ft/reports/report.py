@@ -15,6 +15,7 @@ from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.types import decode_line
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.export.adapters import beside
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
@@ -32,7 +33,7 @@ def summary_of(resolved: Resolved, outcome: str | None = None) -> Summary:
     follower, folder = follower_of(resolved, DETAIL_S), resolved.run_folder
     follower.poll()
     model = follower.model
-    exports = filter(Path.is_dir, (folder.export, folder.export_best))
+    exports = [p for m in (folder.export, folder.export_best) for p in (m, beside(m)) if p.is_dir()]
     return summarise(
         model,
         outcome=outcome or _outcome(folder, model),

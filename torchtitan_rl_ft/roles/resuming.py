@@ -64,6 +64,7 @@ _IN_SAMPLES = (
     "rl.groups_per_step",
     "rl.loss_norm",
     "rl.mask_off_policy_prefix",
+    "rl.mask_truncated",
     "rl.overlong_buffer_tokens",
     "rl.overlong_penalty",
     "rl.reward",

@@ -35,6 +35,7 @@ class BatchBuilder:
         rl, rollout = context.config.rl, context.config.rollout
         self._context, self._journal = context, context.journal
         self._evaluations, self.dumps = evaluations, dumps
+        self._warned_masked = False
         groups = groups_per_batch(rl, context.config.fault_tolerance)
         self.rules = schedule.Rules(
             rl.mode, rl.start_fraction, rl.max_policy_age, groups, total_steps
@@ -151,7 +152,15 @@ class BatchBuilder:
             advantage_norm=rl.advantage_norm,
             loss_norm=rl.loss_norm,
             newest_version_only=rl.mask_off_policy_prefix,
+            mask_truncated=rl.mask_truncated,
         )
+        if rl.mask_truncated and batch.meta["truncated/fraction"] == 1 and not self._warned_masked:
+            self._warned_masked = True
+            cause = (
+                "every response of a batch was cut at the length limit and rl.mask_truncated is "
+                "on, so the step learns nothing; raise rollout.max_response_tokens"
+            )
+            context.events.emit(Kind.WARN, cause=cause)
         now_s = time.monotonic()
         batch.meta["rollout/span_s"] = now_s - min(g.started_s or now_s for g in groups)
         batch.meta["rollout/engine_check_s"] = self.engine_check.took_s

@@ -128,8 +128,9 @@ class Replies:
             "stop_token_ids": list(self._context.codec.end_ids),
         }
         epoch, offset = prompt.epoch, 0
-        if evaluated := self._evaluated:  # its seeds are the same at every step
+        if evaluated := self._evaluated:
             sampling |= evaluated.sampling._asdict()
+        if evaluated and evaluated.sampling.temperature:  # the same seeds at every step
             epoch, offset = -1 - zlib.crc32(evaluated.eval_set.encode()), evaluated.first_sample
         return GenerateRequest(
             request_id=self._name + first.request_suffix,

@@ -10,7 +10,12 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 
-MODEL_KEYS = ("model.hf_assets_path", "rl.kl_reference", "checkpoint.initial_load_path")
+MODEL_KEYS = (
+    "model.hf_assets_path",
+    "rl.kl_reference",
+    "checkpoint.initial_load_path",
+    "lora.adapter_path",
+)
 
 
 def folder_of(config_file: str) -> Path:

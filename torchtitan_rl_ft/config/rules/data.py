@@ -44,7 +44,8 @@ def data_section(job: Job) -> Iterator[str]:
             yield job.broken(_QUOTES, f"data.{key}")
         for i, table in enumerate(data.eval_sets):
             if re.search(pattern, getattr(table, key, "")):
-                yield f"data.eval_sets[{i}].{key}: {_QUOTES} ({job.resolved.origins['data.eval_sets']})"
+                origin = job.resolved.origins["data.eval_sets"]
+                yield f"{_QUOTES}: data.eval_sets[{i}].{key} ({origin})"
     if not data.path:
         if job.resolved.sections.rl.epochs:
             yield job.broken("only data.path has a known size; use training.steps", "rl.epochs")
