@@ -76,6 +76,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if note := hide_unused_gpus(resolved.sections):
         _say(note)
     warnings = StartWarnings()
+    resolved = _with_steps(resolved, warnings.add, starting=True)
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
     if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
         _quick_checks(resolved, warnings.add, starting=True)
@@ -130,7 +131,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
         overrides = [*overrides, Override("cluster.launcher", "ray")]
     machine, this_host = (args.gpus, args.gpu_memory_gb), args.gpus is None and args.nodes is None
     with check.machine(*machine):
-        resolved = _resolve(args.file, None, overrides, command="check")
+        resolved = _with_steps(_resolve(args.file, None, overrides, command="check"), _warn)
         survey = None
         if resolved.sections.cluster.on_ray and not checks.check(resolved).problems:
             from torchtitan_rl_ft.commands import cluster_check
@@ -187,7 +188,7 @@ def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
         _warn(warning)
     from torchtitan_rl_ft.commands.preview import preview, render
 
-    found = preview(resolved, args.response, _warn)
+    found = preview(_with_steps(resolved, _warn, starting=True), args.response, _warn)
     with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else render(found))
     return ExitCode.DONE
@@ -400,6 +401,14 @@ def _resolve(
             f"(shipped with the package: {', '.join(shipped())})"
         )
     return resolve_overrides(overrides)
+
+
+def _with_steps(job: Resolved, warn: Callable[[str], None], *, starting: bool = False) -> Resolved:
+    if not job.sections.rl.epochs or ATTEMPT_ENV in os.environ:  # the supervisor has counted them
+        return job
+    from torchtitan_rl_ft.commands.epochs import with_steps
+
+    return with_steps(job, warn, starting=starting)
 
 
 def _generates(resolved: Resolved) -> bool:

@@ -78,7 +78,7 @@ async def test_dropped_prompts_use_up_the_epochs_and_a_resume_adds_more(job, mod
         return "odd" if prompt.index % 2 else None
 
     flags = f"--rl.eval_prompts 0 {mode}"
-    issued, (warning,) = await train(job("rl.epochs = 1", flags), 2, group_filter=odd)
+    issued, (*_, warning) = await train(job("rl.epochs = 1", flags), 2, group_filter=odd)
     assert issued == 20 and "after step 2 of 5" in warning and "rl.epochs = 1" in warning
     assert (await train(job("rl.epochs = 2", flags), 3, group_filter=odd))[0] == 40
 

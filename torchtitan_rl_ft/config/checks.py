@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.rules import (
     engine_packages,
     engines,
     environment,
+    evaluation,
     groups,
     journaling,
     learning,
@@ -26,7 +27,13 @@ from torchtitan_rl_ft.config.rules import (
 )
 from torchtitan_rl_ft.config.rules.job import Job, Machine
 
-INPUT_RULES = (learning.plug_ins, model.model_directory, data.data_section, environment.problems)
+INPUT_RULES = (
+    learning.plug_ins,
+    model.model_directory,
+    data.data_section,
+    evaluation.problems,
+    environment.problems,
+)
 
 RULES = (
     Job.declared_ranges,
@@ -93,7 +100,7 @@ def check_inputs(resolved: Resolved) -> Report:
     job = Job(resolved, Machine())
     ranges = job.declared_ranges("data", "rl", "environment")
     problems = [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
-    return Report(problems, list(environment.warnings(job)))
+    return Report(problems, [*environment.warnings(job), *evaluation.warnings(job)])
 
 
 def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool = False) -> Report:
@@ -102,7 +109,7 @@ def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool 
     problems = [problem for rule in RULES for problem in rule(job)]
     warnings = [
         w
-        for rules in (suspicious, unused_keys, cluster, environment, lora)
+        for rules in (suspicious, unused_keys, evaluation, cluster, environment, lora)
         for w in rules.warnings(job)
     ]
     return Report(problems, warnings)

@@ -79,7 +79,7 @@ class Evaluator:
             await storing
 
     async def _store(self, record: dict[str, Any], policy: ServedPolicy) -> None:
-        events, sets = self._context.events, record.get("sets", {})
+        events = self._context.events
         warnings = await asyncio.to_thread(_warnings, record)
         await self._log.add(record, policy.state.history_id)
         for cause in warnings:
@@ -91,7 +91,6 @@ class Evaluator:
                 version=policy.version,
                 series=self._log.series,
                 **_headline(record),
-                **({"sets": {name: _headline(sets[name]) for name in sets}} if sets else {}),
             )
 
 
@@ -99,6 +98,8 @@ def _headline(figures: dict[str, Any]) -> dict[str, Any]:
     found = {key: figures[key] for key in ("accuracy", "prompts", "failed", "unjudged")}
     if k := figures.get("samples_per_prompt"):
         found |= {"k": k, "pass_at_k": figures[f"pass@{k}"]}
+    if sets := figures.get("sets"):
+        found["sets"] = {name: _headline(each) for name, each in sets.items()}
     return {"reward": figures["reward/mean"], **found}
 
 

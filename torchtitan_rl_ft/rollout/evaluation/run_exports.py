@@ -37,7 +37,7 @@ class RunExports:
         if not self._wanted.best:
             return
         best = self._select_series(record["series"])
-        floor, failed = record["reward/floor"], record["failed"]
+        floor = record["reward/floor"]
         # The prompts that failed in either evaluation get the same reward.
         correction = best.get("eval_failed_share", 0) * (floor - best.get("eval_floor", 0))
         if record["reward/mean"] > best.get("eval_reward", -math.inf) + correction:
@@ -47,7 +47,7 @@ class RunExports:
                 eval_reward=record["reward/mean"],
                 eval_series=record["series"],
                 eval_floor=floor,
-                eval_failed_share=failed / (record["prompts"] - record["unjudged"] + failed),
+                eval_failed_share=record["failed_share"],
             )
 
     def _select_series(self, series: int) -> dict[str, Any]:
