@@ -1,0 +1,114 @@
+"""What `[lora]` accepts, at a start and at a resume."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import save_file
+
+from torchtitan_rl_ft.config.derived.lora import job_lora
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.rules import lora
+from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.roles.model_identity import record_model
+from torchtitan_rl_ft.roles.resuming import require_same_model
+
+RANK, FROM = "--lora.rank=2", "--lora.adapter_path=adapter"
+KEY = peft_key("model.layers.0.self_attn.q_proj.lora_B")
+
+
+def job(*keys):
+    return resolve(["--job.dump_folder=run", "--model.hf_assets_path=base", *keys])
+
+
+def said(*keys, rule=lora.problems):
+    return list(rule(Job(job(*keys), Machine())))
+
+
+def write_adapter(changed=(), folder="adapter", **options):
+    shapes = job_lora(job(RANK, "--lora.targets=q_proj"), Path("base")).factor_shapes()
+    shapes = {peft_key(name): shape for name, shape in shapes.items()} | dict(changed)
+    Path(folder).mkdir(exist_ok=True)
+    tensors = {key: np.full(s, len(folder), np.float16) for key, s in shapes.items() if s}
+    save_file(tensors, Path(folder, ADAPTER_WEIGHTS))
+    config = {"peft_type": "LORA", "r": 2, "lora_alpha": 3} | options
+    Path(folder, "adapter_config.json").write_text(json.dumps(config))
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make_tiny_model(tmp_path / "base", 0)
+    write_adapter()
+
+
+def test_keys_may_repeat_what_the_adapter_says():
+    assert said(FROM) == said(FROM, RANK, "--lora.alpha=3", "--lora.targets=q_proj") == []
+
+
+@pytest.mark.parametrize(
+    ("keys", "why"),
+    [
+        ([RANK, "--lora.targets=lm_head"], "choose from down_proj, gate_proj, k_proj"),
+        ([RANK, "--lora.targets=proj", "--model.hf_assets_path="], "'proj' names no layer"),
+        ([RANK, "--checkpoint.initial_load_path=/x"], "an adapter in lora.adapter_path"),
+        ([RANK, "--parallelism.spmd_backend=full_dtensor"], "spmd_types"),
+        ([FROM, "--lora.rank=4"], "has rank 2"),
+        ([FROM, "--lora.alpha=4"], "has alpha 3"),
+        ([FROM, "--lora.targets=v_proj"], "targets (q_proj)"),
+        ([FROM, "--rollout.debug_mode=rollout_only"], "only trainers apply an adapter"),
+        (["--lora.adapter_path=base"], "adapter_config.json does not exist"),
+    ],
+)
+def test_wrong_keys_are_refused(keys, why):
+    (problem,) = said(*keys)
+    assert why in problem
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ({"use_dora": True}, "use_dora = true is not supported"),
+        ({"init_lora_weights": "pissa"}, "init_lora_weights"),
+        ({"alpha_pattern": {"q_proj": 1}}, "alpha_pattern"),
+        ({"a_later_variant": 1}, "a_later_variant"),
+        ({"r": "2"}, "not a positive number"),
+        ({"r": 3}, "at rank 3"),
+        ({"changed": {KEY: None}}, f"has no {KEY}"),
+        ({"changed": {peft_key("lm_head.lora_A"): (2, 2)}}, "holds base_model.model.lm_head"),
+    ],
+)
+def test_an_adapter_that_would_compute_something_else_is_refused(options, why):
+    write_adapter(**options)
+    (problem,) = said(FROM)
+    assert why in problem and "lora.adapter_path" in problem
+
+
+def test_settings_without_effect_are_named():
+    write_adapter(lora_dropout=0.1)
+    assert "lora_dropout" in said(FROM, rule=lora.warnings)[0]
+    assert "has no effect" in said("--lora.alpha=3", rule=lora.warnings)[0]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "had"),
+    [
+        ([], [RANK], "no LoRA adapter"),
+        ([RANK], [], "a LoRA adapter"),
+        ([RANK], ["--lora.rank=3"], "rank 2"),
+        ([RANK], [RANK, "--lora.alpha=1"], "alpha 4"),
+        ([RANK], [RANK, "--lora.targets=q_proj"], r"\d+ targets"),
+        ([RANK], [FROM], "no initial adapter"),
+        ([FROM], ["--lora.adapter_path=other"], "another initial adapter"),
+    ],
+)
+def test_a_resume_needs_the_same_adapter(before, after, had):
+    write_adapter(folder="other")
+    record_model(job(*before), fresh=True)
+    require_same_model(job(*before), job(*before))
+    with pytest.raises(ConfigError, match=f"cannot resume with lora.* has {had}"):
+        require_same_model(job(*before), job(*after))

@@ -1,0 +1,127 @@
+"""Real LoRA jobs under kills. One starts from a PEFT adapter, and PEFT repeats its training."""
+
+import shutil
+
+import family_job
+import pytest
+import torch
+from moe_models import make_moe
+from peft_models import load, make_adapter
+from reference_trainer import Reference, served_steps
+from test_against_reference import JOB, LIMIT, Case, run_job
+from weight_distance import load_weights, share_of_update
+from wrapped_models import make_wrapped, released_class
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+from torchtitan_rl_ft.export.writer import ExportError, read_record
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+
+pytestmark = pytest.mark.timeout(500)
+
+KEYS = {
+    "training.steps": 7,
+    "optimizer.eps": 1e-5,  # a smaller one amplifies the rounding of gradients near zero
+    "rl.kl_coef": 0.1,
+    "rl.updates_per_batch": 2,
+    "rl.eval_prompts": 8,
+    "rl.eval_interval": 3,
+    "export.best": True,
+    "fault_tolerance.min_replica_size": 2,
+    "recovery.replica_hash_interval": 1,
+    "recovery.exit_interval": 5,
+    "recovery.auto_continue_train": True,
+}
+
+
+class PeftReference(Reference):
+    def load_model(self):
+        return load(self.run / "model", self.keys["lora.adapter_path"])
+
+    def loss(self, *args, **kwargs):
+        with self.policies[0].disable_adapter():  # the KL reference
+            return super().loss(*args, **kwargs)
+
+
+class StaysNearTheInitialAdapter(PeftReference):
+    loss = Reference.loss
+
+
+@pytest.fixture(scope="module")
+def case(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("initial")
+    initial = make_adapter(make_tiny_model(folder / "model", 0), folder / "adapter")
+    return Case(
+        KEYS | {"lora.adapter_path": str(initial)},
+        faults=("kill trainer-0 at step 2", "kill engine-0 at step 3"),
+        exits=(ExitCode.REQUEUE, ExitCode.DONE),
+    )
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory, case):
+    return run_job(tmp_path_factory.mktemp("job"), case)
+
+
+def test_the_adapter_and_all_samples_are_those_of_peft(job, case):
+    run = job.folder.path
+    initial, exported = map(load_weights, (case.keys["lora.adapter_path"], run / "export_adapter"))
+
+    def distance(reference):
+        trained = {n.replace(".default", ""): t for n, t in reference.train().items()}
+        return share_of_update(initial, {name: trained[name] for name in initial}, exported)
+
+    reference = PeftReference(run, JOB | case.keys, case.reward)
+    print(share := distance(reference))
+    assert share < LIMIT
+    assert distance(StaysNearTheInitialAdapter(run, JOB | case.keys, case.reward)) > 10 * LIMIT
+    assert sorted(set(served_steps(reference).values())) == list(range(7))
+    with reference.policies[0].disable_adapter(), pytest.raises(AssertionError, match="in step 1"):
+        served_steps(reference)  # samples of the bare base would have shown
+    assert job.events(Kind.INSTALL)[0].mono_s < job.events(Kind.EVAL)[0].mono_s
+
+
+def test_a_heal_carries_only_the_adapter_and_its_moments(job):
+    size = sum(t.nbytes for t in load_weights(job.folder.path / "export_adapter").values())
+    heals = [event.data["bytes"] for event in job.events(Kind.HEAL) if event.step]
+    assert heals and all(0 < n_bytes - 3 * size < 20_000 for n_bytes in heals)
+
+
+@pytest.mark.parametrize("name", ["export", "export_best"])
+def test_an_export_is_its_adapter_merged_by_peft(job, name):
+    merged, adapter = job.folder.path / name, job.folder.path / f"{name}_adapter"
+    expected = load(job.folder.model, adapter).merge_and_unload().state_dict()
+    torch.testing.assert_close(load(merged).state_dict(), expected, rtol=0, atol=1e-6)
+    assert read_record(merged)["token"] == read_record(adapter)["token"]
+
+
+@pytest.mark.parametrize(("name", "flags"), [("export", []), ("export_adapter", ["--adapter"])])
+def test_the_checkpoint_gives_the_same_exports(job, tmp_path, name, flags):
+    assert cli.main(["export", str(job.folder.path), str(tmp_path / "out"), *flags]) == 0
+    expected = load_weights(job.folder.path / name)
+    torch.testing.assert_close(load_weights(tmp_path / "out"), expected, rtol=0, atol=0)
+
+
+def test_an_adapter_is_not_merged_into_another_base(job, tmp_path):
+    other = make_tiny_model(tmp_path / "other", 1)
+    shutil.copy(job.folder.model / "config.json", other)
+    with pytest.raises(ExportError, match="does not hold the weights that the run started from"):
+        export_checkpoint(job.folder.path, tmp_path / "out", model=other)
+
+
+@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_5"])
+def test_other_families_train_with_two_groups_of_two_ranks(tmp_path, family):
+    keys = ["--lora.rank=4", "--rl.kl_coef=0.1", "--activation_checkpoint.mode=full"]
+    if moe := family == "qwen3_moe":
+        keys.append("--parallelism.expert_parallel_degree=2")
+    base = make_moe(tmp_path / "base") if moe else make_wrapped(tmp_path / "base", family)
+    job = family_job.train_with_a_kill(tmp_path, base, *keys)
+    family_job.assert_healed(job)
+    assert all(row["logprob_diff/mean"] < 1e-4 < row["grad_norm"] for row in job.metrics())
+    unchanged = family_job.assert_exported(job, base, released_class)
+    merged = released_class(job.folder.export)
+    assert all("proj" in n and "experts" not in n for n in merged.state_dict().keys() - unchanged)
+    expected = load(base, job.folder.path / "export_adapter", type(merged)).merge_and_unload()
+    torch.testing.assert_close(merged.state_dict(), expected.state_dict(), rtol=0, atol=1e-6)
