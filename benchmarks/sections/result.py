@@ -36,10 +36,11 @@ class Result:
         return [dict(zip(found["head"], row, strict=True)) for row in found["rows"]]
 
     def commits(self) -> str:
-        """The commits that the file itself names. The soak's parts can run at different ones."""
+        """The commits that the file itself names. Its parts can run at different ones."""
         if "commit" in self.data:
             return self.data["commit"]
-        return ", ".join(sorted({part["commit"] for part in self.data.get("parts", {}).values()}))
+        parts = self.data.get("parts") or self.figures.get("parts", {})
+        return ", ".join(sorted({part["commit"] for part in parts.values()}))
 
     def transports(self) -> str:
         """The weight transports that the jobs used, if recorded."""
