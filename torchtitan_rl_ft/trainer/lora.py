@@ -62,10 +62,12 @@ class Adapter(torch.nn.Module):
 
     def adapt_targets(self, model: torch.nn.Module, names: Any, tp_rank: int = 0) -> None:
         """`names` is the model's state dict adapter."""
-        for name, shape in self.lora.modules.items():
-            (key,) = names.from_hf({f"{name}.weight": torch.empty(shape, device="meta")})
-            self._targets[name] = model.get_submodule(key.removesuffix(".weight"))
-            self._targets[name].__class__ = _adapted(type(self._targets[name]), tp_rank)
+        linears = names.to_hf(
+            {f"{n}.weight": m for n, m in model.named_modules() if isinstance(m, torch.nn.Linear)}
+        )
+        self._targets = {name: linears[f"{name}.weight"] for name in self.lora.modules}
+        for target in self._targets.values():
+            target.__class__ = _adapted(type(target), tp_rank)
 
     def attach(
         self,
