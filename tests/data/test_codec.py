@@ -10,6 +10,7 @@ from tokenizers.processors import TemplateProcessing
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 
 TEXT = "less   12 cafe\u0301 <new> <other> </answer> user"
 ID = byte_tokenizer().token_to_id
@@ -64,7 +65,10 @@ def test_a_prompt_has_the_tokens_of_transformers(tmp_path, settings, files):
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("settings", [{}, {"legacy": True}, {"add_prefix_space": False}])
-def test_sentencepiece_spaces_are_those_of_transformers(tmp_path, settings):
+@pytest.mark.parametrize("family", [None, "mistral", "phi3"])
+def test_sentencepiece_spaces_are_those_of_transformers(tmp_path, settings, family):
+    if family:
+        (tmp_path / "config.json").write_text(json.dumps({"model_type": family}))
     tokens = ["<unk>", "<s>", "</s>", "▁", *(f"<0x{i:02X}>" for i in range(256))]
     tokenizer = Tokenizer(models.BPE({t: i for i, t in enumerate(tokens)}, [], byte_fallback=True))
     tokenizer.normalizer = normalizers.Sequence(
@@ -73,6 +77,18 @@ def test_sentencepiece_spaces_are_those_of_transformers(tmp_path, settings):
     tokenizer.add_special_tokens([*tokens[:3], "<|close|>"])
     save_tokenizer(tmp_path, tokenizer, tokenizer_class="LlamaTokenizer", **settings)
     assert_same_tokens(tmp_path)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("named", [None, "Qwen2Tokenizer"])
+@pytest.mark.parametrize("family", ["qwen3_5", "qwen3_5_text", "qwen3_moe"])
+def test_combining_marks_are_split_as_in_transformers(tmp_path, family, named):
+    from transformers import AutoTokenizer
+
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": family}))
+    ours = load_tokenizer(save_tokenizer(tmp_path, tokenizer_class=named)).pre_tokenizer
+    theirs = AutoTokenizer.from_pretrained(tmp_path).backend_tokenizer.pre_tokenizer
+    assert ours.pre_tokenize_str(TEXT) == theirs.pre_tokenize_str(TEXT)
 
 
 def test_dropout_and_a_class_of_another_vocabulary_are_ignored(tmp_path):

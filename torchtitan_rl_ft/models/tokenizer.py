@@ -20,12 +20,29 @@ _END_OF_TEXT = "<|endoftext|>"
 _CLASS_TOKENS = {
     "LlamaTokenizer": {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>"},
     "Qwen2Tokenizer": dict.fromkeys(("eos_token", "unk_token", "pad_token"), _END_OF_TEXT),
+    "Qwen3_5Tokenizer": dict.fromkeys(("eos_token", "unk_token", "pad_token"), _END_OF_TEXT),
     "GPT2Tokenizer": dict.fromkeys(("bos_token", "eos_token", "unk_token"), _END_OF_TEXT),
 }
 _QWEN2_WORD = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*"
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
+_QWEN3_5_WORD = (  # combining marks belong to their letters
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}"
+    r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+# By `model_type`: the class that replaces the one in the files, or stands in if they name none.
+_FORCED_CLASS = {
+    "mistral": "TokenizersBackend",
+    "phi3": "TokenizersBackend",
+    "qwen2": "Qwen2Tokenizer",
+    "qwen3_5": "Qwen3_5Tokenizer",
+}
+_DEFAULT_CLASS = {
+    "qwen3": "Qwen2Tokenizer",
+    "qwen3_moe": "Qwen2Tokenizer",
+    "qwen3_5_text": "Qwen3_5Tokenizer",
+}
 _TOKEN_FIELDS = ("content", "single_word", "lstrip", "rstrip", "normalized", "special")
 
 
@@ -77,8 +94,8 @@ def _settings(folder: Path) -> dict[str, Any]:
         settings |= optional_json(folder / "special_tokens_map.json")
     config = optional_json(folder / "config.json")
     name = settings.get("tokenizer_class") or config.get("tokenizer_class")
-    if config.get("model_type") == "qwen2" or (config.get("model_type") == "qwen3" and not name):
-        name = "Qwen2Tokenizer"
+    family = str(config.get("model_type"))
+    name = _FORCED_CLASS.get(family) or name or _DEFAULT_CLASS.get(family)
     return settings | {"tokenizer_class": str(name).removesuffix("Fast")}
 
 
@@ -96,7 +113,8 @@ def _apply_class(tokenizer: Any, settings: HFConfig) -> None:
     elif name == "GPT2Tokenizer":
         tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=bool(prefix))
     else:
-        words = pre_tokenizers.Split(Regex(_QWEN2_WORD), behavior="isolated")
+        word = _QWEN2_WORD if name == "Qwen2Tokenizer" else _QWEN3_5_WORD
+        words = pre_tokenizers.Split(Regex(word), behavior="isolated")
         as_bytes = pre_tokenizers.ByteLevel(add_prefix_space=bool(prefix), use_regex=False)
         tokenizer.normalizer = normalizers.NFC()
         tokenizer.pre_tokenizer = pre_tokenizers.Sequence([words, as_bytes])

@@ -13,11 +13,17 @@ import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.forking import server
 from torchtitan_rl_ft.host.forking.client import ForkServer
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
+from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.roles import library_env
+from torchtitan_rl_ft.run_folder import RUN_ENV
 
 NAME = "fork-server"
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft.roles.fork_server")
@@ -57,11 +63,22 @@ def preload() -> None:
 
     given = {key: os.environ[key] for key in FORK_SAFE_IMPORTS if key in os.environ}
     os.environ.update(FORK_SAFE_IMPORTS)
-    entry.import_libraries(*LATE_IMPORTS)
+    entry.import_libraries(*LATE_IMPORTS, *_model_imports())
     load_schema()  # cached; it searches all installed packages for sections
     for key in FORK_SAFE_IMPORTS:
         del os.environ[key]
     os.environ.update(given)
+
+
+def _model_imports() -> tuple[str, ...]:
+    """Not the family's own module: its optional kernels may initialize CUDA."""
+    with contextlib.suppress(
+        KeyError, ConfigError, ModelConfigError, OSError
+    ):  # trainers report it
+        model = model_folder(Resolved.read(Path(os.environ[RUN_ENV])))
+        if read_hf_config(model)["model_type"] in WRAPPED:
+            return ("transformers.modeling_utils", "transformers.modeling_layers")
+    return ()
 
 
 def reseed() -> None:

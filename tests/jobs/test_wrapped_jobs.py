@@ -1,0 +1,36 @@
+"""Each wrapped family completes a job with a kill, a heal and an export."""
+
+import pytest
+import torch
+from family_job import assert_exported, assert_healed, assert_served, train_with_a_kill
+from wrapped_models import PROCESSORS, make_wrapped, released_class
+
+from torchtitan_rl_ft.weights.carried import carried_tensors
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize(
+    ("variant", "proof", "keys"),
+    [
+        ("qwen3_5", "witness", ""),
+        ("gemma3", "witness", "--rollout.weight_transport=disk"),
+        ("mistral", "exact", "--rl.kl_coef=0.01"),
+        ("phi3", "exact", ""),
+        ("qwen3_5_text", "witness", "--lora.rank=4"),
+        ("gemma3_text", "witness", ""),
+    ],
+)
+def test_a_job_survives_a_kill(tmp_path, variant, proof, keys):
+    model = make_wrapped(tmp_path / "model", variant)
+    job = train_with_a_kill(tmp_path, model, *keys.split())
+    assert_healed(job)
+    assert_served(job, proof)
+    unchanged = assert_exported(job, model, released_class)
+    for name in released_class(model).state_dict():
+        in_tower = name.startswith(("model.vis", "model.multi_modal"))
+        assert (name in unchanged) == (in_tower or ("lora" in keys and "_proj" not in name)), name
+    before, after = carried_tensors(model), carried_tensors(job.folder.export)
+    assert bool(before) == (variant in PROCESSORS)
+    torch.testing.assert_close(after, before, rtol=0, atol=0, check_dtype=False)
+    assert all((job.folder.export / name).exists() for name in PROCESSORS.get(variant, ()))

@@ -1,0 +1,140 @@
+"""A folder of a wrapped family is accepted as released, or refused by name."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+from safetensors.torch import load_file, save_file
+from test_model_families import edit_config, problems
+from wrapped_models import CONFIGS, QWEN, make_wrapped, released_class
+
+from torchtitan_rl_ft.config import deep_checks
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.families import architecture_of
+from torchtitan_rl_ft.models.files import carried_parameters
+from torchtitan_rl_ft.models.hf_config import configured_token_ids
+from torchtitan_rl_ft.models.served_model import vocabulary_size
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.weights.carried import carried_tensors
+
+
+@pytest.mark.parametrize("variant", CONFIGS)
+def test_a_folder_is_accepted_as_released_and_as_transformers_saves_it(tmp_path, variant):
+    folder = make_wrapped(tmp_path / "model", variant)
+    assert problems(folder) == []
+    deep_checks.run(resolve([f"--model.hf_assets_path={folder}"]))
+    released_class(folder).save_pretrained(tmp_path / "saved")
+    for file in (*folder.glob("tokenizer*"), *folder.glob("*processor*")):
+        file.rename(tmp_path / "saved" / file.name)
+    assert problems(tmp_path / "saved") == []
+
+
+@pytest.mark.parametrize(
+    ("variant", "fields", "named"),
+    [
+        ("qwen3_5", {"text_config": None}, "text_config"),
+        ("qwen3_5", {"tie_word_embeddings": False}, "lack lm_head.weight"),
+        ("qwen3_5", {"text_config": QWEN | {"linear_value_head_dim": 4}}, "has shape"),
+        ("qwen3_5", {"architectures": ["Qwen3_5ForSequenceClassification"]}, "architectures"),
+        ("qwen3_5_text", {"full_attention_interval": None}, "SGLang needs it"),
+        ("qwen3_5_text", {"full_attention_interval": 4}, "layer_types"),
+        ("qwen3_5_text", {"attn_output_gate": False}, "attn_output_gate"),
+        ("qwen3_5_text", {"rope_parameters": {"partial_rotary_factor": 0.5}}, "add it there"),
+        ("gemma3_text", {"use_bidirectional_attention": True}, "use_bidirectional_attention"),
+        ("gemma3_text", {"final_logit_softcapping": 30.0}, "final_logit_softcapping"),
+        ("gemma3_text", {"tie_word_embeddings": False}, "tie_word_embeddings"),
+        ("gemma3_text", {"sliding_window": "5"}, "sliding_window"),
+        ("mistral", {"rope_scaling": {"type": "dynamic", "factor": 2}}, "rope_scaling.rope_type"),
+        ("mistral", {"rope_scaling": "linear"}, "only an object"),
+        ("phi3", {"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "auto_map"),
+    ],
+)
+def test_a_config_that_engines_would_read_differently_is_refused(tmp_path, variant, fields, named):
+    edit_config(folder := make_wrapped(tmp_path / "model", variant), fields)
+    (problem,) = problems(folder)
+    assert named in problem
+
+
+def test_what_transformers_refuses_is_one_error(tmp_path):
+    edit_config(folder := make_wrapped(tmp_path / "model", "phi3"), {"resid_pdrop": "none"})
+    with pytest.raises(ConfigError, match="transformers refuses config.json.*resid_pdrop"):
+        deep_checks.run(resolve([f"--model.hf_assets_path={folder}"]))
+
+
+@pytest.mark.parametrize(
+    ("variant", "changes", "limit", "named"),
+    [
+        ("mistral", {"sliding_window": 64}, 64, "sliding_window"),
+        ("phi3", {}, 511, "sliding_window"),
+        ("phi3-longrope", {}, 256, "longrope"),
+        ("gemma3", {}, 1024, "max_position_embeddings"),
+    ],
+)
+def test_samples_end_where_engines_stop_being_right(tmp_path, variant, changes, limit, named):
+    folder = make_wrapped(tmp_path / "model", variant, **changes)
+    response = f"--rollout.max_response_tokens={limit - 10}"
+    assert problems(folder, response, "--rollout.max_prompt_tokens=10") == []
+    (problem,) = problems(folder, response, "--rollout.max_prompt_tokens=11")
+    assert f"{limit} tokens" in problem and named in problem
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "parallelism.tensor_parallel_degree=2",
+        "parallelism.spmd_backend=full_dtensor",
+        "compile.enable=true",
+    ],
+)
+def test_what_needs_the_native_decoder_is_refused(tmp_path, flag):
+    (problem,) = problems(make_wrapped(tmp_path / "model", "mistral"), f"--{flag}")
+    assert flag.partition("=")[0] in problem and "through transformers" in problem
+
+
+def test_a_multimodal_folder_must_be_whole(tmp_path):
+    folder = make_wrapped(tmp_path / "model", "qwen3_5")
+    for file in folder.glob("*processor*"):
+        file.unlink()
+    for shard in folder.glob("*.safetensors"):
+        save_file({n: t.clone() for n, t in load_file(shard).items() if "visual" not in n}, shard)
+    (problem,) = problems(folder)
+    assert "processor_config.json and tensors named model.visual." in problem
+    (folder / "config.json").write_text(json.dumps(CONFIGS["qwen3_5_text"]))
+    (problem,) = problems(folder)
+    assert "SGLang would not load model.language_model.embed_tokens" in problem
+
+
+def test_carried_tensors_are_counted_also_before_a_download(tmp_path):
+    folder = make_wrapped(tmp_path / "model", "gemma3")
+    count = sum(tensor.numel() for tensor in carried_tensors(folder).values())
+    assert carried_parameters(folder) == count > 0
+    next(folder.glob("*.safetensors")).unlink()
+    assert carried_parameters(folder) == count
+
+
+def test_a_nested_config_may_rely_on_defaults(tmp_path):
+    """The sizes are those of Gemma 3 4B."""
+    text = {"hidden_size": 2560, "intermediate_size": 10240, "num_hidden_layers": 34}
+    text |= {"model_type": "gemma3_text", "eos_token_id": 7}
+    (tmp_path / "config.json").write_text(
+        json.dumps(hf := {"model_type": "gemma3", "text_config": text})
+    )
+    assert ModelSize.of(architecture_of(hf)).parameters == 3_880_263_168
+    assert vocabulary_size(tmp_path) == 262208
+    assert configured_token_ids(tmp_path, "eos_token_id") == {7}
+
+
+def test_rules_need_no_torch_and_native_models_no_transformers(tmp_path):
+    program = f"""if True:
+        import pathlib, sys
+        from torchtitan_rl_ft.config import deep_checks
+        from torchtitan_rl_ft.config.derived.model_folder import check_model
+        from torchtitan_rl_ft.config.resolve import resolve
+        check_model(resolve([]), pathlib.Path("{make_wrapped(tmp_path / "model", "qwen3_5")}"))
+        assert "torch" not in sys.modules
+        deep_checks.run(resolve([]))
+        assert "transformers" not in sys.modules
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)
