@@ -134,7 +134,7 @@ def test_rules_need_no_torch_and_native_models_no_transformers(tmp_path):
         from torchtitan_rl_ft.config.resolve import resolve
         check_model(resolve([]), pathlib.Path("{make_wrapped(tmp_path / "model", "qwen3_5")}"))
         assert "torch" not in sys.modules
-        deep_checks.run(resolve([]))
+        deep_checks.run(resolve(["--training.seq_len=512"]))
         assert "transformers" not in sys.modules
     """
     subprocess.run([sys.executable, "-c", program], check=True)

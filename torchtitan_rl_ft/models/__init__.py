@@ -1,9 +1,12 @@
 """Hugging Face models: their folders, their families, and the TorchTitan model of each.
 
-    hf_config   -> families     -> architecture        -> titan
-    config.json    by model_type   sizes and features     TorchTitan model, tensor names
+    hf_config   -> families     -> architecture        -> titan or wrapper
+    config.json    by model_type   sizes and features     the model, and its tensor names
 
-To add a family, copy `families/qwen2.py`, which turns a config.json into an `Architecture`, and
-list its `model_type` in `FAMILIES` (`families/__init__.py`). That is enough for a variant of the
-dense decoder. A new feature also needs a field in `Architecture` and its layer in `titan.py`.
+To add a family, list its `model_type` in `WRAPPED` (`families/wrapped.py`), and a tiny config in
+tests/support/wrapped_models.py. If its layers hold other tensors than Llama's, the entry also names
+a function that gives their shapes. Add it to the tests of real jobs, because SGLang may differ.
+
+Tensor parallelism and compilation need TorchTitan's own decoder. For a variant of that, copy
+`families/qwen2.py` and list it in `FAMILIES` (`families/__init__.py`).
 """

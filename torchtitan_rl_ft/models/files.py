@@ -48,7 +48,7 @@ CONVERT_HINT = (
     "call save_pretrained"
 )
 ADAPTER_FILE = "adapter_config.json"
-MERGE_HINT = "merge that into its base model first"
+MERGE_HINT = "name that in lora.adapter_path, or merge that into its base model first"
 
 
 def copy_metadata(source: Path, target: Path) -> None:
