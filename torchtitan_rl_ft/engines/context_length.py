@@ -24,7 +24,7 @@ def widened_context(
         context = SGLangArguments(arguments).context_length() or positions
     except ValueError:  # SGLang reports an unreadable file
         return [], {}
-    longest = rollout.max_prompt_tokens + rollout.max_response_tokens
+    longest = rollout.longest_sample
     needed = longest + UNUSED_TOKENS
     if context is None or not longest <= context < needed:
         return [], {}

@@ -100,8 +100,10 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
                 f"{model.text['model_type']} models are trained through transformers, with FSDP "
                 f"alone and uncompiled: remove {resolved.where(key)}"
             )
-    keys = ("rollout.max_prompt_tokens", "rollout.max_response_tokens")
-    if rollout.max_prompt_tokens + rollout.max_response_tokens > model.max_positions:
+    by_evaluation = rollout.longest_sample > rollout.max_prompt_tokens + rollout.max_response_tokens
+    response = "eval_max_response_tokens" if by_evaluation else "max_response_tokens"
+    keys = ("rollout.max_prompt_tokens", f"rollout.{response}")
+    if rollout.longest_sample > model.max_positions:
         raise ModelConfigError(
             f"a sample of this model can have {model.max_positions} tokens ({model.limit}): lower "
             f"{' or '.join(map(resolved.where, keys))}"
