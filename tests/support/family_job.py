@@ -12,7 +12,7 @@ from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 STEPS, KILLED_AFTER, GROUPS = 5, 3, 4
 KEYS = f"""
     --fault_tolerance.ranks_per_group 2 --fault_tolerance.min_replica_size 2
-    --fault_tolerance.process_group_timeout_ms 30000 --fault_tolerance.heartbeat_timeout_ms 5000
+    --fault_tolerance.process_group_timeout_ms 15000 --fault_tolerance.heartbeat_timeout_ms 5000
     --recovery.replica_hash_interval 1 --rollout.engines 1 --rollout.health_check_timeout 30
     --training.steps {STEPS} --rl.groups_per_step {GROUPS} --rollout.max_response_tokens 12
     --rl.data_source gated_task:Numbers --rl.reward gated_task:reward
