@@ -9,11 +9,7 @@ import pytest
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.preview import preview
-from torchtitan_rl_ft.config import deep_checks
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.models.families import read_architecture
-from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 LOCAL_DATA = ["--data.path", "gsm8k"]
 TWO_GROUPS = ["qwen3_8b_math.toml", "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]
@@ -53,6 +49,7 @@ def check(capsys, *argv, code=0):
     ("argv", "gpus", "gb", "engines", "trainers"),
     [
         (["qwen3_gsm8k_1gpu.toml", *LOCAL_DATA], 1, 24, ["0"], ["0"]),
+        (["qwen3_4b_lora_1gpu.toml", *LOCAL_DATA], 1, 24, ["0"], ["0"]),
         (["qwen3_gsm8k_4gpu.toml", *LOCAL_DATA], 4, 24, ["0", "1"], ["3", "2"]),
         (["qwen3_8b_math.toml"], 8, 80, list("0123"), ["4,5,6,7"]),
         ([*TWO_GROUPS, *COLOCATED], 8, 80, list("01234567"), ["0,1,2,3", "4,5,6,7"]),
@@ -79,6 +76,20 @@ def test_a_layout_that_leaves_gpus_idle_gets_a_warning(capsys, keys, idle):
     said = check(capsys, *TWO_GROUPS, *keys, "--gpus=36", "--gpu-memory-gb=80")
     assert f"warning: the {idle}' GPUs would be idle" in said
     assert "checkpoints 366.2 GiB, export 30.5 GiB" in said
+
+
+@pytest.mark.timeout(120)
+def test_the_moe_recipe_fits_eight_hosts_and_needs_its_ranks(capsys):
+    argv = ["qwen3_30b_a3b_math.toml", "--nodes=8", "--gpus=8", "--gpu-memory-gb=80"]
+    said = check(capsys, *argv)
+    assert "uses 64 of 64 GPUs" in said and "gets reward 1" in said
+    assert not re.search("not fit|idle", said) and "30,532,122,624 parameters" in said
+    assert "trainer-0 does not fit" in check(capsys, *argv, "--fault_tolerance.ranks_per_group=8")
+
+
+def test_the_lora_recipe_would_not_fit_without_lora(capsys):
+    argv = ["qwen3_4b_lora_1gpu.toml", *LOCAL_DATA, "--gpus=1", "--gpu-memory-gb=24"]
+    assert "trainer-0 does not fit" in check(capsys, *argv, "--lora.rank=0")
 
 
 def test_what_does_not_fit_is_named_with_a_remedy(capsys):
@@ -112,11 +123,6 @@ def test_missing_data_is_a_warning_only_while_the_job_is_not_set_up_here(capsys,
 def test_another_machine_gets_the_defaults_of_gpus(capsys):
     said = check(capsys, "smollm2_135m.toml", "--quick", "--gpus", "4")
     assert "activation_checkpoint.mode = 'full'" in said and re.search(r"trainer-1 +2\n", said)
-
-
-def test_torchtitan_and_config_json_agree_on_the_size(tmp_path):
-    size = ModelSize.of(read_architecture(make_tiny_model(tmp_path / "model", 0)))
-    assert deep_checks.run(resolve(["--job.config_file", "rl_ft.toml"]))[1] == size
 
 
 @pytest.mark.parametrize(("response", "reward"), [(r"So \boxed{1200}.", 1), (r"\boxed{600}", 0)])

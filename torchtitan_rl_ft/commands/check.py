@@ -56,7 +56,7 @@ def show_plan(
         title += "; estimated peak memory:"
     say("\n    ".join([title, *(plan.render(roles) if gpus or model else [])]))
     warnings = list((plan.local_shortfalls if this_host else plan.shortfalls)(job, roles))
-    if this_host and model is not None and (small := small_memory_warning(job, model.parameters)):
+    if this_host and model is not None and (small := small_memory_warning(job, model.published)):
         warnings.append(small)
     if model is not None and not all(gpu.memory_bytes for gpu in gpus):
         warnings.append(plan.UNKNOWN_MEMORY)

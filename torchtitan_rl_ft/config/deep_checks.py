@@ -13,10 +13,15 @@ from typing import Any
 
 from torchtitan_rl_ft.config import overlay, registry
 from torchtitan_rl_ft.config.derived.experts import check_experts
+from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.models.architecture import Experts
+from torchtitan_rl_ft.models.architecture import Architecture, Experts
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import carried_parameters
+from torchtitan_rl_ft.models.lora import Lora
+from torchtitan_rl_ft.models.rope import Rope
 from torchtitan_rl_ft.models.size import ModelSize
 
 
@@ -25,13 +30,17 @@ def run(resolved: Resolved) -> tuple[str, ModelSize]:
     logging.disable(logging.WARNING)  # TorchTitan warns about configs that are not yet overlaid
     try:
         with tempfile.TemporaryDirectory(prefix="torchtitan-check-") as scratch:
-            return _check_model(resolved, _trainer_config(resolved, Path(scratch)))
+            config, folder = _trainer_config(resolved, Path(scratch))
+            with model_errors(resolved):
+                size, lora = _size(resolved, config.model_spec.model, folder)
+            return _check_model(resolved, config, lora), size
     finally:
         logging.disable(logging.NOTSET)
 
 
-def _trainer_config(resolved: Resolved, scratch: Path) -> Any:
-    """The tiny model is created in `scratch`, not in the run folder. Raises ConfigError."""
+def _trainer_config(resolved: Resolved, scratch: Path) -> tuple[Any, Path]:
+    """Also returns the model's folder. The tiny model is created in `scratch`, not in the run
+    folder. Raises ConfigError."""
     job = resolved.sections.job
     config = registry.call(job.module, job.config)
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError, build_model_spec
@@ -43,13 +52,14 @@ def _trainer_config(resolved: Resolved, scratch: Path) -> Any:
         spec = build_model_spec(model.name, model.flavor, assets, custom=config.model_spec)
     except ModelConfigError as e:
         raise ConfigError(f"[model]: {e}") from None
-    return overlay.refusing(lambda: dataclasses.replace(config, model_spec=spec))
+    return overlay.refusing(lambda: dataclasses.replace(config, model_spec=spec)), Path(assets)
 
 
-def _check_model(resolved: Resolved, config: Any) -> tuple[str, ModelSize]:
+def _check_model(resolved: Resolved, config: Any, lora: Lora | None) -> str:
     """Build the model on the meta device and check the optimizer against it. Raises ConfigError."""
     import torch
 
+    from torchtitan_rl_ft.trainer.lora import Adapter
     from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
 
     model_config = config.model_spec.model
@@ -68,6 +78,8 @@ def _check_model(resolved: Resolved, config: Any) -> tuple[str, ModelSize]:
             f"the model cannot be built: {' '.join(str(e).split())} "
             f"({resolved.where('model.name')}, {resolved.where('model.flavor')})"
         ) from e
+    if lora is not None:
+        Adapter(lora).attach(model)
     try:
         RLOptimizers._build_param_groups(model, config.optimizer.param_groups, {})
         for group in config.optimizer.param_groups:
@@ -77,19 +89,22 @@ def _check_model(resolved: Resolved, config: Any) -> tuple[str, ModelSize]:
     section = resolved.sections.model
     from_folder = section.hf_assets_path and section.flavor in ("tiny", "hf")
     name = section.hf_assets_path if from_folder else section.flavor
-    parameters = sum(p.numel() for p in model.parameters())
-    size = _size(model_config, parameters)
-    with model_errors(resolved):  # the rules have not seen a registry flavor without a folder
-        check_experts(resolved, size.experts, size.hidden_dim)
-    return f"{config.model_spec.name} {name}", size
+    return f"{config.model_spec.name} {name}"
 
 
-def _size(model_config: Any, parameters: int) -> ModelSize:
-    """Read from TorchTitan's config, because a registry flavor has no config.json."""
-    from torchtitan_rl_ft.models.wrapper import WrappedDecoder
+def _size(resolved: Resolved, model_config: Any, folder: Path) -> tuple[ModelSize, Lora | None]:
+    """Raises ConfigError, ModelConfigError."""
+    if (folder / "config.json").exists():
+        arch, carried = read_architecture(folder), carried_parameters(folder)
+    else:
+        arch, carried = _registry_architecture(model_config), 0
+        check_experts(resolved, arch.experts, arch.hidden_dim)
+    lora = job_lora(resolved, arch.tensor_shapes())
+    return ModelSize.of(arch, carried=carried, adapter=lora.parameters if lora else 0), lora
 
-    if isinstance(model_config, WrappedDecoder.Config):
-        return ModelSize.of(model_config.architecture)
+
+def _registry_architecture(model_config: Any) -> Architecture:
+    """A flavor of TorchTitan's Qwen3 can be checked before its config.json is downloaded."""
     layer = model_config.layers[0]
     attention = layer.attention
     if layer.moe is None:
@@ -99,14 +114,18 @@ def _size(model_config: Any, parameters: int) -> ModelSize:
         experts = Experts(
             count=router.num_experts, active=router.top_k, normalized=router.route_norm
         )
-    return ModelSize(
-        parameters=parameters,
-        layers=len(model_config.layers),
+    return Architecture(
         vocab_size=model_config.vocab_size,
         dim=model_config.dim,
         hidden_dim=hidden_dim,
-        q_dim=attention.n_heads * attention.head_dim,
-        kv_dim=attention.n_kv_heads * attention.head_dim,
+        layers=len(model_config.layers),
+        heads=attention.n_heads,
+        kv_heads=attention.n_kv_heads,
+        head_dim=attention.head_dim,
+        norm_eps=model_config.norm.eps,
+        max_positions=attention.rope.max_seq_len,
+        rope=Rope(attention.rope.theta, "default", {}),
         tied_embeddings=model_config.enable_weight_tying,
+        qk_norm=True,
         experts=experts,
     )

@@ -6,11 +6,45 @@ import math
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.models.architecture import Architecture, Experts
+from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recurrence:
+    """The linear-attention layers of Qwen3.5, which have a state in place of a KV cache."""
+
+    layers: int = 0
+    heads: int = 0
+    key_dim: int = 0
+    value_dim: int = 0
+
+    @classmethod
+    def of(cls, arch: Architecture) -> Recurrence:
+        if not isinstance(arch, WrappedArchitecture) or arch.attention_layers == arch.layers:
+            return cls()
+        return cls(
+            layers=arch.layers - arch.attention_layers,
+            heads=arch.text["linear_num_value_heads"],
+            key_dim=arch.text["linear_key_head_dim"],
+            value_dim=arch.text["linear_value_head_dim"],
+        )
+
+    @property
+    def state_bytes(self) -> int:
+        """What an engine keeps for one sample, in float32."""
+        return 4 * self.layers * self.heads * self.key_dim * self.value_dim
+
+    def activation_bytes(self, item_bytes: int) -> int:
+        """What one layer keeps per token for the backward pass, most of it in float32. This is a
+        fit to transformers' PyTorch code."""
+        return self.heads * ((36 + 6 * item_bytes) * (self.key_dim + self.value_dim) + 1200)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ModelSize:
     parameters: int
+    """Those of the trainer's model, without an adapter."""
+
     layers: int
     vocab_size: int
     dim: int
@@ -21,9 +55,15 @@ class ModelSize:
     kv_dim: int
     tied_embeddings: bool
     experts: Experts | None = None
+    recurrence: Recurrence = Recurrence()
+    carried: int = 0
+    """Parameters that are published and exported, but that trainers do not compute with."""
+
+    adapter: int = 0
+    """The parameters of a LoRA adapter, which are then the only trained ones."""
 
     @classmethod
-    def of(cls, arch: Architecture) -> ModelSize:
+    def of(cls, arch: Architecture, *, carried: int = 0, adapter: int = 0) -> ModelSize:
         return cls(
             parameters=sum(map(math.prod, arch.tensor_shapes().values())),
             layers=arch.layers,
@@ -34,7 +74,25 @@ class ModelSize:
             kv_dim=arch.kv_heads * arch.head_dim,
             tied_embeddings=arch.tied_embeddings,
             experts=arch.experts,
+            recurrence=Recurrence.of(arch),
+            carried=carried,
+            adapter=adapter,
         )
+
+    def __str__(self) -> str:
+        parts = [f"{self.parameters:,} parameters in {self.layers} layers"]
+        if self.experts:
+            experts = f"{self.experts.active} of {self.experts.count} experts"
+            parts.append(f"{self.used_by(1):,} active per token ({experts})")
+        if self.carried:
+            parts.append(f"{self.carried:,} more are carried untrained")
+        if self.adapter:
+            parts.append(f"LoRA trains {self.adapter:,}")
+        return "; ".join(parts)
+
+    @property
+    def published(self) -> int:
+        return self.parameters + self.carried
 
     @property
     def in_experts(self) -> int:

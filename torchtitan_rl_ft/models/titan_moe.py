@@ -104,7 +104,7 @@ def local_experts(stacked: torch.Tensor) -> Iterator[tuple[int, torch.Tensor]]:
         elif isinstance(placement, Shard) and placement.dim:
             within[axis] = Shard(placement.dim - 1)
     sharers = mesh[tuple(within)] if within else None
-    for number, expert in enumerate(stacked.detach().to_local(), first):
+    for number, expert in enumerate(stacked._local_tensor.detach(), first):
         if sharers is not None:
             # `from_local` would copy an offloaded shard to the mesh's device.
             meta = TensorMeta(shape, (shape[1], 1), stacked.dtype)

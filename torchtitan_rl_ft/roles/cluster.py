@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.tasks import race
@@ -41,7 +40,7 @@ def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Re
         raise ConfigError(problems)
     for line in layout.resolved.notes:
         _say(line)
-    model = plan.size_of(model_folder(resolved))
+    model = plan.policy_size(resolved)
     warnings.add(*found.warnings, *plan.cluster_shortfalls(layout, model))
     assert layout.spread is not None
     ClusterPlan(

@@ -15,7 +15,6 @@ from torchtitan_rl_ft.config.checks import Report
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.disk import DiskUse, disk_uses
 from torchtitan_rl_ft.config.derived.groups import slot_groups
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -48,7 +47,7 @@ def require(report: Report, warnings: StartWarnings) -> None:
 def admit(job: Resolved, warnings: StartWarnings) -> None:
     """For a job that has its model and, on Ray, its nodes. Raises ConfigError."""
     settle_device(job)
-    require(capacity_report(job, plan.size_of(model_folder(job))), warnings)
+    require(capacity_report(job, plan.policy_size(job)), warnings)
 
 
 def gpu_report(rollout: RolloutSection) -> Report:

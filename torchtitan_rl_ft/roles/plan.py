@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,13 +13,16 @@ import psutil
 from torchtitan_rl_ft.config.derived import memory
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import slot_groups, takes_versions
+from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.derived.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.placement import devices_needed, place, trainer_names
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.host.gpus import Gpu
 from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
 
@@ -101,8 +104,16 @@ def _served_model(group: EngineGroup, policy: ModelSize) -> ModelSize | None:
 
 def size_of(folder: Path) -> ModelSize | None:
     with contextlib.suppress(ModelConfigError, OSError):  # SGLang serves more families
-        return ModelSize.of(read_architecture(folder))
+        return ModelSize.of(read_architecture(folder), carried=carried_parameters(folder))
     return None
+
+
+def policy_size(job: Resolved) -> ModelSize | None:
+    """For a job that has its model. Raises ConfigError."""
+    size = size_of(folder := model_folder(job))
+    if size is None or (lora := job_lora(job, folder)) is None:
+        return size
+    return replace(size, adapter=lora.parameters)
 
 
 def shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
@@ -111,7 +122,7 @@ def shared_bytes(job: Resolved, model: ModelSize, on_gpu: bool) -> int:
     on_disk = rollout.weight_transport == "disk" or rollout.external_urls
     if on_disk or debug_mode(rollout) is not DebugMode.NONE:
         return 0
-    return shared_memory_bytes(job, model.parameters, on_cpu=not on_gpu)
+    return shared_memory_bytes(job, model.published, on_cpu=not on_gpu)
 
 
 def render(roles: Sequence[RolePlan]) -> list[str]:

@@ -16,7 +16,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived import start_state
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.placement import slot_ranks, spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
@@ -84,7 +83,7 @@ def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
                 stack.enter_context(cluster.request_scope(resolved))
                 resolved = cluster.prepare(resolved, session, warnings)
             else:
-                roles = plan.plan(resolved, visible_gpus(), plan.size_of(model_folder(resolved)))
+                roles = plan.plan(resolved, visible_gpus(), plan.policy_size(resolved))
                 warnings.add(*plan.local_shortfalls(resolved, roles))
             resolved = _with_transport(resolved, session, warnings)
             host_check.admit(resolved, warnings)

@@ -21,13 +21,16 @@ class ModelFlops(NamedTuple):
     per_attended_pair: int
 
     @classmethod
-    def of(cls, model_config: Any, titan_flops: int, seq_len: int) -> ModelFlops:
+    def of(cls, model_config: Any, titan_flops: int, seq_len: int, adapter: int = 0) -> ModelFlops:
         """Split TorchTitan's FLOPs per token, which assume that every token has logits and attends
-        to `seq_len` others."""
+        to `seq_len` others. `adapter` is the number of LoRA's parameters."""
         attention = model_config.first_attention
         pair = 12 * len(model_config.layers) * attention.n_heads * attention.head_dim
         head = 6 * model_config.vocab_size * model_config.dim
-        return cls(titan_flops - head - pair * seq_len, head, pair)
+        layers = titan_flops - head - pair * seq_len
+        if adapter:  # frozen weights need no gradient
+            return cls(layers * 2 // 3 + 6 * adapter, head * 2 // 3, pair)
+        return cls(layers, head, pair)
 
     def count(self, row: MicroBatch) -> int:
         pairs = int(row.positions_BS.sum()) + row.n_tokens  # ancestors, and the token itself

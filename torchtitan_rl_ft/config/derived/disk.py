@@ -41,7 +41,7 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
         yield _checkpoints(job, model)
     if mode is not DebugMode.NONE:
         return
-    exported = model.parameters * ITEM_BYTES[precision.exported]
+    exported = model.published * ITEM_BYTES[precision.exported] + 4 * model.adapter
     if export.final:
         yield DiskUse("export", run.export, exported)
     if export.best:  # the next is written before the last is removed
@@ -52,7 +52,9 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     exact = precision.last_step is not None and precision.loses(published)
     if exact and (on_disk or not job.sections.cluster.on_ray):
         dtypes.append(precision.trained)
-    yield DiskUse("versions", run.weights, model.parameters * sum(ITEM_BYTES[d] for d in dtypes))
+    yield DiskUse("versions", run.weights, model.published * sum(ITEM_BYTES[d] for d in dtypes))
+    if model.adapter:
+        yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
 
 
@@ -71,17 +73,18 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     fewest = min(before_last + whole_last, (keep or 1) + 1)
     count = min(before_last, keep or before_last) + 1
 
-    weight = ITEM_BYTES[job.get("training.dtype")]
+    trained = model.adapter or model.parameters
+    weight = 4 if model.adapter else ITEM_BYTES[job.get("training.dtype")]
     moment = 2 if job.get("optimizer.implementation") == "fused_opt_states_bf16" else weight
     moments = 2 * moment * recovery.save_optimizer
     all_adam = job.get("optimizer.name") in ("Adam", "AdamW") and not job.get(
         "optimizer.param_groups"
     )
-    most = count * (weight + moments + weight * (ft.semi_sync_method == "diloco"))
+    most = count * trained * (weight + moments + weight * (ft.semi_sync_method == "diloco"))
     if job.get("checkpoint.last_save_in_hf"):
-        most += ITEM_BYTES[job.get("checkpoint.export_dtype")]
-    least = fewest * (weight + moments * all_adam)
-    return DiskUse("checkpoints", folder, model.parameters * most, model.parameters * least)
+        most += model.published * ITEM_BYTES[job.get("checkpoint.export_dtype")]
+    least = fewest * trained * (weight + moments * all_adam)
+    return DiskUse("checkpoints", folder, most, least)
 
 
 def _batch_bytes(job: Resolved, saves: bool) -> int:

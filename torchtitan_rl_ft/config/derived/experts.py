@@ -24,6 +24,11 @@ def check_experts(job: Resolved, experts: Experts | None, hidden_dim: int) -> No
         raise ModelConfigError(
             f"{job.where(DEGREE)} must divide the model's {experts.count} experts"
         )
+    elif job.get(ranks := "fault_tolerance.ranks_per_group") > experts.count:
+        raise ModelConfigError(
+            f"{job.where(ranks)} exceeds the model's {experts.count} experts; use more replica "
+            "groups of fewer ranks"
+        )
     elif degree == 1 and hidden_dim % (Experts.ALIGNMENT * max(1, job.get(tensor))):
         raise ModelConfigError(
             f"{job.where(tensor)} must split an expert's width of {hidden_dim} into multiples of "

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Self
 
+from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.placement import engine_arguments, engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.derived.windows import in_windows
@@ -41,6 +42,20 @@ LOSS_BYTES_PER_LOGIT = 21
 """Within one chunk, as benchmarks/loss_memory.py measures it: float32 logits, their tempered copy,
 the softmax and gradients."""
 
+ENTROPY_BYTES_PER_LOGIT = 8
+
+EXPERT_IMBALANCE = 2
+"""With expert parallelism, the busiest rank is assumed to get this multiple of an even share."""
+
+RECURRENT_ROWS = 2
+"""A recurrent layer runs on up to this many times a row's tokens (models/packed_layers.py)."""
+
+CPU_STATES = 64
+"""The recurrent states of an engine on a CPU (platform/sglang_cpu_qwen3_5.py)."""
+
+STATE_RATIO = 0.9
+"""SGLang's default for `--mamba-full-memory-ratio`."""
+
 
 @dataclass(frozen=True)
 class Memory:
@@ -67,19 +82,23 @@ class Memory:
 def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     """One rank during a full micro-batch. Its host memory includes the largest copies of its state
     that can exist at once."""
-    ft, rollout = job.sections.fault_tolerance, job.sections.rollout
+    ft, rollout, rl = job.sections.fault_tolerance, job.sections.rollout, job.sections.rl
     shards = ft.ranks_per_group // job.get("parallelism.data_parallel_replicate_degree")
     weights = model.parameters * item_bytes(job.get("training.dtype")) // shards
-    state = {"parameters": weights, "gradients": weights, "optimizer": 2 * weights}
-    saved = 3 * weights
-    if job.sections.rl.kl_coef > 0:
+    adapter = 4 * model.adapter // ft.ranks_per_group  # always in float32
+    trained = adapter or weights
+    state = {"parameters": weights + adapter, "gradients": trained, "optimizer": 2 * trained}
+    saved = 3 * trained
+    if rl.kl_coef > 0 and (rl.kl_reference or not adapter):
         state["reference model"] = weights
     if in_windows(ft):  # the state at the window's start, outer momentum and streamed fragments
         extra = (ft.semi_sync_method == "diloco" and ft.outer_momentum > 0) + (ft.num_fragments > 1)
-        state["semi-sync"] = saved + extra * weights
+        state["semi-sync"] = saved + extra * trained
     copies = {}
     if job.get("checkpoint.enable") and job.get("checkpoint.async_mode") != "disabled":
         copies["copy for saving"] = saved
+    if rl.updates_per_batch > 1:
+        copies["copy for undoing updates"] = saved
     step = _step(job, model, on_gpu)
     if not on_gpu:
         return Memory(host={"process": CPU_TRAINER_PROCESS} | state | step | copies)
@@ -99,27 +118,37 @@ def _step(job: Resolved, model: ModelSize, on_gpu: bool) -> dict[str, int]:
     tensor = job.get("parallelism.tensor_parallel_degree")
     tokens = job.get("training.local_batch_size") * job.get("training.seq_len")
     chunk = min(tokens, GPU_LOSS_CHUNK if on_gpu else CPU_LOSS_CHUNK)
+    logit = LOSS_BYTES_PER_LOGIT + ENTROPY_BYTES_PER_LOGIT * bool(job.sections.rl.entropy_coef)
     found = {
-        "activations": tokens * _activations(job, model) * size // tensor,
-        # Each chunk computes a gradient of the whole output layer.
-        "loss": chunk * model.vocab_size * LOSS_BYTES_PER_LOGIT + model.head * size,
+        "activations": tokens * _activations(job, model, size) * size // tensor,
+        # Each chunk computes a gradient of the whole output layer, unless that is frozen.
+        "loss": chunk * model.vocab_size * logit + (0 if model.adapter else model.head * size),
     }
+    if model.adapter:
+        found["unsharded adapter"] = 8 * model.adapter
     if on_gpu or job.sections.fault_tolerance.ranks_per_group > 1:
         # FSDP gathers the embedding, the head and two layers, and reduces gradients in float32.
-        gathered = model.outside_layers + 2 * model.per_layer
-        found["unsharded layers"] = gathered * (2 * size + 4) // tensor
+        experts, degree = model.in_experts // model.layers, job.get(EXPERT_DEGREE)
+        gathered = (model.outside_layers + 2 * (model.per_layer - experts)) // tensor
+        gathered += 2 * experts // (degree if degree > 1 else tensor)
+        found["unsharded layers"] = gathered * (2 * size + (0 if model.adapter else 4))
     return found
 
 
-def _activations(job: Resolved, model: ModelSize) -> int:
-    """The values that one token keeps for the backward pass."""
+def _activations(job: Resolved, model: ModelSize, size: int) -> int:
+    """The values of `size` bytes that one token keeps for the backward pass."""
     attention = model.q_dim + model.kv_dim
-    layer = 6 * model.dim + 4 * attention + 4 * model.hidden_dim
+    recurrent = RECURRENT_ROWS * model.recurrence.activation_bytes(size) // size
+    hidden, routed = model.hidden_dim, 0
+    if model.experts:  # a copy of the token goes to each expert, and returns in float32
+        copies = model.experts.active * (EXPERT_IMBALANCE if job.get(EXPERT_DEGREE) > 1 else 1)
+        hidden, routed = copies * hidden, copies * model.dim * (1 + 4 // size)
+    layer = 6 * model.dim + max(4 * attention, recurrent) + 4 * hidden + routed
     kept = {
         "none": layer,
         "full": model.dim,
         # The layer's input, the attention's output and every second matrix product.
-        "selective": 2 * model.dim + model.q_dim + attention + model.hidden_dim,
+        "selective": 2 * model.dim + model.q_dim + max(attention, recurrent // 4) + hidden,
         "memory_budget": int(layer * job.get("activation_checkpoint.memory_budget")),
     }[job.get("activation_checkpoint.mode")]
     return model.layers * kept + 2 * layer  # one layer is recomputed, and has gradients
@@ -134,10 +163,12 @@ class EngineMemory(Memory):
     """The KV cache of one token, on each GPU."""
 
     static_fraction: float = STATIC_FRACTION
+    state_ratio: float = 0.0
+    """The room for the states of recurrent layers, relative to the KV cache."""
 
     def cache_tokens(self, gpu_bytes: int) -> int:
         room = self.static_fraction * (gpu_bytes - GPU_CONTEXT) - self.device["weights"]
-        return max(0, int(room) // self.token_bytes)
+        return max(0, int(room / (1 + self.state_ratio)) // self.token_bytes)
 
 
 def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool) -> EngineMemory:
@@ -147,13 +178,15 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
     size = item_bytes(option(arguments, ("--dtype",)))
     ranks = engine_ranks(arguments)
     shards = engine_ranks([*arguments, "--dp-size=1"])
-    weights = model.parameters * size // shards
-    token = 2 * model.layers * model.kv_dim * size // shards
+    weights = model.published * size // shards
+    token = 2 * max(1, model.layers - model.recurrence.layers) * model.kv_dim * size // shards
+    state = model.recurrence.state_bytes // shards
     if not on_gpu:
         cache = token * _number(arguments, "--max-total-tokens", 0)
+        cache += state * _number(arguments, "--max-mamba-cache-size", CPU_STATES)
         each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)}
         return EngineMemory(host={name: ranks * n for name, n in each.items()})
-    cache = token * (rollout.max_prompt_tokens + rollout.max_response_tokens)
+    cache = token * rollout.longest_sample + state
     host = {"processes": (1 + ranks) * GPU_PROCESS}
     if rollout.placement == "colocated" and group.role == "frozen":
         host["offloaded weights"] = ranks * weights
@@ -162,6 +195,7 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
         host,
         token,
         _number(arguments, "--mem-fraction-static", STATIC_FRACTION),
+        max(0, _number(arguments, "--mamba-full-memory-ratio", STATE_RATIO)) if state else 0.0,
     )
 
 

@@ -44,10 +44,13 @@ def step_time(job: Resolved, model: ModelSize, gpu_bytes: int) -> StepTime | Non
     tokens_per_s = 0.0
     for engine in engines:
         running = min(offered, max(1, engine.cache_tokens(gpu_bytes) / context))
-        read = engine.device["weights"] / running + context * engine.token_bytes
+        weights = engine.device["weights"] * model.used_by(running) / model.published
+        read = weights / running + context * engine.token_bytes
         tokens_per_s += BYTES_PER_S / read
-    # The backward pass costs as much as two forward passes.
-    passes = 3 + (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
-    flops = 2 * model.parameters * passes * samples * (prompt + response)
+    # The backward pass costs as much as two forward passes, or one if the weights are frozen.
+    passes = 2 if model.adapter else 3
+    passes += (job.get("activation_checkpoint.mode") == "full") + (rl.kl_coef > 0)
+    passes += 1 - 1 / rl.updates_per_batch  # the old log-probs of the later updates
+    flops = 2 * model.used_by(1) * passes * samples * (prompt + response)
     ranks = ft.replica_groups * ft.ranks_per_group
     return StepTime(samples * response / tokens_per_s, flops / (ranks * FLOPS))
