@@ -76,7 +76,7 @@ def test_wrong_keys_are_refused(keys, why):
         ({"init_lora_weights": "pissa"}, "init_lora_weights"),
         ({"alpha_pattern": {"q_proj": 1}}, "alpha_pattern"),
         ({"a_later_variant": 1}, "a_later_variant"),
-        ({"r": "2"}, "not a positive number"),
+        ({"r": "2"}, "not a positive integer"),
         ({"r": 3}, "at rank 3"),
         ({"changed": {KEY: None}}, f"has no {KEY}"),
         ({"changed": {peft_key("lm_head.lora_A"): (2, 2)}}, "holds base_model.model.lm_head"),
@@ -86,6 +86,12 @@ def test_an_adapter_that_would_compute_something_else_is_refused(options, why):
     write_adapter(**options)
     (problem,) = said(FROM)
     assert why in problem and "lora.adapter_path" in problem
+
+
+def test_a_job_without_trainers_keeps_the_record_of_the_adapter():
+    record_model(job(RANK), fresh=True)
+    record_model(job("--rollout.debug_mode=rollout_only"), fresh=True)
+    require_same_model(job(RANK), job(RANK))
 
 
 def test_settings_without_effect_are_named():

@@ -72,7 +72,8 @@ def read_config(folder: Path) -> dict[str, Any]:
             )
     for option, kinds in (("r", (int,)), ("lora_alpha", (int, float))):
         if type(value := config.get(option)) not in kinds or not 0 < config[option] < math.inf:
-            raise ModelConfigError(f"{ADAPTER_FILE}: {option} = {value!r} is not a positive number")
+            kind = "number" if float in kinds else "integer"
+            raise ModelConfigError(f"{ADAPTER_FILE}: {option} = {value!r} is not a positive {kind}")
     return config
 
 

@@ -58,7 +58,9 @@ def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
 
 
 def _lora_record(resolved: Resolved) -> LoraRecord | None:
-    if not has_trainers(resolved) or (lora := job_lora(resolved, model_folder(resolved))) is None:
+    if not has_trainers(resolved):  # the folder may hold the checkpoints of another job
+        return LoraRecord.read(resolved)
+    if (lora := job_lora(resolved, model_folder(resolved))) is None:
         return None
     path = resolved.sections.lora.adapter_path
     return LoraRecord(lora, weights_digest(Path(path), [ADAPTER_WEIGHTS]) if path else "")
