@@ -31,14 +31,14 @@ class Factors:
 
     def merge(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Some of the base's tensors, by Hugging Face name, with the adapter added in float32.
-        They keep their dtype and sharding. Needs no communication."""
+        They keep their sharding. Needs no communication."""
         merged = dict(weights)
         for name, weight in weights.items():
             if (module := name.removesuffix(".weight")) in self.lora.modules:
                 a, b = (self.tensors[f"{module}.lora_{x}"] for x in "AB")
                 # Each rank computes the whole product, so that all layouts give the same bits.
                 update = sharded_like(weight, (b * self.lora.scale) @ a)
-                merged[name] = update.add_(weight).to(weight.dtype)
+                merged[name] = update.add_(weight)
         return merged
 
     def merge_folder(self, base: Path, trained: str) -> Weights:

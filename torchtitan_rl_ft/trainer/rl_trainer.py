@@ -197,7 +197,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def _build_throughput(self) -> Throughput:
         training, processor = self.config.training, self.metrics_processor
-        flops = ModelFlops.of(self.model_config, processor.num_flops_per_token, training.seq_len)
+        adapter = 0 if self._lora is None else self._lora.lora.parameters
+        flops = ModelFlops.of(
+            self.model_config, processor.num_flops_per_token, training.seq_len, adapter=adapter
+        )
         return Throughput(processor, flops, training.mixed_precision_param, self.link)
 
     def _warm_up(self) -> None:
