@@ -121,6 +121,16 @@ def qwen3_gsm8k_4gpu() -> RLFaultTolerantTrainer.Config:
     return _shipped("qwen3_gsm8k_4gpu.toml")
 
 
+def qwen3_4b_lora_1gpu() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3-4B LoRA recipe for one GPU."""
+    return _shipped("qwen3_4b_lora_1gpu.toml")
+
+
+def qwen3_30b_a3b_math() -> RLFaultTolerantTrainer.Config:
+    """A trainer of the Qwen3-30B-A3B math recipe."""
+    return _shipped("qwen3_30b_a3b_math.toml")
+
+
 def smollm2_135m() -> RLFaultTolerantTrainer.Config:
     """A trainer of the SmolLM2-135M-Instruct example."""
     return _shipped("smollm2_135m.toml")
