@@ -3,8 +3,10 @@
 import pytest
 import torch
 from family_job import assert_exported, assert_healed, assert_served, train_with_a_kill
+from job_run import Job
 from wrapped_models import PROCESSORS, make_wrapped, released_class
 
+from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.weights.carried import carried_tensors
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -34,3 +36,18 @@ def test_a_job_survives_a_kill(tmp_path, variant, proof, keys):
     assert bool(before) == (variant in PROCESSORS)
     torch.testing.assert_close(after, before, rtol=0, atol=0, check_dtype=False)
     assert all((job.folder.export / name).exists() for name in PROCESSORS.get(variant, ()))
+
+
+@pytest.mark.parametrize(
+    ("variant", "key"),
+    [("qwen3_5", "--rollout.placement=colocated"), ("gemma3", "--rl.mode=async")],
+)
+def test_two_engines_are_witnesses_for_each_other(tmp_path, variant, key):
+    model = make_wrapped(tmp_path / "model", variant)
+    with Job(tmp_path / "run") as job:
+        keys = ["--training.steps=3", "--rollout.engines=2", "--rollout.min_engines=2", key]
+        job.start(f"--model.hf_assets_path={model}", "--rl.eval_prompts=0", *keys)
+        assert job.end() == 0 and not job.events(Kind.FAULT), job.story()
+    assert len({event.data["subject"] for event in job.events(Kind.INSTALL)}) == 2
+    on_policy = job.metrics()[:1] if "async" in key else job.metrics()
+    assert all(row["logprob_diff/mean"] < 1e-4 for row in on_policy)
