@@ -32,6 +32,11 @@ def narrowed(trained: str, engines: str | None) -> str:
     return engines if engines and ITEM_BYTES[engines] < ITEM_BYTES[trained] else trained
 
 
+def trained_dtype(resolved: Resolved) -> str:
+    """Of the trainer's unrounded weights. A LoRA adapter is merged in float32."""
+    return "float32" if resolved.sections.lora.enabled else resolved.get("training.dtype")
+
+
 def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
     """What trainers and serving will agree on, for planning before either of them runs."""
     rollout = resolved.sections.rollout
@@ -42,7 +47,7 @@ def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
         if takes_versions(group)
     )
     engines = common_dtype(dtypes, external=bool(rollout.external_urls))
-    return narrowed(resolved.get("training.dtype"), engines)
+    return narrowed(trained_dtype(resolved), engines)
 
 
 def shared_memory_bytes(resolved: Resolved, parameters: int, on_cpu: bool) -> int:
@@ -70,7 +75,7 @@ class Precision:
     @classmethod
     def of(cls, resolved: Resolved) -> Precision:
         export, rl = resolved.sections.export, resolved.sections.rl
-        trained, best = resolved.get("training.dtype"), export.best and rl.eval_prompts > 0
+        trained, best = trained_dtype(resolved), export.best and rl.eval_prompts > 0
         return cls(
             trained,
             configured_dtype(resolved) or trained,
