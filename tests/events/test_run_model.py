@@ -149,6 +149,7 @@ def test_the_quorum_and_its_changes():
 
     made = state(RUN, quorum(1.0, 1, 1, "a", "b"), quorum(2.0, 1, 2, "a", "b"))
     assert to_json(made, 11.0)["quorum"] == {
+        "trainers": ["a", "b"],
         "quorum_id": 1, "members": ["a", "b"], "participants": 2, "step": 2, "age_s": 10.0
     }  # fmt: skip
     made.add(quorum(3.0, 2, 3, "a"))

@@ -10,6 +10,7 @@ from run_events import Log, followed
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.export.writer import RECORD_FILE
 from torchtitan_rl_ft.reports.report import summary_of
+from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.summary import render, render_brief
 
 
@@ -145,6 +146,63 @@ def test_a_run_that_resumes_on_another_clock(run, stopped, faults, lost):
     run.events[first:] = [replace(e, mono_s=e.mono_s - 900) for e in run.events[first:]]
     assert run.row("accuracy").startswith("25.0% before training -> 50.0% after step 8")
     assert (run.row("faults"), run.row("time lost")) == (faults, lost)
+
+
+def status_of(run):
+    run.lines()
+    model = followed(run.folder.path).model
+    return status_json(model, model.measure(), run.now_s)
+
+
+def refuse_and_start_again(run):
+    run.crash("rollout", returncode=2)
+    run.emit("supervisor", Kind.RUN, phase="end", exit_code=2)
+    run.now_s += 600.0
+    run.start(phase="resume")
+    run.steps(4)
+
+
+def test_a_start_with_a_typo_is_no_fault(run):
+    refuse_and_start_again(run)
+    assert (run.row("faults"), run.row("time lost")) == ("none", None)
+    status = status_of(run)
+    assert (status["faults"], status["time_lost"]) == (0, {"delay_s": 0, "share": 0})
+    assert (len(status["measured"]["samples"]), len(status["measured"]["curve"])) == (1, 30)
+
+
+@pytest.mark.parametrize(("role", "lost_s"), [("supervisor", 620), ("rollout", 610)])
+def test_invalid_input_hides_no_interruption_of_training(run, role, lost_s):
+    run.steps(4)
+    if role == "supervisor":
+        run.start(phase="resume")
+    refuse_and_start_again(run)
+    assert run.row("faults") == f"1 survived ({role} 1)"
+    assert status_of(run)["time_lost"]["delay_s"] == lost_s
+
+
+def test_replayed_steps_are_lost_and_do_not_set_the_fault_free_rate(run):
+    run.steps(8)
+    run.start(phase="resume")
+    run.supersede(2)
+    for _ in range(6):
+        run.train(3.0)
+    run.steps(4)
+    status = status_of(run)
+    ettr = status["measured"]["ettr"]
+    assert (ettr["step_s"], ettr["delay_s"], status["time_lost"]["delay_s"]) == (5, 18, 28)
+    assert ettr["throughput_kept"] == pytest.approx(20 / 38)
+
+
+def test_each_named_set_has_a_line_and_a_curve(run):
+    for right in (0.25, 0.5):
+        run.steps(1)
+        hard = {"reward": right, "accuracy": right, "prompts": 9, "k": 4, "pass_at_k": 2 * right}
+        run.evaluate(right, sets={"hard": hard, "broken": {"reward": None}})
+    assert run.row("sets") == (
+        "hard  mean@4 25.0% after step 1 -> 50.0% after step 2, on 9 held-out prompts; "
+        "pass@4 50.0% -> 100.0%"
+    )
+    assert status_of(run)["eval_set_curves"] == {"hard": [(1, 0.25), (2, 0.5)]}
 
 
 def test_where_the_model_of_an_unfinished_run_is(run):

@@ -182,6 +182,17 @@ async def test_steps_without_incident_are_one_line_and_faults_stay_in_sight(serv
 
 
 @needs_chromium
+async def test_it_leads_with_what_faults_cost(served, devtools):
+    async with browser.tab(devtools, served.url) as tab:
+        await tab.wait(SHOWN)
+        kept, lost, *_ = await tab.run("[...$('tiles').children].map((e) => e.innerText)")
+        assert kept.startswith("Throughput kept") and "of the fault-free rate" in kept
+        assert lost.startswith("Time lost to faults") and "% of the run" in lost
+        assert "wait" not in await tab.run("$('lost').innerText")
+        assert (await tab.run("$('members').innerText")).split() == ["trainer-0", "trainer-1"]
+
+
+@needs_chromium
 async def test_causes_are_text(served, devtools):
     async with browser.tab(devtools, served.url) as tab:
         await tab.wait(SHOWN)

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.events.tracks import Interval, union
 MAX_BLOCKS = 256
 """Compacted periods that are kept apart. Beyond that, old neighbors are merged."""
 
-_INSTANT_S = 1e-9
+_INSTANT_S, _JUST_BEFORE_S = 1e-9, 1e-6
 _ALL, _STRICT, _PAPER = range(3)
 
 
@@ -96,6 +96,8 @@ class Accounts:
 
     def add(self, event: ev.TypedEvent) -> None:
         self.slots.add(event)
+        if isinstance(event, ev.Commit) and self.delay.replays(event):  # it needed no generation
+            self._disturbances_s.append(event.mono_s - _JUST_BEFORE_S)
         self.delay.add(event)
         if isinstance(event, ev.Run) and event.starts_segment:
             self.standby_ranks = event.standby_ranks

@@ -53,6 +53,7 @@ class Delay:
         self._since_s: float | None = start_s  # of the current step; None after a clean exit
         self._extras = {Kind.RUN}
         self._highest_step = -1
+        self._startup_end_s: float | None = None
         self._disturbances: list[Interval] = []  # besides the outages
         self._lost: set[str] = set()  # processes of REFILLED that have to start again
         self._starting_s: dict[str, float] = {}  # those that do
@@ -67,6 +68,10 @@ class Delay:
                 self._commit(event)
             case ev.Checkpoint() | ev.Eval():
                 self._extras.add(event.kind)
+            case ev.Supersede():  # the steps may be those of an earlier run segment
+                self._highest_step = max(self._highest_step, event.from_step)
+            case ev.Issue() | ev.Quorum() | ev.Begin() if self._startup_end_s is None:
+                self._startup_end_s = at_s
             case ev.Run():
                 self._run(event)
             case ev.Refuse() if self._highest_step >= 0:
@@ -83,26 +88,38 @@ class Delay:
                 if event.phase == "fault" and role_of(subject) in REFILLED:
                     self._lost.add(subject)
 
+    @property
+    def stopped(self) -> bool:
+        """Whether the time until the next start is no part of the run."""
+        return self._since_s is None
+
+    def replays(self, commit: ev.Commit) -> bool:
+        """Call it before `add`."""
+        return commit.step <= self._highest_step
+
     def _started(self, subject: str, at_s: float) -> None:
         if (since_s := self._starting_s.pop(subject, None)) is not None:
             self._disturbances.append(Interval(since_s, at_s))
 
     def _run(self, event: ev.Run) -> None:
-        """The pause after a clean exit is no delay. The pause after a failure is."""
+        """The pause after a clean exit or a refused start is no delay. That after a failure is."""
         at_s = event.mono_s
         for subject in list(self._starting_s):
             self._started(subject, at_s)
         self._lost.clear()
+        refused = event.bad_input and Kind.RUN in self._extras
         if event.starts_segment:
             if self._since_s is None:
-                self._since_s, self._extras = at_s, {Kind.RUN}
-        elif (event.exit_code or ExitCode.DONE) in CLEAN_EXITS:
+                self._since_s, self._extras, self._startup_end_s = at_s, {Kind.RUN}, None
+        elif (event.exit_code or ExitCode.DONE) in CLEAN_EXITS or refused:
             self._since_s = None
         else:
             self._starting_s[event.name] = at_s  # until the next run segment
 
     def _commit(self, event: ev.Commit) -> None:
-        at_s, new = event.mono_s, event.step > self._highest_step
+        at_s, new = event.mono_s, not self.replays(event)
+        if not new and Kind.RUN in self._extras:  # the replay is lost, but the start-up is not
+            self._since_s = self._startup_end_s
         if self._since_s is not None and at_s >= self._since_s:
             self._steps.append(_Step(self._since_s, at_s, frozenset(self._extras), new))
         self._since_s, self._extras = at_s, set()

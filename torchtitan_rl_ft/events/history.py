@@ -168,6 +168,8 @@ class Segment:
                 self._enter(event)
             case ev.Run():
                 self.run = event
+                if event.bad_input and self.first_commit is None:
+                    self._crashes.clear()
             case ev.Commit():
                 self._commit(event)
             case ev.Checkpoint():

@@ -30,6 +30,7 @@ from torchtitan_rl_ft.events.processes import Processes, role_of
 from torchtitan_rl_ft.events.whole_run import WholeRun
 
 MAX_SAMPLES = 200
+CURVE_POINTS = 60
 MAX_DETAILED_STEPS = 400
 MAX_OUTAGES = 1000
 MAX_NOTABLE = 500
@@ -77,6 +78,7 @@ class Measured:
 
     ettr: Ettr | None = None
     samples: list[EttrSample] = field(default_factory=list)
+    curve: list[EttrSample] = field(default_factory=list)  # evenly spaced, however short the run
 
 
 class RunModel:
@@ -84,7 +86,7 @@ class RunModel:
 
     Its memory is bounded: ETTR details older than two sampling intervals are summed up, or sooner
     if steps are short. With `detail_s` the model is one for a report instead, which keeps that many
-    seconds of details, all outages, `segments`, `rewards` and `whole`. With `whole_run`, ETTR
+    seconds of details, all outages, `segments` and `rewards`. With `whole_run`, ETTR
     spans all run segments.
     """
 
@@ -121,7 +123,7 @@ class RunModel:
 
     def _reset(self, first: ev.TypedEvent | None) -> None:
         """Forget what belongs to one run segment."""
-        self.first_event = first
+        self.first_event, self._earlier_faults = first, self.processes.faults
         self.groups, self.engines = self.job.groups, self.job.engines
         self.outcome: str | None = None
         self.progress_mono_s: float | None = None
@@ -146,6 +148,7 @@ class RunModel:
         self.outages.add(event)
         if self.whole is not None:
             self.whole.add(event)
+        if self.for_report:
             self.segments[-1].add(event, new_fault=self.processes.faults > faults)
         if self._accounts is not None:
             self._accounts.add(event)
@@ -178,8 +181,8 @@ class RunModel:
 
     def _start_segment(self, event: ev.TypedEvent) -> None:
         self._reset(event)
+        self.whole = self.whole or WholeRun(event, None if self.for_report else MAX_OUTAGES)
         if self.for_report:
-            self.whole = self.whole or WholeRun(event)
             for segment in self.segments[-1:]:
                 segment.close()
             self.segments.append(Segment(event.mono_s, event.wall_s))
@@ -200,6 +203,8 @@ class RunModel:
                 self.replaced_workers += 1
             case ev.Run(phase="end"):
                 self.outcome = str(event.cause)
+                if event.bad_input and not self.commits:
+                    self.processes.faults = self._earlier_faults
             case ev.Issue():
                 self.groups_issued += len(event.group_ids)
             case ev.Seal():
@@ -263,8 +268,12 @@ class RunModel:
         """The cost grows with the ETTR details that are kept."""
         if (balance := self.balance()) is None:
             return Measured()
-        every_s = max(self.job.ettr_sample_s, (balance.end_s - balance.start_s) / MAX_SAMPLES)
-        return Measured(balance.ettr(), balance.samples(self.job.ettr_window_s, every_s))
+        span_s, window_s = balance.end_s - balance.start_s, self.job.ettr_window_s
+        return Measured(
+            balance.ettr(),
+            balance.samples(window_s, max(self.job.ettr_sample_s, span_s / MAX_SAMPLES)),
+            balance.samples(window_s, max(1.0, span_s / CURVE_POINTS)),
+        )
 
     @property
     def for_report(self) -> bool:

@@ -72,6 +72,7 @@ class Outages:
         self._version: int | None = None  # the newest policy
         self._last_s: float | None = None
         self._ended_cleanly = True
+        self._trained = False  # in this run segment
 
     def current(self) -> list[Outage]:
         """A snapshot of this run segment's outages. Open ones extend to the last event."""
@@ -100,6 +101,8 @@ class Outages:
     def add(self, event: ev.TypedEvent) -> None:
         if isinstance(event, ev.Run):
             self._run(event)
+        elif isinstance(event, ev.Commit):
+            self._trained = True
         elif isinstance(event, ev.Publish | ev.Install) and event.version is not None:
             self._version = event.version
         if event.node is None or event.mono_s > (self._last_s or 0.0):  # a node's may come late
@@ -114,8 +117,12 @@ class Outages:
     def _run(self, event: ev.Run) -> None:
         killed = self._last_s is not None and not self._ended_cleanly
         self._ended_cleanly = not event.starts_segment
+        if event.bad_input and not self._trained:
+            self._open = {name: o for name, o in self._open.items() if o not in self._current}
+            self._current.clear()
         if not event.starts_segment:
             return
+        self._trained = False
         self._extend_open()
         injected = self._open.get("supervisor")
         self._open = {"supervisor": injected} if killed and injected else {}

@@ -16,6 +16,7 @@ import msgspec
 from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import Event, Kind, parse_event
 from torchtitan_rl_ft.events.released_logs import upgrade
+from torchtitan_rl_ft.exit_codes import ExitCode
 
 ProcessKey = tuple[str | None, int | None]
 """A node and a pid. Processes on different nodes can have the same pid."""
@@ -58,6 +59,11 @@ class Run(TypedEvent, frozen=True):
     @property
     def starts_segment(self) -> bool:
         return self.phase in ("start", "resume", "reattach")
+
+    @property
+    def bad_input(self) -> bool:
+        """A start that ends so before its first commit was refused, and had no fault."""
+        return self.exit_code == ExitCode.CONFIG
 
 
 class Spawn(TypedEvent, frozen=True):
@@ -296,6 +302,11 @@ class Quorum(TypedEvent, frozen=True):
     participants: int = 0
     members: list[str] = []
     left: list[str] = []  # groups that were lost since a refused commit
+
+    @property
+    def trainers(self) -> list[str]:
+        """The members by the names of their roles, instead of torchft's."""
+        return [re.sub(r"^torchtitan_ft_0*(?=\d)", "trainer-", name) for name in self.members]
 
 
 class Heal(TypedEvent, frozen=True):

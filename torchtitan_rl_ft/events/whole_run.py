@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.events.delay import CLEAN_EXITS, Delay
+from torchtitan_rl_ft.events.delay import Delay
 from torchtitan_rl_ft.events.order import starts_segment
 from torchtitan_rl_ft.events.outages import Outages
 
@@ -14,26 +14,25 @@ class WholeRun:
     """Each run segment may have its own monotonic clock, so the wall clock gives the time between
     them."""
 
-    def __init__(self, first: ev.TypedEvent) -> None:
-        self._outages = Outages()
+    def __init__(self, first: ev.TypedEvent, max_outages: int | None) -> None:
+        self._outages = Outages(max_outages)
         self._delay = Delay(first.mono_s, self._outages.all)
         self._last_s, self._last_wall_s, self._shift_s = first.mono_s, first.wall_s, 0.0
         self._commit_s: float | None = None
-        self._stopped = False
+        self.starts = 0
         self.duration_s = 0.0  # without the pauses after a stop
 
     def add(self, event: ev.TypedEvent) -> None:
         if starts_segment(event):
             pause_s = max(0.0, event.wall_s - self._last_wall_s)
             self._shift_s = self._last_s + pause_s - event.mono_s
-            self.duration_s -= pause_s * self._stopped
+            self.duration_s -= pause_s * self._delay.stopped
+            self.starts += 1
         event = replace(event, mono_s=event.mono_s + self._shift_s)
         if event.mono_s >= self._last_s:
             self.duration_s += event.mono_s - self._last_s
             self._last_s, self._last_wall_s = event.mono_s, event.wall_s
-        if isinstance(event, ev.Run):
-            self._stopped = event.phase == "end" and (event.exit_code or 0) in CLEAN_EXITS
-        elif isinstance(event, ev.Commit):
+        if isinstance(event, ev.Commit):
             self._commit_s = event.mono_s
         self._outages.add(event)
         self._delay.add(event)

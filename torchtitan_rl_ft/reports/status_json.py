@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Mapping
-from dataclasses import astuple
+from dataclasses import asdict, astuple
 from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
@@ -12,6 +12,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import MAX_REASON_CHARS, Process, reason_of, role_of
 from torchtitan_rl_ft.reports.health import activity
+from torchtitan_rl_ft.reports.time_lost import TimeLost
 
 MAX_OUTAGES = 100
 START_ORDER = ("supervisor", "lighthouse", "serving", "rollout", "trainer", "standby")
@@ -57,6 +58,7 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         else {
             "quorum_id": quorum.quorum_id,
             "members": quorum.members,
+            "trainers": quorum.trainers,
             "participants": quorum.participants,
             "step": quorum.step,
             "age_s": age_s(model.quorum_since_mono_s),
@@ -66,6 +68,8 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
         **_nodes_json(model),
         "buffered_batches": model.buffered_batches,
         "faults": processes.faults,
+        "time_lost": asdict(lost) if (lost := TimeLost.of(model)) else None,
+        "starts": model.whole.starts if model.whole else 0,
         "restarts": dict(processes.restarts),
         "refused_commits": model.totals[Kind.REFUSE],
         "heals": model.totals[Kind.HEAL],
@@ -102,7 +106,8 @@ def _measured_json(model: RunModel, measured: Measured) -> dict[str, Any]:
         for o in model.outages.current()[-MAX_OUTAGES:]
     ]
     samples = [astuple(sample) for sample in measured.samples]
-    return {"ettr": ettr, "samples": samples, "outages": outages, "problem": None}
+    curve = [astuple(sample) for sample in measured.curve]
+    return {"ettr": ettr, "samples": samples, "curve": curve, "outages": outages, "problem": None}
 
 
 def _start_order(process: Process) -> tuple[int, str, int, str]:

@@ -27,7 +27,7 @@ def run_rows(model: RunModel, measured: Measured, now_mono_s: float) -> list[tup
         ("versions", _versions(model)),
         (
             "quorum",
-            f"{quorum.quorum_id} at step {quorum.step}: {', '.join(quorum.members[:16])}"
+            f"{quorum.quorum_id} at step {quorum.step}: {', '.join(quorum.trainers[:16])}"
             if quorum
             else "",
         ),

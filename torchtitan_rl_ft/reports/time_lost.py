@@ -14,7 +14,7 @@ class TimeLost:
 
     @classmethod
     def of(cls, model: RunModel) -> TimeLost | None:
-        """`model` must be one for a report. None if no step was undisturbed."""
+        """None if no step was undisturbed."""
         if model.whole is None or (delay_s := model.whole.delay_s()) is None:
             return None
         return cls(delay_s, delay_s / max(delay_s, model.whole.duration_s) if delay_s else 0.0)
