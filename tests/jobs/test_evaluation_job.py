@@ -123,6 +123,7 @@ def test_every_view_has_the_sets(killed):
 
 def test_faults_and_evaluations_leave_no_trace(killed, tmp_path):
     with job_in(tmp_path) as calm:
+        assert calm.start("--rl.reward=reward.py:typo").end() == 2
         calm.start(*DUMPS, "--rl.eval_interval=0")
         assert calm.end() == 0, calm.story()
 
@@ -132,3 +133,4 @@ def test_faults_and_evaluations_leave_no_trace(killed, tmp_path):
         return samples, [answer["response"] for answer in answers]
 
     assert outcome(killed) == outcome(calm)
+    assert "faults     none" in calm.out() and "time lost" not in calm.out()

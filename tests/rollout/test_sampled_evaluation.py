@@ -88,7 +88,7 @@ async def test_the_loop_runs_while_files_are_written_and_their_event_survives_it
 
 
 @pytest.mark.parametrize("indent", [1, 2, None])
-@pytest.mark.parametrize("count", [0, 1, 500])
+@pytest.mark.parametrize("count", [0, 1, 10_000])
 def test_a_file_is_read_in_parts(tmp_path, indent, count):
     answers = [{"prompt": '\n ]\n  }\n "answers": [\né', "answer": [{"answers": [1]}]}] * count
     record = {"step": 3, "sets": {"answers": {}}, "answers": answers, "series": 2}

@@ -20,12 +20,13 @@ _TAIL_BYTES = 4096
 def encode(record: dict[str, Any]) -> bytes:
     """Lets other threads run."""
     encoder = json.JSONEncoder(indent=1, allow_nan=False, ensure_ascii=False)
-    pieces = [bytearray()]
+    pieces, piece = [], bytearray()
     for text in encoder.iterencode(record):
-        if len(pieces[-1]) > 1 << 20:
-            pieces.append(bytearray())
-        pieces[-1] += text.encode(errors="replace")
-    return b"".join([*map(bytes, pieces), b"\n"])  # a long join of bytes releases the GIL
+        piece += text.encode(errors="replace")
+        if len(piece) > 1 << 20:
+            pieces.append(bytes(piece))
+            piece.clear()
+    return b"".join([*pieces, bytes(piece), b"\n"])  # a long join of bytes releases the GIL
 
 
 def figures(file: BinaryIO) -> dict[str, Any]:
