@@ -1,6 +1,7 @@
 """Qwen3-MoE with expert parallelism in a real job."""
 
 import pytest
+import serving_role
 from family_job import assert_exported, assert_healed, assert_served, train_with_a_kill
 from hf_models import transformers_model
 from moe_models import make_moe
@@ -16,3 +17,21 @@ def test_a_killed_group_heals_its_experts_and_the_engine_gets_exact_weights(tmp_
     assert_served(job, "exact")
     assert {event.data["transport"] for event in job.events(Kind.INSTALL)} == {"nixl"}
     assert assert_exported(job, model, transformers_model) == set()
+
+
+@pytest.mark.timeout(300)
+def test_logprobs_stay_the_same_when_an_answer_continues_alone(tmp_path, monkeypatch):
+    model = make_moe(tmp_path / "initial", like_the_hub=False)
+    prompt = [3 + i * i % 13 for i in range(40)]
+    monkeypatch.setattr(serving_role, "tiny_model", lambda _: model)
+    with serving_role.serving_role(tmp_path, engines=1, engine_max_restarts=0) as role:
+
+        def greedy(name, given, n):
+            sampling = {"max_new_tokens": 20 - len(given), "ignore_eos": True, "top_k": 1}
+            return role.generate(name, input_ids=prompt + given, n=n, sampling=sampling)[-1]
+
+        role.until(lambda: "starting" not in role.states(), 200)
+        assert role.publish(1)["installed"] == [0]
+        whole = greedy("whole", [], n=7)
+        continued = greedy("continued", whole["output_ids"][:9], n=1)
+    assert continued["logprobs"] == whole["logprobs"][9:] and any(continued["logprobs"])

@@ -59,6 +59,17 @@ def test_a_rank_whose_experts_get_no_tokens_has_zero_gradients(folder, dtype):
     assert not any(p.grad.any() for p in experts.parameters())
 
 
+def test_gradients_repeat_bitwise_with_several_threads(folder):
+    moe, x = titan_model(folder).layers["0"].moe, torch.randn(1, 2000, 48, requires_grad=True)
+    threads = torch.get_num_threads()
+    torch.set_num_threads(2)
+    try:
+        first, *others = (torch.autograd.grad(moe(x).square().sum(), x)[0] for _ in range(5))
+    finally:
+        torch.set_num_threads(threads)
+    assert all(torch.equal(first, other) for other in others)
+
+
 def test_the_export_is_exact_when_a_layer_exceeds_the_buffer(folder, tmp_path, monkeypatch):
     monkeypatch.setattr(export_dcp, "BUFFER_BYTES", 50_000)
     dcp.save(titan_model(folder).state_dict(), checkpoint_id=tmp_path / "dcp", no_dist=True)

@@ -34,6 +34,17 @@ def test_flops_are_those_that_torch_counts(tmp_path, tied):
     assert ModelFlops(0, 0, 1).count(ROW) == attends(ROW.ends_S, index[:, None], index).sum()
 
 
+def test_frozen_weights_have_no_flops_for_their_gradients(tmp_path):
+    model = model_in(tmp_path, tied=False).requires_grad_(False)
+    model.tok_embeddings.requires_grad_()  # the backward pass crosses all layers, as with LoRA
+    titan = model.config.get_nparams_and_flops(model, 77)[1]
+    flops = ModelFlops.of(model.config, titan, 77, adapter=1)._replace(per_attended_pair=0)
+    with FlopCounterMode(display=False) as counter:
+        packed_loss(model, PolicyLoss.Config().build(), ROW, ROW.labels_BAC).backward()
+    linear = counter.get_flop_counts()["Global"][torch.ops.aten.mm]
+    assert flops.count(ROW) == pytest.approx(linear, rel=0.02)
+
+
 @pytest.mark.parametrize(
     ("name", "dtype", "peak"),
     [

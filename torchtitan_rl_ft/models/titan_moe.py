@@ -1,7 +1,8 @@
 """TorchTitan's mixture-of-experts layer, set up to compute what transformers and SGLang compute.
 
 TorchTitan stacks a layer's experts in three tensors. Hugging Face files have three for each expert.
-Dimension key: E experts, R routed tokens, D width, F an expert's hidden width.
+Dimension key: E experts, T tokens, K experts of a token, R routed copies of tokens, D width, F an
+expert's hidden width.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def moe_config(arch: Architecture, init: dict[str, Any]) -> MoE.Config:
                 num_experts=count,
                 param_init=dict.fromkeys(STACKED.values(), init["weight"]),
             ),
-            token_dispatcher=AllToAllTokenDispatcher.Config(num_experts=count, top_k=active),
+            token_dispatcher=RepeatableDispatcher.Config(num_experts=count, top_k=active),
         ),
     )
 
@@ -74,6 +75,21 @@ class AnyDtypeExperts(GroupedExperts):
 
         hidden_RF = F.silu(project(x_RD, self.w1_EFD)) * project(x_RD, self.w3_EFD)
         return project(hidden_RF, self.w2_EDF)
+
+
+class RepeatableDispatcher(AllToAllTokenDispatcher):
+    """Sums the gradients of a token's copies in a fixed order, so that a rerun gives the same bits.
+    Indexing does that on a GPU, and `index_select` on a CPU with several threads."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(AllToAllTokenDispatcher.Config):
+        pass
+
+    def _local_reorder(
+        self, x_TD: torch.Tensor, topk_scores_TK: torch.Tensor, topk_expert_ids_TK: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        x_RD, tokens_R, scores_R = super()._local_reorder(x_TD, topk_scores_TK, topk_expert_ids_TK)
+        return x_TD.index_select(0, tokens_R) if x_TD.is_cpu else x_RD, tokens_R, scores_R
 
 
 def stacked_names(layers: int) -> dict[str, str]:

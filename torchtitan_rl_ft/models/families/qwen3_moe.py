@@ -10,8 +10,8 @@ from torchtitan_rl_ft.models.hf_config import HFConfig, integer, unsupported
 
 # transformers honours other values of these fields, and SGLang ignores them.
 _FIXED: dict[str, tuple[Any, str]] = {
-    "decoder_sparse_step": (1, "SGLang needs experts in every layer"),
-    "mlp_only_layers": ([], "SGLang needs experts in every layer"),
+    "decoder_sparse_step": (1, "only 1: SGLang needs experts in every layer"),
+    "mlp_only_layers": ([], "only []: SGLang needs experts in every layer"),
     "tie_word_embeddings": (False, "SGLang needs a separate lm_head in this family"),
     "use_sliding_window": (False, "only full attention"),
 }
