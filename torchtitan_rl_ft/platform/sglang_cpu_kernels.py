@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -200,6 +201,7 @@ def _is_plain(x: torch.Tensor, weight: torch.Tensor) -> bool:
 
 def _use_invariant_linear() -> None:
     from sglang.srt.layers.logits_processor import LogitsProcessor
+    from sglang.srt.layers.moe import fused_moe_native
     from sglang.srt.layers.quantization.unquant import UnquantizedLinearMethod
     from sglang.srt.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
@@ -217,4 +219,9 @@ def _use_invariant_linear() -> None:
             return invariant_linear(hidden_states, weight, None)
         return head(self, hidden_states, lm_head, *args, **kw)
 
+    def expert_linear(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+        return (invariant_linear if _is_plain(x, weight) else F.linear)(x, weight, None)
+
+    functions = vars(fused_moe_native.F) | {"linear": expert_linear}
+    fused_moe_native.F = SimpleNamespace(**functions)  # type: ignore[assignment]
     UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head = apply, compute_lm_head
