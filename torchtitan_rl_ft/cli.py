@@ -164,7 +164,7 @@ def _check_model(resolved: Resolved) -> ModelSize:
     from torchtitan_rl_ft.config import deep_checks
 
     name, size = deep_checks.run(resolved)
-    _say(f"model {name}: {size.parameters:,} parameters in {size.layers} layers")
+    _say(f"model {name}: {size}")
     return size
 
 
