@@ -23,10 +23,9 @@ KEYS = {
 }
 
 
-def train(folder, model, steps=STEPS, env=(), **keys):
+def train(folder, model, steps=STEPS, **keys):
     keys = KEYS | {"model__hf_assets_path": model, "groups": 1} | keys
     with TrainerRun(folder, steps=steps, forked=True, **keys) as run:
-        run.env.update(env)
         run.start_all()
         for group in range(run.groups):
             assert run.wait_exit(f"trainer-{group}", 300) == [0] * run.ranks, run.logs()
@@ -45,9 +44,9 @@ def assert_publishes_base_plus_adapter(run, model, dtype=torch.float32):
         if keys[0] in adapter:
             a, b = map(adapter.pop, keys)
             assert b.any()
-            torch.testing.assert_close(merged[name], (weight.to(dtype) + SCALE * b @ a).to(dtype))
+            torch.testing.assert_close(merged[name], weight.to(dtype) + SCALE * b @ a)
         else:
-            assert torch.equal(merged[name], weight.to(dtype)), name
+            assert torch.equal(merged[name], weight.to(dtype).float()), name
     assert not adapter
 
 

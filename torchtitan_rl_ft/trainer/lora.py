@@ -71,7 +71,7 @@ class Adapter(torch.nn.Module):
 
     def attach(
         self,
-        model: torch.nn.Module,
+        model: Any,
         mesh: DeviceMesh | None = None,
         compute_dtype: torch.dtype = torch.float32,
     ) -> None:
@@ -85,6 +85,10 @@ class Adapter(torch.nn.Module):
         model.requires_grad_(False).add_module(PREFIX.rstrip("."), self)
         model.register_forward_pre_hook(
             lambda _, inputs: self._hand_out(inputs[0].device, compute_dtype)
+        )
+        # Otherwise the first layer would be compiled apart from the others, for every shape.
+        model.tok_embeddings.register_forward_hook(
+            lambda _, inputs, output: output.detach().requires_grad_(torch.is_grad_enabled())
         )
 
     def _hand_out(self, device: torch.device, dtype: torch.dtype) -> None:
