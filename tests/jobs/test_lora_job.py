@@ -7,7 +7,7 @@ import pytest
 import torch
 from moe_models import make_moe
 from peft_models import load, make_adapter
-from reference_trainer import Reference, served_steps
+from reference_trainer import UpdatesReference, served_steps
 from test_against_reference import JOB, LIMIT, Case, run_job
 from weight_distance import load_weights, share_of_update
 from wrapped_models import make_wrapped, released_class
@@ -36,17 +36,19 @@ KEYS = {
 }
 
 
-class PeftReference(Reference):
+class PeftReference(UpdatesReference):
     def load_model(self):
         return load(self.run / "model", self.keys["lora.adapter_path"])
 
-    def loss(self, *args, **kwargs):
-        with self.policies[0].disable_adapter():  # the KL reference
-            return super().loss(*args, **kwargs)
+    def train(self):
+        self.policies.insert(0, load(self.run / "model"))  # the KL reference
+        trained = super().train()
+        del self.policies[0]
+        return trained
 
 
 class StaysNearTheInitialAdapter(PeftReference):
-    loss = Reference.loss
+    train = UpdatesReference.train
 
 
 @pytest.fixture(scope="module")
@@ -74,8 +76,7 @@ def test_the_adapter_and_all_samples_are_those_of_peft(job, case):
         return share_of_update(initial, {name: trained[name] for name in initial}, exported)
 
     reference = PeftReference(run, JOB | case.keys, case.reward)
-    print(share := distance(reference))
-    assert share < LIMIT
+    assert distance(reference) < LIMIT
     assert distance(StaysNearTheInitialAdapter(run, JOB | case.keys, case.reward)) > 10 * LIMIT
     assert sorted(set(served_steps(reference).values())) == list(range(7))
     with reference.policies[0].disable_adapter(), pytest.raises(AssertionError, match="in step 1"):
