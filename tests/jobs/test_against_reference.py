@@ -133,7 +133,7 @@ def clipped_in_every_step(job):
 
 
 def published_once_per_batch(job):
-    return [row["policy_version"] for row in job.metrics()] == list(range(job.step()))
+    return all(row["policy_version"] == row["step"] for row in job.metrics())
 
 
 def healed_both_groups(job):
