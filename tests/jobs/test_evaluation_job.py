@@ -81,6 +81,7 @@ def killed(tmp_path_factory):
             job.wait_for(hold.with_suffix(".reached").exists, f"the evaluation of step {step}")
             if step == 4:
                 job.kill()
+                job.strike("serving")  # or it would replace its reaper
                 for victim in {*job.alive(), *job.session_processes()}:
                     faults.kill(victim)
                 job.wait_for_none_alive(30)
