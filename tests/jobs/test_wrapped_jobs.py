@@ -40,12 +40,20 @@ def test_a_job_survives_a_kill(tmp_path, variant, proof, keys):
 
 @pytest.mark.parametrize(
     ("variant", "key"),
-    [("qwen3_5", "--rollout.placement=colocated"), ("gemma3", "--rl.mode=async")],
+    [
+        ("qwen3_5", "--rollout.placement=colocated"),
+        ("gemma3", "--rl.mode=async --rl.max_policy_age=1"),
+    ],
 )
 def test_two_engines_are_witnesses_for_each_other(tmp_path, variant, key):
     model = make_wrapped(tmp_path / "model", variant)
     with Job(tmp_path / "run") as job:
-        keys = ["--training.steps=3", "--rollout.engines=2", "--rollout.min_engines=2", key]
+        keys = [
+            "--training.steps=3",
+            "--rollout.engines=2",
+            "--rollout.min_engines=2",
+            *key.split(),
+        ]
         job.start(f"--model.hf_assets_path={model}", "--rl.eval_prompts=0", *keys)
         assert job.end() == 0 and not job.events(Kind.FAULT), job.story()
     assert len({event.data["subject"] for event in job.events(Kind.INSTALL)}) == 2
