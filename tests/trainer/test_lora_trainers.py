@@ -1,7 +1,9 @@
 """Real trainers reach the same adapter in every layout, and publish it merged into the base."""
 
 import pytest
+import test_colocated_trainers as colocation
 import torch
+from test_simulated_device import GUARDS, STREAMED, SYNC, commits
 from trainer_run import TrainerRun
 from weight_distance import load_weights, share_of_update
 
@@ -90,6 +92,28 @@ LAYOUTS = {
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_each_layout_trains_the_same_adapter(tmp_path, model, alone, layout):
     assert_same_training(train(tmp_path, model, **layout), alone, model)
+
+
+@pytest.mark.parametrize("keys", [SYNC, STREAMED], ids=["sync", "semi_sync"])
+def test_each_layout_heals_on_a_simulated_device(tmp_path, keys):
+    keys = GUARDS | keys | {"lora__rank": 3, "checkpoint__interval": 2}
+    with TrainerRun(tmp_path, steps=1000, groups=2, forked=True, **keys) as run:
+        run.env["PROBE_DEVICE"] = "1"
+        run.start("host", "lighthouse", "trainer-0")
+        commits(run, 1)
+        run.start("trainer-1")
+        commits(run, 2)
+        first, healed = run.probe(0), run.probe(1)
+        step = max(first.keys() & healed.keys())
+        assert healed[step]["parameters"] == first[step]["parameters"] != first[1]["parameters"]
+
+
+def test_base_and_adapter_leave_a_colocated_device_under_bfloat16(tmp_path):
+    keys = {"groups": 1, "ranks": 2, "rollout__engines": 2, "lora__rank": 3, "rl__kl_coef": 0.1}
+    keys |= {"training__mixed_precision_param": "bfloat16"}
+    runs = [colocation.train(tmp_path, where, **keys) for where in ("colocated", "separate")]
+    colocation.assert_same_training(*runs)
+    colocation.assert_nothing_held(runs[0])
 
 
 def test_a_separate_reference_equals_the_base(tmp_path, model, alone):
