@@ -5,6 +5,7 @@
 state: heals and saves, against full training. Aims: a tenth of the bytes, a fifth of the time.
 float32, bfloat16: the example task with engines of that dtype and two kills, scored by transformers
 with PEFT. Aim: 50 points gained.
+bfloat16_tis: the same with a loss that does not clip the ratio to the engines.
 
 The parts that are not run stay in --out, each with its commit.
 """
@@ -23,7 +24,7 @@ from benchmarks.live.results import DIRTY, commit_of
 from benchmarks.lora import learning, state
 from benchmarks.report import Aim, finish
 
-PARTS = ("state", "float32", "bfloat16")
+PARTS = ("state", *learning.PARTS)
 
 
 def aims_of(parts: dict[str, Any]) -> dict[str, Aim]:

@@ -21,10 +21,13 @@ from benchmarks.versus_trl.install import peft_folder
 ARGUMENTS = "--lora.rank 16 --optimizer.lr 3e-4 --training.steps 10 --rl.eval_prompts 0"
 QUICK = "--training.steps 4 --rl.groups_per_step 2 --rollout.max_response_tokens 8"
 VICTIMS = ("trainer-1", "engine-0")
+PARTS = {"float32": ("float32", "grpo"), "bfloat16": ("bfloat16", "grpo")}
+PARTS["bfloat16_tis"] = "bfloat16", "tis"
+"""The dtype of the engines and of the published weights, and the loss."""
 
 
-def measure(folder: Path, dtype: str, overrides: Sequence[str], quick: bool) -> dict[str, Any]:
-    """`dtype` is that of the engines, and so that of the published weights."""
+def measure(folder: Path, part: str, overrides: Sequence[str], quick: bool) -> dict[str, Any]:
+    dtype, loss = PARTS[part]
     arguments = [*ARGUMENTS.split(), *(QUICK.split() if quick else ()), *overrides]
     job, prompts = example_job.resolved(arguments), 10 if quick else 100
     rows = list(dict.fromkeys(Path(job.get("data.path")).read_text().splitlines()))
@@ -35,7 +38,7 @@ def measure(folder: Path, dtype: str, overrides: Sequence[str], quick: bool) -> 
     steps = job.get("training.steps")
     trace = [TraceFault(i * steps // 3, 1.0, victim) for i, victim in enumerate(VICTIMS, 1)]
     own = [f"--data.path={train}", "--rollout.engine_args", json.dumps(["--dtype", dtype])]
-    run = example_job.run(folder / "job", arguments, trace, outputs=own)
+    run = example_job.run(folder / "job", arguments, trace, outputs=[*own, f"--rl.loss={loss}"])
     figures: dict[str, Any] = {"prompts": prompts}
     if not run.problems:
         path = folder / "job" / "run"
@@ -56,9 +59,9 @@ def score(run: Path, rows: Path) -> dict[str, float]:
     return json.loads(subprocess.check_output(command, env=env).splitlines()[-1])
 
 
-def aims(dtype: str, figures: dict[str, Any]) -> dict[str, Aim]:
+def aims(part: str, figures: dict[str, Any]) -> dict[str, Aim]:
     scores = figures["scores"]
     return {
-        f"points gained, {dtype}": Aim(scores["adapter"] - scores["base"], 50, at_most=False),
-        f"kills, {dtype}": Aim(len(figures["kills"]), len(VICTIMS), at_most=False),
+        f"points gained, {part}": Aim(scores["adapter"] - scores["base"], 50, at_most=False),
+        f"kills, {part}": Aim(len(figures["kills"]), len(VICTIMS), at_most=False),
     }
