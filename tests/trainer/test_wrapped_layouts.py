@@ -5,7 +5,9 @@ from safetensors.torch import load_file
 from trainer_run import TrainerRun, steps_of
 from wrapped_models import make_wrapped, released_class
 
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+from torchtitan_rl_ft.roles.model_identity import record_model
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
 pytestmark = pytest.mark.timeout(400)
@@ -14,6 +16,7 @@ pytestmark = pytest.mark.timeout(400)
 def train(path, model, steps, ranks, **keys):
     keys |= {"model__hf_assets_path": model, "lr_scheduler__warmup_steps": 0}
     with TrainerRun(path, steps=steps, groups=1, ranks=ranks, forked=True, **keys) as run:
+        record_model(Resolved.read(path), fresh=False)
         run.start_all()
         assert run.wait_exit("trainer-0", 200) == [0] * ranks, run.logs()
     export_checkpoint(path, path / "out")
