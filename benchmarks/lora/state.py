@@ -27,7 +27,7 @@ SHARES = {"heal bytes": 0.1, "heal time": 0.2, "checkpoint bytes": 0.1, "checkpo
 def measure(folder: Path, overrides: Sequence[str], quick: bool) -> dict[str, Any]:
     """A group is killed after each odd step, which no checkpoint holds."""
     steps = 2 if quick else 6
-    trace = [TraceFault(step, 0.0, "trainer-1") for step in range(1, steps, 2)]
+    trace = [TraceFault(step, 0.01, "trainer-1") for step in range(1, steps, 2)]
     figures: dict[str, Any] = {"problems": []}
     for side, rank in RANKS.items():
         own = [f"--training.steps={steps}", f"--lora.rank={rank}"]
