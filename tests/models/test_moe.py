@@ -106,6 +106,7 @@ def test_a_config_that_engines_would_misread_is_refused(folder, tmp_path, fields
         (f"{DEGREE}=8", "must divide the model's 12 experts"),
         ("--parallelism.tensor_parallel_degree=8", "an expert's width of 32"),
         ("--fault_tolerance.ranks_per_group=16", "exceeds the model's 12 experts"),
+        ("--compile.enable", "compiles experts only in bfloat16"),
         ("--debug.moe_force_load_balance", "other experts than the engines use"),
     ],
 )

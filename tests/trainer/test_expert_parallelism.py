@@ -5,7 +5,7 @@ import torch
 from moe_models import make_moe
 from safetensors.torch import load_file
 from test_packed_trainers import BATCH, assert_first_step_is_that_of_padded_rows, train
-from trainer_run import TrainerRun, assert_groups_equal
+from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
@@ -21,7 +21,6 @@ LAYOUTS = {
     "ep_and_tp": {"ranks": 2, EP: 2, TP: 2},
     "partial_dtensor": {"ranks": 2, EP: 2, "parallelism__spmd_backend": "partial_dtensor"},
     "full_dtensor": {"ranks": 2, EP: 2, "parallelism__spmd_backend": "full_dtensor"},
-    "compiled": {"ranks": 2, EP: 2, "compile__enable": True, "compile__backend": "aot_eager"},
     "type_checked": {"ranks": 2, "debug__spmd_typechecking": True},
 }
 MODES = {
@@ -31,6 +30,11 @@ MODES = {
         "checkpoint__async_mode": "async",
         "rl__loss": "gspo",
         "rl__updates_per_batch": 2,
+    },
+    "compiled": {
+        "training__mixed_precision_param": "bfloat16",
+        "compile__enable": True,
+        "compile__backend": "aot_eager",
     },
     "diloco": {
         "fault_tolerance__semi_sync_method": "diloco",
@@ -91,5 +95,7 @@ def test_two_groups_with_expert_parallelism_stay_equal(model, tmp_path, name):
         run.start_all()
         assert [run.wait_exit(f"trainer-{group}") for group in (0, 1)] == [[0, 0]] * 2, run.logs()
     for rank in (0, 1):
-        assert_groups_equal(run, (0, 1), at_least=2, rank=rank)
+        # In semi-sync, each group has an inner optimizer of its own.
+        for part in ("parameters", "outer" if name == "diloco" else "optimizer"):
+            assert run.probe(0, rank)[2][part] == run.probe(1, rank)[2][part]
         assert run.probe(0, rank)[1]["parameters"] != run.probe(0, rank)[2]["parameters"]

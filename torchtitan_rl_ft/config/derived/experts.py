@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.models.architecture import Experts
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 
@@ -38,3 +39,10 @@ def check_experts(job: Resolved, experts: Experts | None, hidden_dim: int) -> No
         raise ModelConfigError(
             f"{job.where(forced)} would train other experts than the engines use; leave it out"
         )
+    elif job.get("compile.enable") and "model" in job.get("compile.components"):
+        precision = "training.mixed_precision_param"  # a CPU computes in float32 unless it is set
+        if job.get(precision) != "bfloat16" or not (job.is_set(precision) or on_gpus(job.values)):
+            raise ModelConfigError(
+                f'torch compiles experts only in bfloat16: set {precision} = "bfloat16", or turn '
+                f"off {job.where('compile.enable')}"
+            )
