@@ -11,11 +11,11 @@ from benchmarks.sections.text import markdown_table
 
 def lora(r: Result) -> list[str]:
     parts = r.figures["parts"]
-    state, runs = parts["state"], {name: parts[name] for name in ("float32", "bfloat16")}
+    state, runs = parts["state"], {name: part for name, part in parts.items() if name != "state"}
     head = ("engines", "base", "with the adapter", "merged and rounded", "mean reward")
     rows = [
         (
-            dtype,
+            dtype.replace("_tis", ", `rl.loss` tis"),
             *(f"{run['scores'][name]:.0f} %" for name in ("base", "adapter", "rounded")),
             f"{mean(step['reward'] for step in run['steps']):.2f}",
             f"{run['logprob_diff']:.1e}",
@@ -34,8 +34,8 @@ def lora(r: Result) -> list[str]:
         f"""`smollm2_135m.toml` then runs with `{" ".join(runs["float32"]["arguments"])}`, and a
         trainer group and an engine are killed. The trainer computes in float32. transformers with
         PEFT scores {runs["float32"]["prompts"]} held-out prompts. "Merged and rounded" is the
-        merged export with its weights rounded to bfloat16. Each row is one seed, so a small
-        difference between the rows means nothing.""",
+        merged export with its weights rounded to bfloat16. Each row is one seed, so chance may
+        explain the differences between them.""",
         "\n".join(markdown_table((*head, "log-prob difference", "gain"), rows)),
     ]
 

@@ -95,8 +95,9 @@ def test_each_layout_trains_the_same_adapter(tmp_path, model, alone, layout):
 
 
 @pytest.mark.parametrize("keys", [SYNC, STREAMED], ids=["sync", "semi_sync"])
-def test_each_layout_heals_on_a_simulated_device(tmp_path, keys):
-    keys = GUARDS | keys | {"lora__rank": 3, "checkpoint__interval": 2}
+def test_a_group_heals_on_a_simulated_device(tmp_path, keys):
+    """That device has no mesh, so the adapter cannot be sharded on it."""
+    keys = GUARDS | keys | {"ranks": 1, "lora__rank": 3, "checkpoint__interval": 2}
     with TrainerRun(tmp_path, steps=1000, groups=2, forked=True, **keys) as run:
         run.env["PROBE_DEVICE"] = "1"
         run.start("host", "lighthouse", "trainer-0")
