@@ -1,4 +1,4 @@
-"""How much less does a step learn from samples that are two steps old?
+"""How much less does a step learn from samples that are up to two steps old?
 
     python -m benchmarks.sync_vs_async [--out FILE] [--seeds 0 1 2] [--section.key value]
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import statistics
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from benchmarks import report
@@ -54,18 +54,25 @@ def final_reward(run: Run) -> float:
     return statistics.mean(step.reward for step in run.steps[-len(run.steps) // 4 :])
 
 
+def mean_reward(run: Run) -> float:
+    """Unlike the final reward, it shows a lag that a run makes up later."""
+    return statistics.mean(step.reward for step in run.steps)
+
+
 def mean_age(run: Run) -> float:
     return statistics.mean(step.age for step in run.steps)
 
 
-def gain_kept(runs: Mapping[str, Run], arm: str) -> tuple[float, ...]:
+def gain_kept(
+    runs: Mapping[str, Run], arm: str, reward: Callable[[Run], float] = final_reward
+) -> tuple[float, ...]:
     """For each seed whose baseline learned, the arm's gain over the baseline's."""
     baselines, kept = by_seed(runs, BASELINES[arm]), []
     for seed, run in by_seed(runs, arm).items():
         if seed in baselines:
             start = baselines[seed].steps[0].reward
-            if (gain := final_reward(baselines[seed]) - start) > 0:
-                kept.append((final_reward(run) - start) / gain)
+            if (gain := reward(baselines[seed]) - start) > 0:
+                kept.append((reward(run) - start) / gain)
     return tuple(kept)
 
 
@@ -100,7 +107,9 @@ def main() -> int:
         if runs := by_seed(arms.runs, arm).values():
             line = f"{arm:14} final reward " + " ".join(f"{final_reward(r):.3f}" for r in runs)
             if arm in BASELINES:
-                line += ", gain kept " + " ".join(f"{k:.0%}" for k in gain_kept(arms.runs, arm))
+                for what, reward in (("gain kept", final_reward), ("over all steps", mean_reward)):
+                    kept = gain_kept(arms.runs, arm, reward)
+                    line += f", {what} " + " ".join(f"{share:.0%}" for share in kept)
             print(line)
     figures = {"arguments": [*shared, *overrides], **arms.figures()}
     aims = aims_of(arms.runs, quick=args.quick)

@@ -7,24 +7,42 @@ from statistics import mean
 from benchmarks.learning.record import stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import markdown_table
-from benchmarks.sync_vs_async import ARMS, BASELINES, by_seed, final_reward, gain_kept, mean_age
+from benchmarks.sync_vs_async import (
+    ARMS,
+    BASELINES,
+    by_seed,
+    final_reward,
+    gain_kept,
+    mean_age,
+    mean_reward,
+)
 
 
 def sync_vs_async(r: Result) -> list[str]:
     every, rows = stored_runs(r.figures), []
     for arm, arguments in ARMS.items():
         if runs := by_seed(every, arm).values():
-            kept = gain_kept(every, arm) if arm in BASELINES else ()
+            kept = [
+                gain_kept(every, arm, reward) if arm in BASELINES else ()
+                for reward in (final_reward, mean_reward)
+            ]
             rows.append(
                 (
                     f"`{arguments}`" if arguments else "sync, `grpo`",
                     f"{mean(map(mean_age, runs)):.1f}",
                     f"{mean(step.clipped for run in runs for step in run.steps):.2f}",
                     ", ".join(f"{final_reward(run):.2f}" for run in runs),
-                    ", ".join(f"{100 * share:.0f}" for share in kept),
+                    *(", ".join(f"{100 * share:.0f}" for share in shares) for shares in kept),
                 )
             )
-    head = "settings", "policy age", "`ratio/clipped`", "final reward by seed", "% of sync's gain"
+    head = (
+        "settings",
+        "policy age",
+        "`ratio/clipped`",
+        "final reward by seed",
+        "% of sync's gain",
+        "the same over all steps",
+    )
     start = mean(run.steps[0].reward for run in every.values() if run.steps)
     return [
         f"""The tiny model of `rl_ft.toml` trains with `{" ".join(r.figures["arguments"])}`, from a
