@@ -7,7 +7,7 @@ constant learning rate. It ends before the model masters the task. Its gain is t
 reward of the last quarter of the steps, minus that of the first step. An async run is compared with
 the sync run of the same seed and number of updates. Further arguments go to the job.
 
-The aim is that the settings which docs/updates.md recommends for async mode keep 90 % of the gain.
+The aim is that async runs keep 90 % of the gain, unless they clip against the engine.
 The comparison counts only if the async samples are really old, and no run is near a reward of 1.
 """
 
@@ -41,7 +41,7 @@ ARMS = {
     "async_updates": f"{ASYNC} {UPDATES}",
 }
 BASELINES = {"async_grpo": "sync", "async_tis": "sync", "async_updates": "sync_updates"}
-RECOMMENDED = ("async_tis", "async_updates")
+AIMED = ("async_tis", "async_updates")
 
 
 def by_seed(runs: Mapping[str, Run], arm: str) -> dict[str, Run]:
@@ -84,7 +84,7 @@ def aims_of(runs: Mapping[str, Run], *, quick: bool) -> dict[str, Aim]:
         aims["highest_final_reward"] = Aim(max(finals), 0.95)
     if ages := [mean_age(run) for arm in BASELINES for run in by_seed(runs, arm).values()]:
         aims["lowest_async_age"] = Aim(min(ages), 1.0, at_most=False)
-    for arm in RECOMMENDED:
+    for arm in AIMED:
         if kept := gain_kept(runs, arm):
             aims[f"{arm}/gain_kept"] = Aim(statistics.mean(kept), 0.9, at_most=False, trials=kept)
     return aims
