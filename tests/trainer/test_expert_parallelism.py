@@ -93,7 +93,8 @@ def test_two_groups_with_expert_parallelism_stay_equal(model, tmp_path, name):
         tmp_path, steps=2, groups=2, ranks=2, forked=True, **keys, **MODES[name]
     ) as run:
         run.start_all()
-        assert [run.wait_exit(f"trainer-{group}") for group in (0, 1)] == [[0, 0]] * 2, run.logs()
+        for group in (0, 1):
+            assert run.wait_exit(f"trainer-{group}", 300) == [0, 0], run.logs()
     for rank in (0, 1):
         # In semi-sync, each group has an inner optimizer of its own.
         for part in ("parameters", "outer" if name == "diloco" else "optimizer"):
