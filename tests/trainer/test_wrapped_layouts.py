@@ -27,8 +27,8 @@ def test_a_checkpoint_resumes_with_another_layout(tmp_path):
     model, path = make_wrapped(tmp_path / "model", "qwen3_5"), tmp_path / "resumed"
     train(tmp_path / "alone", model, 3, ranks=1)
     train(path, model, 1, ranks=2)
-    train(path, model, 2, ranks=2, parallelism__data_parallel_replicate_degree=2)
-    run = train(path, model, 3, ranks=1, checkpoint__last_save_in_hf=True)
+    train(path, model, 2, ranks=1)
+    run = train(path, model, 3, ranks=2, checkpoint__last_save_in_hf=True)
     assert [event["step"] for event in run.events("restore")] == [1, 2]
     assert steps_of(run) == [1, 2, 3]
     saved, exported = (checkpoint_manifest(path / name) for name in ("checkpoint/hf-step-3", "out"))
