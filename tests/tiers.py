@@ -16,9 +16,13 @@ EXTENDED = {
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
     # Whole jobs.
+    "test_evaluation_job.py": 150,
+    "test_lora_job.py": 250,
+    "test_moe_job.py": 60,
+    "test_wrapped_jobs.py": 500,
     "test_agent_jobs.py": 200,
     "test_smoke.py::test_every_check_passes_and_leaves_no_files": 130,
-    "test_against_reference.py": 330,
+    "test_against_reference.py": 430,
     "test_episode_faults.py": 420,
     "test_no_trace.py::test_other_seeds_and_layouts": 540,
     "test_poisoned_job.py": 90,
@@ -60,6 +64,10 @@ EXTENDED = {
     "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault": 130,
     "test_colocated_job.py": 60,
     # Real trainers.
+    "test_expert_parallelism.py": 280,
+    "test_lora_trainers.py": 260,
+    "test_updating_trainers.py": 150,
+    "test_wrapped_layouts.py": 85,
     "test_fenced_trainers.py": 70,
     "test_spanning_trainers.py": 40,
     "test_colocated_trainers.py": 40,
@@ -92,6 +100,7 @@ EXTENDED = {
     "test_trainer_groups.py::test_one_steps_gradient_does_not_depend_on_the_layout": 40,
     "test_trainer_groups.py::test_a_sum_that_fails_on_one_rank_refuses_the_step_everywhere_once": 30,
     # Real engines.
+    "test_wrapped_engines.py": 145,
     "test_engine_logprobs.py": 40,
     "test_serving_real.py": 200,
     "test_rollout_real.py": 60,
@@ -134,6 +143,11 @@ EXTENDED = {
     "test_status_page_real.py": 65,
     "test_episode_views.py::test_an_evaluation_counts_failed_episodes_as_wrong": 4,
     # The slowest unit tests.
+    "test_epochs_and_sets.py": 10,
+    "test_lora_families.py": 30,
+    "test_model_sizes.py": 20,
+    "test_wrapped_families.py": 30,
+    "test_wrapped_folders.py": 40,
     "test_environment_pool.py::test_a_busy_environment_is_awaited_while_episodes_advance": 4,
     "test_environment_pool.py::test_an_import_that_forks_cannot_share_is_repeated": 2,
     "test_environment_pool.py::test_refusals_leave_no_process": 2,
@@ -178,6 +192,9 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_moe.py",
+    "test_sampled_evaluation.py",
+    "test_updates.py",
     "test_lookup_example.py",
     "test_agent.py",
     "test_episode_views.py",
