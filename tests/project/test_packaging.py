@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import tomli
 from installed_wheel import ROOT, build_wheel, install_wheel
+from packaging.requirements import Requirement
 
 import torchtitan_rl_ft
 
@@ -85,7 +86,7 @@ def test_wheel_asks_for_torchft_and_sglang_as_extras_only(wheel):
         if line.startswith("Requires-Dist: ")
     ]
     base = [n for n in needs if "extra ==" not in n]
-    assert sorted(base) == sorted(PROJECT["dependencies"])
+    assert set(map(Requirement, base)) == set(map(Requirement, PROJECT["dependencies"]))
 
 
 def test_command_of_the_wheel_works_in_an_empty_folder(wheel, tmp_path):

@@ -73,6 +73,7 @@ def test_no_trace_is_left_and_each_row_reports_progress(tmp_path, monkeypatch):
         loss_fn=PolicyLoss.Config(record=True).build(),
         train_context=contextlib.nullcontext,
         _reference=None,
+        _lora=None,
         _batcher=MicroBatcher(rows=1, seq_len=64),
     )
     trainer.config.compile.enable, trainer.config.training.seq_len = True, 64
