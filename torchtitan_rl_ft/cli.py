@@ -31,7 +31,7 @@ from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.roles.devices import hide_unused_gpus, require_gpus, settle_device
 from torchtitan_rl_ft.roles.start_warnings import StartWarnings
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RUN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         overrides = [*overrides, Override("rollout.keep_serving", True)]
     resolved = _resolve(args.file, args.run_folder, overrides, command="run")
     on_ray = resolved.sections.cluster.on_ray
-    if on_ray and args.role is not None and ATTEMPT_ENV not in os.environ:
+    if on_ray and args.role is not None and not is_supervised():
         raise ConfigError(
             "on Ray the supervisor starts every role; leave out --role, or use the local launcher: "
             + resolved.where("cluster.launcher")
@@ -78,9 +78,9 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     warnings = StartWarnings()
     resolved = _with_steps(resolved, warnings.add, starting=True)
     # The supervisor has checked the job, and may have scaled it past its replica_groups.
-    if args.role != "trainer" or ATTEMPT_ENV not in os.environ:
+    if args.role != "trainer" or not is_supervised():
         _quick_checks(resolved, warnings.add, starting=True)
-    if ATTEMPT_ENV not in os.environ:
+    if not is_supervised():
         require_gpus(resolved.sections, args.role)
     if args.role in (None, "trainer") and (problems := checks.check_trainer_host(resolved)):
         raise ConfigError(problems)
@@ -97,7 +97,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
 
         connect(resolved.sections.cluster.address)
     try:
-        if args.role is not None and ATTEMPT_ENV not in os.environ:
+        if args.role is not None and not is_supervised():
             from torchtitan_rl_ft.roles import job
 
             resolved = job.join(resolved)
@@ -404,7 +404,7 @@ def _resolve(
 
 
 def _with_steps(job: Resolved, warn: Callable[[str], None], *, starting: bool = False) -> Resolved:
-    if not job.sections.rl.epochs or ATTEMPT_ENV in os.environ:  # the supervisor has counted them
+    if not job.sections.rl.epochs or is_supervised():  # the supervisor has counted them
         return job
     from torchtitan_rl_ft.commands.epochs import with_steps
 
@@ -418,7 +418,7 @@ def _generates(resolved: Resolved) -> bool:
 def _quick_checks(resolved: Resolved, warn: Callable[[str], None], *, starting: bool) -> None:
     """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
     report = checks.check(resolved, starting=starting)
-    if ATTEMPT_ENV not in os.environ:
+    if not is_supervised():
         # On Ray the nodes may still change these values, so roles/cluster.py prints them.
         notes = [] if starting and resolved.sections.cluster.on_ray else resolved.notes
         for line in notes:

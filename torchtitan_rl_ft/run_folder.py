@@ -32,6 +32,7 @@ import secrets
 import shutil
 import socket
 import tempfile
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -43,6 +44,16 @@ STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a standby trainer
 STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # the rendezvous port of its ranks
 LIVE_ENV = "TORCHTITAN_RL_FT_LIVE_FOLDER"  # see RunFolder.live
 LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"  # torchft's own
+
+
+def is_supervised() -> bool:
+    """Whether a supervisor has started this process's role."""
+    return ATTEMPT_ENV in os.environ
+
+
+def start_count(env: Mapping[str, str] = os.environ) -> int:
+    """How often the role of the process with this environment has been started."""
+    return int(env.get(ATTEMPT_ENV, "1"))
 
 
 def write_atomic(path: Path, data: bytes) -> None:
@@ -235,7 +246,7 @@ class RunFolder:
         """Announce the calling process as role `name`, ready at `url`."""
         me = ProcessId.current()
         if attempt is None:
-            attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+            attempt = start_count()
         address = RoleAddress(name, url, me.pid, me.start_time, attempt, socket.gethostname())
         self.announce(address)
         return address

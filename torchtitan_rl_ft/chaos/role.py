@@ -25,7 +25,7 @@ from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
+from torchtitan_rl_ft.run_folder import start_count
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 
 NAME = "chaos"
@@ -36,7 +36,7 @@ def main(resolved: Resolved) -> int:
     """Inject the plan of `resolved`, until SIGTERM or SIGINT."""
     folder, chaos = resolved.run_folder, resolved.sections.chaos
     stop = stop_event()
-    attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+    attempt = start_count()
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())
     try:

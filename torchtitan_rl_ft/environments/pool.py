@@ -28,7 +28,7 @@ from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerRefused, WorkerTimeout
 from torchtitan_rl_ft.rewards.scores import Score
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId
+from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -216,7 +216,7 @@ class EnvironmentPool:
         self._succeeded: set[str] = set()
         self._warned_of_close = self._closed = False
         # Under a supervisor, a step outlives this process and is handed over to the next.
-        hands_over = self.recovery == "resume" and ATTEMPT_ENV in os.environ
+        hands_over = self.recovery == "resume" and is_supervised()
         self._job = ProcessId.of(os.getppid()) if hands_over else None
         self._folder = plugins_folder(run) / "steps"
         self._inherited: set[Path] = set()
@@ -350,7 +350,7 @@ def _setup(resolved: Resolved) -> Setup:
             "tools": config.tool_specs,
             "max_turns": config.max_turns,
             "options": config.options,
-            "restarted": int(os.environ.get(ATTEMPT_ENV, "1")) > 1,
+            "restarted": start_count() > 1,
         },
         stateful=stateful,
         snapshots=stateful and config.recovery == "resume",

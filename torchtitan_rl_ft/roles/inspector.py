@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
-import os
 import signal
 import sys
 import time
@@ -33,7 +32,7 @@ from torchtitan_rl_ft.host.rank_stacks import (
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.hang_detector import LearnedLimits, job_limits
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RunFolder, start_count
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL
@@ -46,7 +45,7 @@ MAX_EVENTS = 10_000
 def main(resolved: Resolved) -> int:
     """Serve until SIGTERM or SIGINT."""
     folder, nodes = resolved.run_folder, NodeCalls.of(resolved.sections.cluster)
-    attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+    attempt = start_count()
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())
     try:

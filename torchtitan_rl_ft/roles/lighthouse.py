@@ -6,7 +6,6 @@ import contextlib
 import functools
 import importlib.machinery
 import importlib.util
-import os
 import sys
 import threading
 import time
@@ -26,7 +25,7 @@ from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.roles.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RunFolder, start_count
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -116,7 +115,7 @@ def main(resolved: Resolved) -> int:
     """Serve until SIGTERM. Returns the exit code."""
     stop = stop_event()
     folder = RunFolder(resolved.sections.job.dump_folder)
-    attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+    attempt = start_count()
     events = EventLog(
         folder.events, run=folder.path.name, role="lighthouse", name="lighthouse", attempt=attempt
     )

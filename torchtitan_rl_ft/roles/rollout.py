@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import signal
 import time
 from collections.abc import Callable
@@ -66,7 +65,7 @@ from torchtitan_rl_ft.rollout.settings import (
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, serving_timeout_s
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rpc.server import make_app, start
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RunFolder, is_supervised, start_count
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.supervisor.exits import exits_of, note_of
 
@@ -87,7 +86,7 @@ def main(resolved: Resolved) -> int:
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
-    attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+    attempt = start_count()
     folder = resolved.run_folder
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token(), metrics=folder.metrics)
@@ -114,7 +113,7 @@ async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog
         return await task
     except asyncio.CancelledError:
         # With an exit signal handler, ask the scheduler to requeue the job.
-        again = resolved.sections.recovery.exit_signal_handler and ATTEMPT_ENV not in os.environ
+        again = resolved.sections.recovery.exit_signal_handler and not is_supervised()
         return ExitCode.REQUEUE if again else ExitCode.INTERRUPTED
 
 
@@ -132,7 +131,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         journal = stack.enter_context(_journal(resolved, events))
         evaluations = _evaluations(resolved, journal, plugged, events)
         ledger = _ledger(resolved, journal, evaluations, events)
-        if sections.recovery.exit_signal_handler and ATTEMPT_ENV in os.environ:
+        if sections.recovery.exit_signal_handler and is_supervised():
             # SIGTERM goes to the whole job, and the trainers need the ledger until they exit.
             asyncio.get_running_loop().add_signal_handler(
                 signal.SIGTERM, ledger.ask_exit, "SIGTERM to the rollout role"
@@ -182,7 +181,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
 
 
 async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFolder) -> None:
-    if ATTEMPT_ENV not in os.environ:  # no supervisor
+    if not is_supervised():  # no supervisor
         return await driver.run()
     watching = asyncio.create_task(stop_trainers_when_fatal(folder, ledger))
     try:
@@ -202,7 +201,7 @@ def _journal(resolved: Resolved, events: EventLog) -> Journal:
         return Journal.open(
             folder.journal, events=events, durable=rollout.journal, exclusive=shared
         )
-    if ATTEMPT_ENV not in os.environ:  # no supervisor has removed the previous one
+    if not is_supervised():  # no supervisor has removed the previous one
         folder.remove_scratch()
     return Journal.open(folder.scratch_journal, events=events, exclusive=shared)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -12,7 +11,7 @@ from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RunFolder, start_count
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.exits import note_of
@@ -33,7 +32,7 @@ def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> 
     repeated = not io_error and note.read() == (step, message)
     if repeated or isinstance(error, ConfigError | NothingToLearn):
         code = ExitCode.CONFIG if isinstance(error, ConfigError) else ExitCode.FAILED
-        log = folder.log_file("rollout", int(os.environ[ATTEMPT_ENV]))
+        log = folder.log_file("rollout", start_count())
         trace = last_lines(log) if repeated else []
         fatal.declare(folder, code, "\n".join([f"rollout: {message}", f"log: {log}", *trace]))
     else:

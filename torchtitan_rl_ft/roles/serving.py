@@ -40,7 +40,11 @@ from torchtitan_rl_ft.roles.launchers import serving_launcher
 from torchtitan_rl_ft.roles.session import claim_of, kept_after
 from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import (
+    ProcessId,
+    RunFolder,
+    start_count,
+)
 from torchtitan_rl_ft.serving.lending_routes import LendingRoutes
 from torchtitan_rl_ft.serving.policy.server_sets import WeightServersFailed
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
@@ -88,7 +92,7 @@ def main(resolved: Resolved) -> int:
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
         return ExitCode.CONFIG
-    attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+    attempt = start_count()
     events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
     export_events(events, resolved.sections.otel, folder.token())
     gc.freeze()  # the imports make up most of a full collection
@@ -296,7 +300,7 @@ def claim(resolved: Resolved) -> Claim:
 
 def _this_process(folder: RunFolder) -> ServingAt:
     me = ProcessId.current()
-    log = folder.log_file(NAME, int(os.environ.get(ATTEMPT_ENV, "1")))
+    log = folder.log_file(NAME, start_count())
     return ServingAt(me.pid, me.start_time, socket.gethostname(), "", str(log))
 
 

@@ -36,7 +36,6 @@ from torchtitan_rl_ft.roles.devices import trainer_env
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
 from torchtitan_rl_ft.run_folder import (
-    ATTEMPT_ENV,
     LIGHTHOUSE_ENV,
     REPLICA_ENV,
     RUN_ENV,
@@ -44,6 +43,8 @@ from torchtitan_rl_ft.run_folder import (
     STANDBY_PORT_ENV,
     TOKEN_ENV,
     RunFolder,
+    is_supervised,
+    start_count,
 )
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
@@ -138,11 +139,11 @@ def main(resolved: Resolved) -> int:
     folder = RunFolder(resolved.sections.job.dump_folder)
     standby = os.environ.get(STANDBY_ENV, "").partition(":")[0]
     name = standby or f"trainer-{section.replica_id}"
-    if ATTEMPT_ENV in os.environ:
+    if is_supervised():
         _drop_torchft_variables(folder, name)
     try:
         lighthouse = _lighthouse_url(folder) if section.enable else None
-        if ATTEMPT_ENV not in os.environ:  # started by hand: the other roles may be missing
+        if not is_supervised():  # started by hand: the other roles may be missing
             for role in roles_of_trainers(resolved.sections.rollout):
                 wait_for_role(folder, role, ROLE_WAIT_TIMEOUT_S)
         env = group_env(
@@ -156,7 +157,7 @@ def main(resolved: Resolved) -> int:
     except (RoleMissing, FileNotFoundError) as e:
         print(f"torchtitan: error: {name}: {e}", file=sys.stderr)
         return ExitCode.FAILED
-    if ATTEMPT_ENV not in os.environ:  # otherwise the supervisor has selected the GPUs
+    if not is_supervised():  # otherwise the supervisor has selected the GPUs
         env |= trainer_env(resolved.sections)
     command = [sys.executable, *RANK_COMMAND]
     if len(ranks := local_ranks(env)) == 1:
@@ -167,7 +168,7 @@ def main(resolved: Resolved) -> int:
         export_events(events, resolved.sections.otel, folder.token())
         forks = None
         if inherited is not None:
-            log = folder.log_file(name, int(env[ATTEMPT_ENV]))
+            log = folder.log_file(name, start_count(env))
             forks = fork_server.client(env, lambda: log, events, inherited)
         group = RankGroup(
             folder,
@@ -180,7 +181,7 @@ def main(resolved: Resolved) -> int:
             forks=forks,
         )
         detector = None
-        if ATTEMPT_ENV not in os.environ:  # started by hand: no supervisor watches the ranks
+        if not is_supervised():  # started by hand: no supervisor watches the ranks
             detector = HangDetector(folder, events, job_limits(resolved), only=name)
         return asyncio.run(_launch(group, detector, forks))
 
@@ -195,7 +196,7 @@ async def _launch(group: RankGroup, *helpers: HangDetector | ForkServer | None) 
 
 
 def _events(folder: RunFolder, name: str) -> EventLog:
-    attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+    attempt = start_count()
     return EventLog(folder.events, run=folder.path.name, role="trainer", name=name, attempt=attempt)
 
 
@@ -270,7 +271,7 @@ class RankGroup:
         return ExitCode.REQUEUE if left else ExitCode.DONE
 
     async def _start(self, place: Place, rank: int, extra_env: Mapping[str, str]) -> None:
-        log = self._folder.log_file(f"{self._name}.{rank}", int(self._env.get(ATTEMPT_ENV, "1")))
+        log = self._folder.log_file(f"{self._name}.{rank}", start_count(self._env))
         spec = ProcessSpec(self._command, {**rank_env(self._env, rank), **extra_env}, log)
         self._ranks[rank] = await self._launcher.start(place, spec)
 

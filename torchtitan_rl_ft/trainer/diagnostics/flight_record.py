@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, write_atomic
+from torchtitan_rl_ft.run_folder import start_count, write_atomic
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.trainer.titan import CommConfig
@@ -51,7 +51,7 @@ def from_config(
     if comm.trace_buf_size <= 0:
         return None
     folder = run / comm.save_traces_folder / f"trainer-{replica_id}"
-    folder /= f"attempt_{os.environ.get(ATTEMPT_ENV, '1')}"
+    folder /= f"attempt_{start_count()}"
     rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     return FlightRecord(folder, comm.save_traces_file_prefix, rank, ranks, quorum_id)
 

@@ -11,7 +11,12 @@ from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, LIGHTHOUSE_ENV, RUN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import (
+    LIGHTHOUSE_ENV,
+    RUN_ENV,
+    RunFolder,
+    is_supervised,
+)
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunNotUp
 
@@ -24,7 +29,7 @@ def find_run(dump_folder: str, rollout: RolloutSection) -> RunFolder:
             f"run folder {run.path} does not exist: start the job with `torchtitan run` first, or "
             f"name its folder in {RUN_ENV}"
         )
-    if ATTEMPT_ENV not in os.environ:  # started by hand, so no supervisor will start the roles
+    if not is_supervised():  # started by hand, so no supervisor will start the roles
         for role in roles_of_trainers(rollout):
             _require_role(run, role)
     return run
@@ -75,7 +80,7 @@ class _ExitWhenReplaced(RoleClient):
 
 
 def raise_if_job_failed(run: RunFolder) -> None:
-    if ATTEMPT_ENV in os.environ and (found := fatal.declared(run)) is not None:
+    if is_supervised() and (found := fatal.declared(run)) is not None:
         raise JobFailed(found.cause)
 
 

@@ -17,7 +17,11 @@ from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.reports.otel import export_events, forward_torchft
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import (
+    ProcessId,
+    RunFolder,
+    start_count,
+)
 from torchtitan_rl_ft.session_folder import Owner
 
 logger = logging.getLogger(__name__)
@@ -59,7 +63,7 @@ def _event_log(path: Path, replica_id: int) -> EventLog:
         run=path.name,
         role="trainer",
         name=f"trainer-{replica_id}",
-        attempt=int(os.environ.get(ATTEMPT_ENV, "1")),
+        attempt=start_count(),
     )
     settings = Resolved.read(path).sections.otel
     if (exporter := export_events(events, settings, run.token())) is not None:

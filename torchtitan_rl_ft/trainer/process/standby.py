@@ -28,6 +28,7 @@ from torchtitan_rl_ft.run_folder import (
     STANDBY_ENV,
     STANDBY_PORT_ENV,
     RunFolder,
+    start_count,
 )
 from torchtitan_rl_ft.trainer.process import heartbeat
 
@@ -118,7 +119,7 @@ async def _serve(name: str, run: RunFolder) -> Promotion:
     url, runner = await server.start(app, own_address())
     try:
         run.register(name, url)
-        attempt = int(os.environ.get(ATTEMPT_ENV, "1"))
+        attempt = start_count()
         events = EventLog(run.events, run=run.path.name, role="standby", name=name, attempt=attempt)
         with contextlib.closing(events):
             events.emit(Kind.READY, url=url)
