@@ -18,7 +18,11 @@ from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUna
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 
 
-async def settle() -> None:
+async def settle(reached=lambda: True) -> None:
+    """Wait for what must happen, then leave time for what must not."""
+    async with asyncio.timeout(10):
+        while not reached():
+            await asyncio.sleep(0.01)
     await asyncio.sleep(0.1)
 
 
@@ -70,12 +74,12 @@ async def test_async_generates_ahead_within_the_age(tmp_path):
     async with Running(host):
         host.publish()
         await host.batch()
-        await settle()
+        await settle(lambda: host.journal.sealed_ahead >= 3)
         assert host.journal.sealed_ahead == 3  # ages 0, 1, 2
         ages = [host.journal.batch(i).meta["policy_age/max"] for i in (1, 2, 3)]
         assert ages == [0, 1, 2]
         await host.train()
-        await settle()
+        await settle(lambda: host.journal.sealed_ahead >= 3)
         assert host.journal.sealed_ahead == 3
         assert host.journal.batch(4).meta["policy_age/max"] == 2
 
@@ -85,7 +89,7 @@ async def test_async_never_plans_beyond_the_last_step(tmp_path):
     async with Running(host):
         host.publish()
         await host.batch()
-        await settle()
+        await settle(lambda: len(host.journal.plan) >= 2)
         assert len(host.journal.plan) == 2 and len(host.serving.requests) == 6
 
 
@@ -95,7 +99,7 @@ async def test_semi_async_mixes_prefetched_and_fresh(tmp_path):
         host.publish()
         first = await host.batch()
         assert first.meta["policy_age/mean"] == 0
-        await settle()
+        await settle(lambda: len(host.serving.requests) >= 6)
         assert len(host.serving.requests) == 6  # 4, and the half of the next that may be old
         await host.train()
         second = await host.batch()
@@ -122,7 +126,7 @@ async def test_too_old_groups_are_dropped_and_counted(tmp_path):
         for _ in range(3):
             await host.train()
         gate.set()
-        await settle()
+        await settle(lambda: host.kinds("drop"))
         drops = [e for e in host.kinds("drop") if "too old" in e["cause"]]
         assert [d["group"] for d in drops] == [4]
         metas = [(await host.train()).meta for _ in range(3)]
@@ -282,7 +286,7 @@ async def test_unavailable_serving_costs_no_prompt(tmp_path):
     host = Host(tmp_path, serving, max_failures=1)
     async with Running(host):
         host.publish()
-        await settle()
+        await settle(lambda: host.loop.status()["trouble"])
         assert host.loop.status()["trouble"] == "no engine serves"
         down = False
         await host.batch()
@@ -392,7 +396,7 @@ async def test_drain_accepts_what_is_in_flight(tmp_path):
     host = Host(tmp_path, serving)
     async with Running(host) as ended:
         host.publish()
-        await settle()
+        await settle(lambda: len(serving.requests) >= 3)
         host.loop.drain("maintenance")
         await settle()
         assert host.ledger.outcome is None
@@ -408,7 +412,7 @@ async def test_drain_is_bounded(tmp_path):
     host = Host(tmp_path, serving)
     async with Running(host) as ended:
         host.publish()
-        await settle()
+        await settle(lambda: len(serving.requests) >= 3)
         host.loop.drain("maintenance")
         await asyncio.wait_for(ended, 5)  # its limit is 2 s
         assert len(host.journal.pending()) == 3
@@ -420,18 +424,18 @@ async def test_asked_to_exit_it_starts_and_seals_nothing_and_journals_what_comes
     async with Running(host) as ended:
         host.publish()
         await host.batch()
-        await settle()
+        await settle(lambda: len(host.journal.plan) >= 2)
         tip = host.journal.tip
         host.ledger.attach(MEMBER)
         assert host.ledger.next_now(tip.step, MEMBER.uuid, tip.token).step == tip.step + 1
         serving.held = asyncio.Event()
         host.journal.drop_batch(host.journal.plan[2].batch_id, "to have some in flight")
         host.context.background.wake()
-        await settle()
+        await settle(lambda: len(serving.requests) >= 9)
         before = len(serving.requests)
         host.ledger.ask_exit("SIGTERM")
         serving.held.set()
-        await settle()
+        await settle(lambda: len(host.journal.accepted()) >= 3)
         assert host.ledger.outcome is None, "a step is under way"
         assert len(serving.requests) == before
         assert (len(host.journal.plan), len(host.journal.accepted())) == (1, 3)
@@ -452,7 +456,7 @@ async def test_a_role_that_is_killed_while_it_is_paused_stays_paused(tmp_path):
     host = Host(tmp_path, serving)
     async with Running(host):
         host.publish()
-        await settle()
+        await settle(lambda: len(serving.requests) >= 3)
         host.loop.drain("maintenance")
         asked, position = len(serving.requests), host.journal.cursor()
         queued = [g.key for g in host.journal.pending()]
