@@ -5,7 +5,6 @@
 state: heals and saves, against full training. Aims: a tenth of the bytes, a fifth of the time.
 float32, bfloat16: the example task with engines of that dtype and two kills, scored by transformers
 with PEFT. Aim: 50 points gained.
-bfloat16_tis: the same with a loss that does not clip the ratio to the engines.
 
 The parts that are not run stay in --out, each with its commit.
 """

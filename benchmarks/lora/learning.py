@@ -21,13 +21,11 @@ from benchmarks.versus_trl.install import peft_folder
 ARGUMENTS = "--lora.rank 16 --optimizer.lr 3e-4 --training.steps 10 --rl.eval_prompts 0"
 QUICK = "--training.steps 4 --rl.groups_per_step 2 --rollout.max_response_tokens 8"
 VICTIMS = ("trainer-1", "engine-0")
-PARTS = {"float32": ("float32", "grpo"), "bfloat16": ("bfloat16", "grpo")}
-PARTS["bfloat16_tis"] = "bfloat16", "tis"
-"""The dtype of the engines and of the published weights, and the loss."""
+PARTS = ("float32", "bfloat16")
+"""The dtype of the engines and of the published weights."""
 
 
-def measure(folder: Path, part: str, overrides: Sequence[str], quick: bool) -> dict[str, Any]:
-    dtype, loss = PARTS[part]
+def measure(folder: Path, dtype: str, overrides: Sequence[str], quick: bool) -> dict[str, Any]:
     arguments = [*ARGUMENTS.split(), *(QUICK.split() if quick else ()), *overrides]
     job, prompts = example_job.resolved(arguments), 10 if quick else 100
     rows = list(dict.fromkeys(Path(job.get("data.path")).read_text().splitlines()))
@@ -38,7 +36,7 @@ def measure(folder: Path, part: str, overrides: Sequence[str], quick: bool) -> d
     steps = job.get("training.steps")
     trace = [TraceFault(i * steps // 3, 1.0, victim) for i, victim in enumerate(VICTIMS, 1)]
     own = [f"--data.path={train}", "--rollout.engine_args", json.dumps(["--dtype", dtype])]
-    run = example_job.run(folder / "job", arguments, trace, outputs=[*own, f"--rl.loss={loss}"])
+    run = example_job.run(folder / "job", arguments, trace, outputs=own)
     figures: dict[str, Any] = {"prompts": prompts}
     if not run.problems:
         path = folder / "job" / "run"

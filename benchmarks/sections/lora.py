@@ -15,7 +15,7 @@ def lora(r: Result) -> list[str]:
     head = ("engines", "base", "with the adapter", "merged and rounded", "mean reward")
     rows = [
         (
-            dtype.replace("_tis", ", `rl.loss` tis"),
+            dtype,
             *(f"{run['scores'][name]:.0f} %" for name in ("base", "adapter", "rounded")),
             f"{mean(step['reward'] for step in run['steps']):.2f}",
             f"{run['logprob_diff']:.1e}",

@@ -10,7 +10,7 @@ from safetensors.numpy import save_file
 from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules import lora
+from torchtitan_rl_ft.config.rules import lora, unused_keys
 from torchtitan_rl_ft.config.rules.job import Job, Machine
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -98,6 +98,9 @@ def test_settings_without_effect_are_named():
     write_adapter(lora_dropout=0.1)
     assert "lora_dropout" in said(FROM, rule=lora.warnings)[0]
     assert "has no effect" in said("--lora.alpha=3", rule=lora.warnings)[0]
+    clip = "--lora.rank=2", "--rl.clip_ratio_high=0.3"
+    assert "rl.clip_ratio_high" in said(*clip, rule=unused_keys.warnings)[0]
+    assert not said(*clip, "--rl.updates_per_batch=2", rule=unused_keys.warnings)
 
 
 @pytest.mark.parametrize(

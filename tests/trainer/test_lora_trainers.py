@@ -57,6 +57,7 @@ def assert_same_training(run, alone, model):
     ours, expected = published(run.run.weights), published(alone.run.weights)
     assert share_of_update(load_weights(model), expected, ours) < 1e-4
     for row, other in zip(run.metrics(), alone.metrics(), strict=True):
+        assert row["logprob_diff/mean"] > 0.05 and row["ratio/clipped"] == 0
         assert row["grad_norm"] == pytest.approx(other["grad_norm"], rel=1e-4)
         assert row["kl/mean"] == pytest.approx(other["kl/mean"], rel=1e-2, abs=1e-8)
 

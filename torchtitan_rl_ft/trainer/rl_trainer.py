@@ -211,7 +211,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         before = random_state.state_dict()
         for row in warm_up_rows(self._batcher, config.training.seq_len if compiles else None):
             phase.enter("warm_up")  # each row has the whole time limit
-            if config.loss.decoupled:
+            if config.rl.updates_per_batch > 1:
                 self._logprobs(row)
             self.run_row(row, self.loss_fn).item()
         phase.enter("starting")

@@ -70,7 +70,12 @@ def _learning(job: Job) -> Iterator[str]:
 
 def _loss(job: Job) -> Iterator[str]:
     rl = job.resolved.sections.rl
-    if rl.loss == "gspo" and max(rl.clip_ratio_low, rl.clip_ratio_high) > WIDE_SEQUENCE_CLIP:
+    clips = rl.updates_per_batch > 1 or not job.resolved.sections.lora.enabled
+    if (
+        clips
+        and rl.loss == "gspo"
+        and max(rl.clip_ratio_low, rl.clip_ratio_high) > WIDE_SEQUENCE_CLIP
+    ):
         yield job.broken(
             "gspo's ratio is a mean over a response, which hardly ever leaves so wide a clip "
             "range; its paper uses 3e-4 and 4e-4",
@@ -82,7 +87,7 @@ def _loss(job: Job) -> Iterator[str]:
             'gspo will weight each response by its length; its paper uses loss_norm = "sample"',
             "rl.loss_norm",
         )
-    if rl.loss == "cispo" and not job.resolved.given("rl.clip_ratio_low"):
+    if clips and rl.loss == "cispo" and not job.resolved.given("rl.clip_ratio_low"):
         yield job.broken(
             "cispo will raise small importance weights to the lower clip; for no lower bound, as "
             "in its paper and in TRL, set clip_ratio_low = 1",

@@ -103,7 +103,9 @@ def _switched_off(job: Job) -> Iterator[Unused]:
         yield "rollout", ["save_debug_train_data"], "rollout.debug_mode"
     if not sections.rl.overlong_buffer_tokens:
         yield "rl", ["overlong_penalty"], "rl.overlong_buffer_tokens"
-    if sections.rl.loss == "cispo" and sections.rl.updates_per_batch == 1:
+    if sections.lora.enabled and sections.rl.updates_per_batch == 1:
+        yield "rl", ["clip_ratio_low", "clip_ratio_high"], "rl.updates_per_batch"
+    elif sections.rl.loss == "cispo" and sections.rl.updates_per_batch == 1:
         yield "rl", ["ratio_cap"], "rl.loss"
     if not sections.chaos.enable:
         yield "chaos", ["faults", "mtbf_s", "replay"], "chaos.enable"
