@@ -64,6 +64,7 @@ EXTENDED = {
     "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault": 130,
     "test_colocated_job.py": 60,
     # Real trainers.
+    "test_cheap_recovery.py": 100,
     "test_expert_parallelism.py": 280,
     "test_lora_trainers.py": 260,
     "test_updating_trainers.py": 150,

@@ -2,7 +2,8 @@
 gradients of its first steps, kept for tests that compare them.
 
 RUN/gradients-<replica>.<rank>-<step>.safetensors are the whole gradients, after the sum over the
-groups, of the first PROBE_GRADIENTS steps.
+groups, of the first PROBE_GRADIENTS steps. RUN/samples-<replica>.<rank>-<step> lists each sample
+that a pass has computed.
 """
 
 from __future__ import annotations
@@ -50,7 +51,15 @@ def _watched(
 
 
 def _keep_gradients(steps: int) -> None:
-    update = RLFaultTolerantTrainer.update
+    update, compute = RLFaultTolerantTrainer.update, RLFaultTolerantTrainer.forward_backward
+
+    def suffix(self: RLFaultTolerantTrainer) -> str:
+        return f"{self.ft_manager.replica_id}.{os.environ['RANK']}-{self.train_state.step + 1}"
+
+    def computed(self: RLFaultTolerantTrainer, rows: Any) -> Any:
+        with open(self.run_folder.path / f"samples-{suffix(self)}", "a") as f:
+            print(*rows.samples, file=f)
+        return compute(self, rows)
 
     def updated(self: RLFaultTolerantTrainer) -> dict[str, float]:
         if self.train_state.step < steps:
@@ -58,8 +67,8 @@ def _keep_gradients(steps: int) -> None:
             for i, p in enumerate(self._parameters()):
                 whole = p.grad.full_tensor() if isinstance(p.grad, DTensor) else p.grad
                 found[f"{i:04d}"] = whole.clone()
-            rank = f"{self.ft_manager.replica_id}.{os.environ['RANK']}-{self.train_state.step + 1}"
-            save_file(found, self.run_folder.path / f"gradients-{rank}.safetensors")
+            save_file(found, self.run_folder.path / f"gradients-{suffix(self)}.safetensors")
         return update(self)
 
     RLFaultTolerantTrainer.update = updated
+    RLFaultTolerantTrainer.forward_backward = computed

@@ -78,7 +78,7 @@ def obey_orders() -> None:
                 obey(order)
 
     enter = PhaseClock.enter
-    configure, receive = ProcessGroupGloo.configure, StateTransport.recv_checkpoint
+    configure, receive = ProcessGroupGloo.configure, StateTransport.fetch
     allreduce = ProcessGroupGloo.allreduce
 
     def entered(self: PhaseClock, phase: str) -> None:
@@ -101,7 +101,7 @@ def obey_orders() -> None:
     PhaseClock.enter = entered
     ProcessGroupGloo.allreduce = reduced
     ProcessGroupGloo.configure = configured
-    StateTransport.recv_checkpoint = received
+    StateTransport.fetch = received
     step_probe.install(look)
 
 

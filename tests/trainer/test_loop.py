@@ -76,10 +76,11 @@ def build(monkeypatch, participants=2, max_refusals=3, **answers):
     phases = PhaseClock(state, events, Mock(), Mock())
     quorum = Quorum(participants, 0, 5, ["a:1", "b:2"][:participants])
     group = script.fake("group", "set_step", start_quorum=quorum, errored=None)
+    group.offering_state = contextlib.nullcontext
     group.config = ReplicaGroup.Config(max_commit_retries=max_refusals)
     transport = script.fake("publisher", publish=7)
     attempt = script.fake(
-        "attempt", "abstain", "forward_backward", "all_reduce", "check", vote=COMMITTED
+        "attempt", "abstain", "forward_backward", "all_reduce", "check", "keep", vote=COMMITTED
     )
     attempt.plan = plan
     guards = script.fake("guards", on_commit={}, on_refusal=False)

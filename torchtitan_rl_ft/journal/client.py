@@ -57,6 +57,7 @@ class LedgerClient:
         self._rpc = rpc
         self._deadline_s = deadline_s
         self.member = member
+        self.state_addresses: tuple[str, ...] = ()  # sent with each heartbeat
 
     def attach(self) -> tuple[AttachAnswer, Version]:
         """Register a new trainer. Returns what it should load, and the tip."""
@@ -81,7 +82,7 @@ class LedgerClient:
             answer = msgspec.convert(body, m.NextResponse)
             if isinstance(answer, m.NextBatch):
                 return Ready(answer.step, BatchRef(answer.batch_id, answer.digest), answer.heal)
-            if isinstance(answer, Stop) or answer.duties or answer.progressed:
+            if isinstance(answer, Stop) or answer.duties or answer.progressed or answer.donor:
                 return answer
         raise BatchWaitTimeout(f"waited {deadline_s:g} s at step {step} for a batch: {why}")
 
@@ -133,7 +134,9 @@ class LedgerClient:
 
     def live(self, state: Version, phase: str, deadline_s: float) -> None:
         """Send a heartbeat."""
-        request = m.HeartbeatRequest(self.member, state.step, state.history_id, phase)
+        request = m.HeartbeatRequest(
+            self.member, state.step, state.history_id, phase, self.state_addresses
+        )
         self._post("live", request, dict, deadline_s)
 
     def ask_exit(self, reason: str, deadline_s: float) -> Literal["exit", "leave"]:

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE, Exits
+from torchtitan_rl_ft.journal.joiners import Joiners
 from torchtitan_rl_ft.journal.members import LIVE_TTL_S, Members, process_gone
 from torchtitan_rl_ft.journal.messages import (
     CommitAnswer,
@@ -105,7 +106,7 @@ class Ledger:
         self._refusals = Refusals()
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
-        self._joiners: set[str] = set()  # have attached, and have not been in a quorum yet
+        self._joiners = Joiners(self._members)
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
@@ -134,7 +135,7 @@ class Ledger:
 
     @property
     def trainers_busy(self) -> bool:
-        """Whether a group is publishing, saving or restoring."""
+        """Whether a group is publishing, saving, restoring or healing."""
         return self._members.any_busy()
 
     def note_progress(self) -> None:
@@ -278,7 +279,7 @@ class Ledger:
                 by_uuid.pop(uuid, None)
         self.journal.add_member(member)
         self._members.holds(member, INITIAL, "starting")
-        self._joiners = {member.uuid, *(u for u in self._joiners if u in self._members)}
+        self._joiners.attach(member.uuid)
         answer = protocol.decide_attach(self.view(), member.uuid)
         self._members.set_busy(member.uuid, answer.checkpoint is not None)
         if protocol.members_ahead(self.view(), member.uuid, 0):
@@ -298,6 +299,7 @@ class Ledger:
         if self._members.set_busy(uuid, False):
             self._notify()
         self._exits.ends_step(uuid)
+        self._joiners.asks(uuid)
         self.try_exit()
         if self._outcome is not None:
             return Stop(self._outcome.kind, self._outcome.reason)
@@ -306,13 +308,17 @@ class Ledger:
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None:
-            if self._members.any_busy():
+            if self._members.any_busy() or self._joiners.hold(batch.batch_id):
                 return None  # a quorum now would leave that group behind
             self._exits.begins_step(uuid)
             heal = bool(history_id) and protocol.must_heal(view, Version(step, history_id))
             planned = self.journal.step_of(batch.batch_id)
             assert planned is not None
             return NextBatch(planned, batch.batch_id, batch.digest, heal)
+        wanted = step == 0 and view.tip.step not in (0, self._last_step)
+        if wanted and (donor := self._joiners.choose_donor(uuid, view.tip)) is not None:
+            self._members.set_busy(uuid, True)
+            return Offer((), donor=donor)
         return Offer((PUBLISH,)) if self._offer_publish(view, step, uuid) else None
 
     async def next(
@@ -331,8 +337,7 @@ class Ledger:
                 self._told_progress[uuid] = made
                 return Offer((), progressed=True)
             await self.changed(min(left, RECHECK_S))
-        goes_second = uuid not in self._joiners and any(map(self._members.alive, self._joiners))
-        if goes_second and isinstance(answer, NextBatch):
+        if isinstance(answer, NextBatch) and self._joiners.others_go_first(uuid):
             await asyncio.sleep(HEAD_START_S)
         return answer
 
@@ -360,7 +365,7 @@ class Ledger:
         quorum_id: int,
     ) -> BeginAnswer:
         """Decide whether the member may train the next batch."""
-        self._joiners.discard(member.uuid)
+        self._joiners.begins(member.uuid)
         self._members.holds(member, state, "begin")
         answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
         for effect in answer.effects:
@@ -409,6 +414,7 @@ class Ledger:
         if status == "committed":
             self.journal.commit(record, reporter=member.uuid, metrics=metrics)
             self._committed = state, self._mono_s()
+            self._joiners.committed(record.participants, metrics)
         elif status == "confirmed":
             self.journal.confirm(record, reporter=member.uuid, metrics=metrics)
         else:
@@ -452,11 +458,14 @@ class Ledger:
         self._duties.finish(kind, state, member.uuid)
         return removable
 
-    def live(self, member: Member, state: Version, phase: str) -> None:
+    def live(
+        self, member: Member, state: Version, phase: str, addresses: Sequence[str] = ()
+    ) -> None:
         """Take a heartbeat, which keeps the member alive and renews its leases."""
         if member.uuid not in self._members:
             self.journal.add_member(member)
         self._members.heartbeat(member, state, phase)
+        self._joiners.serves_state(member.uuid, addresses)
         self._duties.renew(member.uuid)
 
     def refused(

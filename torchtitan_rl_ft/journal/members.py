@@ -72,8 +72,8 @@ class Members:
         entry.seen_mono_s, entry.phase = self.clock(), phase
 
     def set_busy(self, uuid: str, busy: bool) -> bool:
-        """A member is busy from the start of a publish, save or restore until it asks for its next
-        batch. Returns whether that has changed."""
+        """A member is busy from the start of a publish, save, restore or heal until it asks for its
+        next batch. Returns whether that has changed."""
         entry = self._entries.get(uuid)
         if entry is None or entry.busy == busy:
             return False

@@ -62,12 +62,22 @@ class NextBatch(Struct, frozen=True, tag_field="status", tag="ready"):
     heal: bool
 
 
+class Donor(Struct, frozen=True):
+    """An idle group that holds the tip."""
+
+    replica_id: int
+    step: int
+    addresses: tuple[str, ...]  # by rank
+
+
 class Offer(Struct, frozen=True, omit_defaults=True, tag_field="status", tag="waiting"):
     """No batch is ready, but these duties are free. Ask `duty` for one, do it, and wait again.
-    `progressed` says that rollout received samples since the caller was last told so."""
+    `progressed` says that rollout received samples since the caller was last told so. With a
+    `donor`, the caller should heal now; no batch is handed out until it asks again."""
 
     duties: tuple[str, ...]
     progressed: bool = False
+    donor: Donor | None = None
 
 
 class Stop(Struct, frozen=True, tag_field="status", tag="stop"):
@@ -140,6 +150,7 @@ class UnusableRequest(MemberRequest):
 
 class HeartbeatRequest(VersionRequest):
     phase: str
+    addresses: tuple[str, ...] = ()  # at which its ranks serve their state while it is idle
 
 
 class RefusedRequest(MemberRequest):

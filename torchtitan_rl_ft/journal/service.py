@@ -94,7 +94,11 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         post("duty", m.DutyRequest, duty),
         post("duty_done", m.DutyDoneRequest, duty_done),
         post("unusable", m.UnusableRequest, lambda r: ledger.unusable(r.member, r.path, r.reason)),
-        post("live", m.HeartbeatRequest, lambda r: ledger.live(r.member, r.version, r.phase)),
+        post(
+            "live",
+            m.HeartbeatRequest,
+            lambda r: ledger.live(r.member, r.version, r.phase, r.addresses),
+        ),
         post(
             "exit", m.ExitRequest, lambda r: m.ExitResponse(ledger.ask_exit(r.reason, r.replica_id))
         ),

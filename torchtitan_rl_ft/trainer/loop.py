@@ -1,7 +1,8 @@
 """The training loop of one replica group. All ranks of the group run it in lockstep.
 
     wait for a sealed batch <-------------------------------+
-    quorum; heal from a peer if behind                      |
+      (a new group heals from a peer meanwhile)             |
+    quorum; heal from a peer if still behind                |
     begin: the ledger names the batch --- may not train ----+
     forward, backward on this rank's samples                |
     all-reduce gradients and coverage                       |
@@ -13,8 +14,8 @@
     save a checkpoint        (one group, chosen by the ledger)
 
 A refused attempt changes neither the parameters, the optimizer, the scheduler, the random numbers
-nor the data position. A colocated group gives its devices to the engines while it waits for a batch
-or a quorum.
+nor the data position. If it lost a group, the next one reuses its gradients. A colocated group
+gives its devices to the engines while it waits for a batch or a quorum.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Protocol
 
+from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.records import Decision, SealedBatch
 from torchtitan_rl_ft.trainer.colocation.turns import Turns
 from torchtitan_rl_ft.trainer.errors import RunStopped
@@ -90,7 +92,11 @@ class Loop:
         while True:
             self.phases.enter("waiting_for_batch")
             self.turns.release()
-            ready = self.ledger.wait_for_batch(on_publish=self._publish_while_waiting)
+            with self.recovery.group.offering_state():
+                ready = self.ledger.wait_for_batch(on_publish=self._publish_while_waiting)
+            if isinstance(ready, Donor):
+                self.recovery.heal_while_idle(ready)
+                continue
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
             self.turns.take()  # in a real quorum this has happened already, before healing
             answer, nonce = self.ledger.begin(quorum)
@@ -123,12 +129,15 @@ class Loop:
     def _train(self, work: Work) -> Result:
         if self.window is not None:  # several inner steps, then the same proof and vote
             return self.window.run(work)
-        if self.updates is not None:  # the next three lines for each update, then one vote
+        if self.updates is not None:  # pass, sum and check for each update, then one vote
             return self.updates.run(work)
         local = self.attempt.forward_backward(work)
         totals = self.attempt.all_reduce(work, local)
         result = self.attempt.check(work, totals)
-        return self.attempt.vote(result)
+        result = self.attempt.vote(result)
+        if not result.committed:
+            self.attempt.keep(work, self.ledger.link)
+        return result
 
     def _commit(self, work: Work, result: Result) -> None:
         # torchft's step has advanced with the vote, and the parameters have not. A peer must never

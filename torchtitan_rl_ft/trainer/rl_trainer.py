@@ -337,6 +337,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             ),
             phases=phases,
             skip_zero_gradient=config.rl.skip_zero_gradient,
+            keeps_gradients=not self._colocated,
             # A GPU may lack room for the copy.
             one_of_two=config.loss.on_policy
             and config.fault_tolerance.replica_groups == 2
@@ -376,6 +377,10 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         state.add_reader(self.checkpointer.maybe_wait_for_staging)
         self.ft_manager.on_quorum = self.turns.take
 
+    @property
+    def _colocated(self) -> bool:
+        return self.config.rollout.placement == "colocated"
+
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [p for part in self.model_parts for p in part.parameters() if p.requires_grad]
 
@@ -401,6 +406,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.ft_manager.join(
             self.state, self.run_folder.token(), state.step, state.batches_committed
         )
+        # A colocated group's state is off its device while it waits.
+        if (heal := self.ft_manager.idle_heal) is not None and not self._colocated:
+            self._quick_client.state_addresses = tuple(self.link.gather(heal.transport.metadata()))
         if self.link.is_leader:
             self._heartbeat.start(state.version, self.loop.phases.phase)
         try:

@@ -104,8 +104,11 @@ class PolicyLoss(BaseLoss):
         loss, stats, logprobs = self.fn(pred, labels)
         if self.config.record:
             self._logprobs.append(logprobs)
-        self._stats = stats if self._stats is None else self._stats + stats
+        self.add_stats(stats)
         return loss, {}
+
+    def add_stats(self, stats: torch.Tensor) -> None:
+        self._stats = stats if self._stats is None else self._stats + stats
 
     def take_stats(self) -> torch.Tensor | None:
         """Return and reset the accumulated sums, float64 [len(Stat)]."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 import torch
 
@@ -25,28 +26,38 @@ def local_gradients(params: Iterable[torch.nn.Parameter]) -> list[torch.Tensor]:
 
 
 def sum_over_groups(
-    gradients: list[torch.Tensor], all_reduce: Callable[[torch.Tensor], Callable[[], None]]
-) -> None:
-    """Replace each gradient by its sum over the participating groups, in place.
+    gradients: list[torch.Tensor],
+    all_reduce: Callable[[torch.Tensor], Callable[[], None]],
+    failed: Callable[[], object] = lambda: False,
+) -> bool:
+    """Replace each gradient by its sum over the participating groups, in place, until a sum has
+    `failed`. Returns whether any gradient was replaced.
 
     `all_reduce` starts a sum of a flat tensor in place and returns its wait. Buckets are copies, so
     only a few are in flight at once; the order is the same in all groups. SUM, not AVG: the loss
     weights already divide by the global batch, so the number of groups does not matter.
     """
-    pending: deque[tuple[torch.Tensor, list[torch.Tensor], Callable[[], None]]] = deque()
-    for bucket in _buckets(gradients):
-        if len(pending) == BUCKETS_IN_FLIGHT:
-            _copy_back(*pending.popleft())
-        flat = torch.cat([g.reshape(-1) for g in bucket])
-        pending.append((flat, bucket, all_reduce(flat)))
-    while pending:
-        _copy_back(*pending.popleft())
+    flats = ((torch.cat([g.reshape(-1) for g in bucket]), bucket) for bucket in _buckets(gradients))
+    sums = ((flat, bucket, all_reduce(flat)) for flat, bucket in flats)
+    pending, replaced = deque(islice(sums, BUCKETS_IN_FLIGHT)), False
+    while pending and _copy_back(*pending.popleft(), failed):
+        replaced = True
+        pending.extend(islice(sums, 1))
+    return replaced
 
 
-def _copy_back(flat: torch.Tensor, bucket: list[torch.Tensor], wait: Callable[[], None]) -> None:
+def _copy_back(
+    flat: torch.Tensor,
+    bucket: list[torch.Tensor],
+    wait: Callable[[], None],
+    failed: Callable[[], object],
+) -> bool:
     wait()
+    if failed():
+        return False
     for g, summed in zip(bucket, flat.split([g.numel() for g in bucket]), strict=True):
         g.copy_(summed.view_as(g))
+    return True
 
 
 def _buckets(gradients: list[torch.Tensor]) -> Iterable[list[torch.Tensor]]:

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.trainer.errors import HealFailed, MinimumMismatch, NoQuorum
 from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
+from torchtitan_rl_ft.trainer.replica.idle_heal import IdleHeal
 from torchtitan_rl_ft.trainer.replica.lease_renewal import LeaseRenewal
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
@@ -133,6 +134,7 @@ class ReplicaGroup(TorchFTManager):
             self._lost_members,
         )
         self._heal_barrier: HealBarrier | None = None
+        self.idle_heal: IdleHeal | None = None
         self._load_s = 0.0
         self._healing = contextlib.ExitStack()
         self.peers = Peers()
@@ -207,6 +209,7 @@ class ReplicaGroup(TorchFTManager):
             # By then the other groups have stopped waiting for this one.
             stall_s=2 * c.process_group_timeout_ms / 1000,
         )
+        self.idle_heal = IdleHeal(self._transport, state, timeout)
         with loopback.manager_server():
             self._manager = self._build_manager(host, timeout)
         if self._leases is not None and rank == 0:
@@ -300,6 +303,12 @@ class ReplicaGroup(TorchFTManager):
                 batches_committed = self._manager.batches_committed()
             state = {"step": step, "batches_committed": batches_committed}
             self._manager.load_state_dict(state)
+
+    def offering_state(self) -> contextlib.AbstractContextManager[None]:
+        """Joiners may read this group's state meanwhile, so it must not change."""
+        if self._manager is None or self.idle_heal is None or not self._manager.current_step():
+            return contextlib.nullcontext()
+        return self.idle_heal.offering(self._manager.current_step())
 
     def start_quorum(self) -> Quorum:
         """Wait for a quorum, and until the members that are behind have healed. A failure of the

@@ -61,7 +61,7 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
         self._require_members(0.0)
         on_nccl = self._backend == "nccl"
         group = (nccl.ProcessGroupNCCL if on_nccl else ProcessGroupGloo)(self._timeout)
-        executor = ThreadPoolExecutor(1, "rendezvous", initializer=_keep_device())
+        executor = ThreadPoolExecutor(1, "rendezvous", initializer=keep_device())
         started_s, limit_s = time.monotonic(), self._timeout.total_seconds() + RENDEZVOUS_MARGIN_S
         try:
             with nccl.survivable_errors() if on_nccl else contextlib.nullcontext():
@@ -122,7 +122,7 @@ class _Connection:
         self._numbers = itertools.count()
         self._works: dict[int, Any] = {}  # by number, oldest first; None while it is launched
         self._lock, self._closed = threading.Lock(), threading.Event()
-        watch = threading.Thread(target=self._watch, args=(_keep_device(),), daemon=True)
+        watch = threading.Thread(target=self._watch, args=(keep_device(),), daemon=True)
         watch.name = "collective-watch"
         watch.start()
 
@@ -198,7 +198,7 @@ class _Connection:
             return next(unfinished, None)
 
 
-def _keep_device() -> Callable[[], None]:
+def keep_device() -> Callable[[], None]:
     """Returns a call that gives another thread this thread's GPU. A new thread starts on GPU 0."""
     if not torch.accelerator.is_available():
         return lambda: None

@@ -88,6 +88,7 @@ class StateTransport(CheckpointTransport[Any]):
         self.transfer: Transfer | None = None  # set if the last fetch succeeded
         self._secret, self._own_state, self._on_progress = secret, own_state, on_progress
         self._offer: _Offer | None = None
+        self._on_request: Callable[[], _Offer] | None = None
         self._attempts = 0  # the donor's finished attempts
         self._changed = threading.Condition()
         self._timeout_s, self._stall_s = timeout.total_seconds(), stall_s
@@ -141,12 +142,16 @@ class StateTransport(CheckpointTransport[Any]):
     ) -> None:
         """Offer the state. Its tensors must not change until `disallow_checkpoint` returns."""
         _synchronize()
-        structure = io.BytesIO()
-        torch.save(tree_map_only(torch.Tensor, _meta, state_dict), structure)
-        tensors = [t.detach() for t in tree_leaves(state_dict) if isinstance(t, torch.Tensor)]
+        offer = _offer_of(step, state_dict)
         with self._changed:
-            self._offer = _Offer(step, structure.getvalue(), tensors)
+            self._offer = offer
             self._changed.notify_all()
+
+    def offer_on_request(self, step: int, state_dict: Callable[[], Any]) -> None:
+        """Like `send_checkpoint`, but the state is collected only if a joiner asks for it."""
+        _synchronize()
+        with self._changed:
+            self._on_request = lambda: _offer_of(step, state_dict())
 
     def finish_transfers(self, stall_s: float) -> None:
         """Wait for the transfers in progress, until none has advanced for `stall_s`."""
@@ -160,7 +165,7 @@ class StateTransport(CheckpointTransport[Any]):
         """Withdraw the offer. A transfer that has not read all of it fails. So does a joiner that
         is still waiting for it, because no new quorum can form meanwhile."""
         with self._changed:
-            self._offer = None
+            self._offer = self._on_request = None
             self._attempts += 1
             self._changed.notify_all()
 
@@ -172,6 +177,8 @@ class StateTransport(CheckpointTransport[Any]):
             return None
         step = request.path.removeprefix("/state/")
         with self._changed:
+            if self._offer is None and self._on_request is not None:
+                self._offer = self._on_request()
             # The joiner may know of the quorum before this donor does.
             now = self._attempts
             self._changed.wait_for(
@@ -214,6 +221,17 @@ class StateTransport(CheckpointTransport[Any]):
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         """Raises OSError (unreachable, refused, stalled) or torch's unpickling error. The own
         state may then be partly overwritten."""
+        return self.fetch(metadata, step, timeout, self._own_state, self._on_progress)
+
+    def fetch(
+        self,
+        metadata: str,
+        step: int,
+        timeout: timedelta,
+        own_state: Callable[[], Any],
+        on_progress: Callable[[], None],
+    ) -> Any:
+        """`recv_checkpoint` with other callbacks than the constructor's."""
         self.transfer = None
         started_s, limit_s = time.monotonic(), timeout.total_seconds()
         request = urllib.request.Request(
@@ -222,10 +240,10 @@ class StateTransport(CheckpointTransport[Any]):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         _synchronize()
         with opener.open(request, timeout=min(limit_s, self._stall_s)) as response:
-            body = _Body(response.fp, self._on_progress)
+            body = _Body(response.fp, on_progress)
             (length,) = _LENGTH.unpack(body.read(_LENGTH.size))
             structure = torch.load(io.BytesIO(body.read(length)), weights_only=True)
-            own = dict(tree_flatten_with_path(self._own_state())[0])
+            own = dict(tree_flatten_with_path(own_state())[0])
             leaves, spec = tree_flatten_with_path(structure)
             values = [
                 body.read_tensor(leaf, own.get(path)) if isinstance(leaf, torch.Tensor) else leaf
@@ -268,6 +286,13 @@ class _Body:
             self.n_bytes += count
             target = target[count:]
             self._on_progress()
+
+
+def _offer_of(step: int, state_dict: Any) -> _Offer:
+    structure = io.BytesIO()
+    torch.save(tree_map_only(torch.Tensor, _meta, state_dict), structure)
+    tensors = [t.detach() for t in tree_leaves(state_dict) if isinstance(t, torch.Tensor)]
+    return _Offer(step, structure.getvalue(), tensors)
 
 
 def _meta(tensor: torch.Tensor) -> torch.Tensor:

@@ -12,6 +12,7 @@ import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
+from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.guards.rerun import Fingerprint, fingerprint
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
@@ -24,6 +25,7 @@ from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError, Outcome
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
+from torchtitan_rl_ft.trainer.step.shares import Computed, Views, even_shares, survivor_shares
 from torchtitan_rl_ft.version import Version
 
 NO_SAMPLES = np.empty(0, np.int64)
@@ -92,6 +94,7 @@ class Local:
     loss: float
     logprobs: np.ndarray | None  # [T], if the loss records them
     reruns: dict[int, Fingerprint]  # of other groups' shares, by their rank in the quorum
+    shares: list[Views]
 
 
 @dataclass(frozen=True)
@@ -121,6 +124,10 @@ class Attempt:
     """When alone, compute the shares of two groups and add them, as their all-reduce would. The
     loss of the other group then changes no bit, at the cost of a second copy of the gradients."""
 
+    keeps_gradients: bool = False
+    _unsummed: Computed | None = None  # of this attempt, if its sum failed before any result
+    _refused: tuple[Work, Computed | None] | None = None  # the previous attempt (shares.py)
+
     def plan(
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
     ) -> Work:
@@ -131,6 +138,10 @@ class Attempt:
             config.kl_coef or config.entropy_coef or config.record
         )
         skipped = without_gradient(batch) if skips else NO_SAMPLES
+        if self._refused is not None:
+            before = self._refused[0].claim
+            if (before.version, before.digest) != (version, digest) or quorum.must_heal:
+                self._refused = None
         return Work(claim, batch, quorum, nonce, skipped)
 
     def forward_backward(self, work: Work) -> Local:
@@ -138,22 +149,23 @@ class Attempt:
         self.phases.enter("forward_backward")
         reruns = {}
         for rank in self.guards.shares_to_rerun(work.step, work.quorum, work.update.index):
-            _, loss, _ = self._share(work, rank)
+            _, loss, _ = self._compute(work, self._shares(work, rank))
             reruns[rank] = fingerprint(loss, local_gradients(self.parameters), with_total=True)
             self.loss.take_stats()
             self.model.discard()
             self.model.seed_step(work.update.index)
-        samples, loss, logprobs = self._share(work, work.rank)
+        shares = self._shares(work, work.rank)
+        samples, loss, logprobs = self._compute(work, shares)
         # The coverage proof needs an owner for the skipped samples too.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
-        return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns)
+        return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns, shares)
 
     def micro_batches(self, work: Work) -> Iterator[MicroBatch]:
         """All rows that `forward_backward` runs on this rank."""
         reruns = self.guards.shares_to_rerun(work.step, work.quorum, work.update.index)
         for rank in (*reruns, work.rank):
-            for views in self._views(work, rank):
+            for views in self._shares(work, rank):
                 yield from self.batcher.split(work.batch, views, self.dp.rank)
 
     def all_reduce(self, work: Work, local: Local) -> torch.Tensor:
@@ -161,8 +173,13 @@ class Attempt:
         gradients = local_gradients(self.parameters)
         own = fingerprint(local.loss, gradients, with_total=self.guards.rerun is not None)
         self.phases.enter("reduce")
-        with self.group.around_sum(work.quorum, work.update.last):
-            sum_over_groups(gradients, self.group.all_reduce)
+        summed, stats = True, self.loss.take_stats()
+        if work.quorum.participants > 1:
+            with self.group.around_sum(work.quorum, work.update.last):
+                summed = sum_over_groups(gradients, self.group.all_reduce, self.group.errored)
+        self._unsummed = None
+        if not summed and own.finite and len(local.shares) == 1:
+            self._unsummed = Computed(local.shares[0], local.loss, local.logprobs, stats, [])
         vector = coverage.fill(
             work.claim,
             local.samples,
@@ -171,7 +188,7 @@ class Attempt:
             leader=self.dp.is_leader,
             nonfinite=self.guards.check_finite and not own.finite,
             loss=local.loss,
-            stats=self.loss.take_stats(),
+            stats=stats,
             logprobs=local.logprobs,
             row=self.guards.table_row(work.step, work.quorum, own, local.reruns, work.update.index),
         )
@@ -186,8 +203,9 @@ class Attempt:
         """
         self.phases.enter("commit")
         # A collective inside the group: a rank whose all-reduce has failed must join it too.
-        norm = float(self.model.clip_grad_norm(None if clip else math.inf))
-        if self.group.errored() is not None:
+        failed = self.group.errored() is not None
+        norm = float(self.model.clip_grad_norm(None if clip and not failed else math.inf))
+        if failed:
             return Result()
         if non_finite:
             return Result(cause=non_finite, numeric=True)
@@ -213,9 +231,22 @@ class Attempt:
         cause = result.cause or self.failure() or "another rank or the quorum refused the step"
         return replace(result, cause=cause)
 
+    def keep(self, work: Work, link: GroupLink) -> None:
+        """Remember a refused attempt, before its gradients are dropped. Collective over the group.
+
+        Nothing is kept with recomputation, which compares the groups' even shares.
+        """
+        if not self.keeps_gradients or self.guards.rerun is not None:
+            return
+        kept = self._unsummed if link.all_agree(self._unsummed is not None) else None
+        if kept is not None:
+            kept = replace(kept, gradients=[p.grad for p in self.parameters])
+        self._refused = work, kept
+
     def abstain(self, batch: SealedBatch, quorum: Quorum) -> None:
         """Join the collectives with zeros, so that the other groups refuse the step at once
         instead of waiting for this one until their timeout."""
+        self._refused = None
         self.model.discard()
         sum_over_groups(local_gradients(self.parameters), self.group.all_reduce)
         size = (
@@ -254,33 +285,50 @@ class Attempt:
         error = self.group.errored()
         return "" if error is None else f"{type(error).__name__}: {error}"
 
-    def _share(self, work: Work, rank: int) -> tuple[np.ndarray, float, np.ndarray | None]:
-        """Compute the gradients of the group with this rank in the quorum. Returns this
-        data-parallel rank's samples, and the result of `accumulate` for them."""
+    def _compute(
+        self, work: Work, shares: list[Views]
+    ) -> tuple[np.ndarray, float, np.ndarray | None]:
+        """Compute the gradients of `shares`. Returns this data-parallel rank's samples, and the
+        result of `accumulate` for them."""
+        first, *others = shares
+        loss, logprobs = self._reuse(first) or self.accumulate(work.batch, first, work.update)
+        for share in others:
+            aside = []
+            if self.one_of_two:
+                aside = local_gradients(self.parameters)
+                self.model.discard()
+            self.model.seed_step(work.update.index)
+            more_loss, more_logprobs = self.accumulate(work.batch, share, work.update)
+            for gradient, earlier in zip(local_gradients(self.parameters), aside, strict=False):
+                gradient.add_(earlier)
+            loss += more_loss
+            if logprobs is not None:
+                logprobs += more_logprobs
+        return np.concatenate([share[self.dp.rank] for share in shares]), loss, logprobs
 
-        def compute(views: list[np.ndarray]) -> tuple[np.ndarray, float, np.ndarray | None]:
-            return views[self.dp.rank], *self.accumulate(work.batch, views, work.update)
+    def _reuse(self, share: Views) -> tuple[float, np.ndarray | None] | None:
+        """Stands in for `accumulate` if the refused attempt has computed this share."""
+        kept, self._refused = self._refused and self._refused[1], None
+        if not kept or not kept.covers(share):
+            return None
+        for parameter, gradient in zip(self.parameters, kept.gradients, strict=True):
+            parameter.grad = gradient
+        if kept.stats is not None:
+            self.loss.add_stats(kept.stats)
+        return kept.loss, kept.logprobs
 
-        shares = self._views(work, rank)
-        if len(shares) == 1:
-            return compute(shares[0])
-        samples, loss, logprobs = compute(shares[0])
-        first = local_gradients(self.parameters)
-        self.model.discard()
-        self.model.seed_step(work.update.index)
-        more_samples, more_loss, more_logprobs = compute(shares[1])
-        for gradient, kept in zip(local_gradients(self.parameters), first, strict=True):
-            gradient.add_(kept)
-        if logprobs is not None:
-            logprobs += more_logprobs
-        return np.concatenate([samples, more_samples]), loss + more_loss, logprobs
+    def _shares(self, work: Work, rank: int) -> list[Views]:
+        """What the group with this rank in the quorum computes."""
 
-    def _views(self, work: Work, rank: int) -> list[list[np.ndarray]]:
-        """For each share that the group with this rank computes, the views of its ranks."""
-        degree, groups = self.dp.degree, work.quorum.participants
-        shares, groups = ([0, 1], 2) if groups == 1 and self.one_of_two else ([rank], groups)
-        views = work.views(work.claim.samples, groups * degree)
-        return [views[share * degree : (share + 1) * degree] for share in shares]
+        def even(groups: int) -> list[Views]:
+            return even_shares(work.claim.samples, groups, self.dp.degree, work.views)
+
+        members, groups = work.quorum.members, work.quorum.participants
+        before = self._refused[0].quorum.members if self._refused is not None else []
+        if before and set(members) < set(before):
+            shares = dict(zip(before, even(len(before)), strict=True))
+            return survivor_shares(shares, members, rank, work.views)
+        return even(2) if groups == 1 and self.one_of_two else [even(groups)[rank]]
 
     def _n_logprobs(self, batch: SealedBatch) -> int:
         return batch.n_tokens if self.loss.config.record else 0

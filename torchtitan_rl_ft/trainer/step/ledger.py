@@ -19,6 +19,7 @@ from torchtitan_rl_ft.journal.client import (
     Ready,
     Stop,
 )
+from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
@@ -58,8 +59,8 @@ class GroupLedger:
     def report_damaged(self, path: str, reason: str) -> None:
         self.link.ask(lambda: self.client.unusable(path, reason))
 
-    def wait_for_batch(self, on_publish: Callable[[], None]) -> Ready:
-        """Wait until the next batch is sealed. Raises RunStopped, BatchWaitTimeout.
+    def wait_for_batch(self, on_publish: Callable[[], None]) -> Ready | Donor:
+        """Wait for the next batch, or a group to heal from. Raises RunStopped, BatchWaitTimeout.
 
         Rollout may be waiting for weights that nobody has published, for example because a group
         died after its commit. `on_publish` is called when the ledger gives this group that task.
@@ -73,6 +74,8 @@ class GroupLedger:
                     raise RunStopped(outcome, reason)
                 case Ready() as ready:
                     return ready
+                case Offer(donor=Donor() as donor):
+                    return donor
                 case Offer(progressed=True):
                     deadline_s = time.monotonic() + self.batch_wait_timeout_s
                     self.phases.enter("waiting_for_batch")  # progress, for the hang detector

@@ -11,6 +11,7 @@ from typing import Any
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
 from torchtitan_rl_ft.journal.client import BeginAnswer
+from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
@@ -64,6 +65,21 @@ class Recovery:
             if self._try_restore(answer.checkpoint):
                 return
 
+    def heal_while_idle(self, donor: Donor) -> None:
+        """Fetch the state of a group that waits for its batch. After a failure, this group starts
+        over, and heals in the quorum. Raises HealFailed."""
+        assert self.group.idle_heal is not None
+        self.phases.enter("quorum")
+        with self.group.around_heal():
+            transfer = self.group.idle_heal.fetch(donor, self.link, self._dead_groups)
+        if transfer is None:
+            self.attach()
+        else:
+            load_s = time.monotonic() - transfer.started_s - transfer.seconds
+            heal = Heal(transfer.source, transfer.n_bytes, 0.0, transfer.seconds, load_s)
+            self._report_heal(heal, from_step=0)
+        self.group.set_step(self.state.step, self.state.batches_committed)
+
     def form_quorum(self, *, force_heal: bool) -> Quorum:
         """Join the next quorum, and heal from a peer if this group is behind. Raises HealFailed."""
         if force_heal:
@@ -76,6 +92,7 @@ class Recovery:
             raise HealFailed(f"could not fetch the state of a peer: {error}") from error
         if quorum.heal is not None:
             self._report_heal(quorum.heal, from_step)
+            self._warn_if_slow(quorum.heal)
         self._joined = True
         present = {trainer_name(m) for m in quorum.members}
         left = [name for m in self._refused_members if (name := trainer_name(m)) not in present]
@@ -182,6 +199,8 @@ class Recovery:
                 "fault_tolerance.join_timeout_ms"
             )
             self.events.emit(Kind.WARN, step=self.state.step, cause=cause)
+
+    def _warn_if_slow(self, heal: Heal) -> None:
         limit = self.group.config.heal_warn_share
         if heal.transfer_s > SLOW_HEAL_S and heal.transfer_share > limit:
             size_mb = heal.n_bytes / 1e6
