@@ -27,6 +27,7 @@ from benchmarks.live.driver import Job
 from benchmarks.real_size.job import ROLES, release, started
 from benchmarks.real_size.load import Load
 from benchmarks.report import Aim, finish
+
 from torchtitan_rl_ft.events.log import Kind
 
 SAMPLES_PER_ENGINE, TOKENS = 16, 96

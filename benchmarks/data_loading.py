@@ -26,6 +26,7 @@ import pyarrow.json
 import pyarrow.parquet
 
 from benchmarks.report import Aim, finish
+
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.data.prompt_source import DatasetSource

@@ -1,6 +1,6 @@
 """How well dead engines are told from living ones, and wedged ranks from waiting ones; how fast.
 
-    python benchmarks/detection.py [--part roles] [--quick] [--verify] [--out FILE]
+    python -m benchmarks.detection [--part roles] [--quick] [--verify] [--out FILE]
 
 Two real SGLang engines (tiny model, a context of 32,768 tokens) under the detector of the serving
 role: first wait 0, interval 1 s, timeout 2 s. Labelled faults and innocents, a trial each; what no
@@ -30,8 +30,9 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import detection_roles
-from detection_cases import (
+
+from benchmarks import detection_roles
+from benchmarks.detection_cases import (
     FAKE_FAULTS,
     FAKE_INNOCENTS,
     INTERVAL_S,
@@ -44,9 +45,9 @@ from detection_cases import (
     Fault,
     Innocent,
 )
-from report import Aim, finish
-from serving_pool import open_pool
+from benchmarks.report import Aim, finish
 
+from serving_pool import open_pool
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.events.log import EventList

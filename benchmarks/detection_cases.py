@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,25 +14,22 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT / "tests" / "fakes"))
-from policies import token_of, write_policy  # noqa: E402
-from serving_pool import publish_folder  # noqa: E402
-
-from torchtitan_rl_ft.chaos import faults  # noqa: E402
-from torchtitan_rl_ft.chaos.proxy import TcpProxy  # noqa: E402
-from torchtitan_rl_ft.chaos.targets import WORKER_TITLES, titled  # noqa: E402
-from torchtitan_rl_ft.engines.engine import Engine  # noqa: E402
-from torchtitan_rl_ft.engines.states import EngineState  # noqa: E402
-from torchtitan_rl_ft.engines.updates import exclusive  # noqa: E402
-from torchtitan_rl_ft.host import process  # noqa: E402
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder  # noqa: E402
-from torchtitan_rl_ft.samples import (  # noqa: E402
+from policies import token_of, write_policy
+from serving_pool import publish_folder
+from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.chaos.proxy import TcpProxy
+from torchtitan_rl_ft.chaos.targets import WORKER_TITLES, titled
+from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.states import EngineState
+from torchtitan_rl_ft.engines.updates import exclusive
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.samples import (
     GenerateRequest,
     RequestFailed,
     RequestRejected,
 )
-from torchtitan_rl_ft.serving.service import ServingService  # noqa: E402
+from torchtitan_rl_ft.serving.service import ServingService
 
 INTERVAL_S, TIMEOUT_S = 1.0, 2.0
 LONG_PROMPT = 30_000

@@ -6,7 +6,6 @@ does."""
 from __future__ import annotations
 
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -14,10 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT / "tests" / "support"))
-from trainer_run import TrainerRun  # noqa: E402
-from watching import watched  # noqa: E402
+from trainer_run import TrainerRun
+from watching import watched
 
 SILENCE_S = 4.0
 PHASE_S = 4.0

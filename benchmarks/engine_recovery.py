@@ -1,6 +1,6 @@
 """How soon a slot serves the current version again when its engine is killed.
 
-    python benchmarks/engine_recovery.py [--repeats 5] [--quick] [--job] [--verify] [--out FILE]
+    python -m benchmarks.engine_recovery [--repeats 5] [--quick] [--job] [--verify] [--out FILE]
 
 A real SGLang engine (tiny model) is killed with SIGKILL under requests, with and without a
 standby engine beside it. Clocked from the signal until an engine serves the current version. The
@@ -27,21 +27,19 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-from report import Aim, finish, transport_of
 
-ROOT = Path(__file__).parents[1]
-sys.path[:0] = [str(ROOT / "tests" / "fakes"), str(ROOT / "tests" / "support")]
-from job_run import Job  # noqa: E402
-from policies import token_of, write_policy  # noqa: E402
-from serving_pool import publish_folder  # noqa: E402
+from benchmarks.report import Aim, finish, transport_of
 
-from torchtitan_rl_ft.config.sections import RolloutSection  # noqa: E402
-from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator  # noqa: E402
-from torchtitan_rl_ft.events.log import EventList, Kind  # noqa: E402
-from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
-from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
-from torchtitan_rl_ft.samples import GenerateRequest  # noqa: E402
-from torchtitan_rl_ft.serving.service import ServingService  # noqa: E402
+from job_run import Job
+from policies import token_of, write_policy
+from serving_pool import publish_folder
+from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
+from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.samples import GenerateRequest
+from torchtitan_rl_ft.serving.service import ServingService
 
 POLL_S = 0.002
 LIMIT_S = 120.0

@@ -1,6 +1,6 @@
 """How fast a group heals: this package's state transport against torchft's HTTP transport.
 
-    python benchmarks/heal_speed.py [--quick] [--verify] [--out FILE]
+    python -m benchmarks.heal_speed [--quick] [--verify] [--out FILE]
 
 A donor process and a joiner process each hold one rank's state, shaped like Qwen3-8B's parameters
 and Adam moments on 8 ranks, with fewer layers. A heal lasts from the donor's offer until the
@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from report import Aim, finish
 from torchft.checkpointing import http_transport
+
+from benchmarks.report import Aim, finish
 
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport

@@ -1,6 +1,6 @@
 """Peak memory of the loss and padding of micro-batches, at the sizes of a Qwen3 job on GPUs.
 
-    python benchmarks/loss_memory.py [--quick] [--verify] [--out FILE]
+    python -m benchmarks.loss_memory [--quick] [--verify] [--out FILE]
 
 Memory. One sample of 1,024 prompt and 8,192 answer tokens runs forward and backward with a
 vocabulary of 151,936, in bfloat16 with the float32 head, at temperature 0.6, in the chunks that a
@@ -28,7 +28,8 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from report import Aim, also_written_to, finish
+
+from benchmarks.report import Aim, also_written_to, finish
 
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views

@@ -1,6 +1,6 @@
 """The memory that `torchtitan check` estimates, against the peaks of real jobs on the CPU.
 
-    python benchmarks/memory_estimate.py [--quick] [--verify] [--out FILE] [--model NAME]
+    python -m benchmarks.memory_estimate [--quick] [--verify] [--out FILE] [--model NAME]
 
 Each job trains SmolLM2-135M-Instruct for two steps on prompts that nearly fill a micro-batch. A
 role's peak is the greatest anonymous memory of its processes, which leaves out mapped libraries and
@@ -24,15 +24,15 @@ from pathlib import Path
 
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from benchmarks.report import Aim, also_written_to, finish  # noqa: E402
-from torchtitan_rl_ft.config.derived.model_folder import model_folder  # noqa: E402
-from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
-from torchtitan_rl_ft.models.families import read_architecture  # noqa: E402
-from torchtitan_rl_ft.models.size import ModelSize  # noqa: E402
+from benchmarks.report import Aim, also_written_to, finish
+
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.roles import fork_server
-from torchtitan_rl_ft.roles.plan import plan  # noqa: E402
-from torchtitan_rl_ft.run_folder import REPLICA_ENV  # noqa: E402
+from torchtitan_rl_ft.roles.plan import plan
+from torchtitan_rl_ft.run_folder import REPLICA_ENV
 
 JOB = """--training.steps 2 --rl.groups_per_step 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0
 --rollout.engines 1 --rollout.max_prompt_tokens 496 --rollout.max_response_tokens 16

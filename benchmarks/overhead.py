@@ -39,7 +39,8 @@ import psutil
 
 from benchmarks.live.arms import LOADS
 from benchmarks.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job, TimedJob
-from benchmarks.report import Aim, finish, transport_of
+from benchmarks.report import Aim, finish, student_t, transport_of
+
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.processes import role_of
 
@@ -272,6 +273,19 @@ def figures(found: list[dict[str, Life]]) -> dict[str, Any]:
     }
 
 
+def aims_of(toy: dict[str, Any]) -> dict[str, Aim]:
+    def added(found: dict[str, Any]) -> Aim:
+        pairs = found["rounds"] * found["steps_per_life"]
+        error = student_t(pairs) * found["added_error_percent"] if pairs > 1 else math.inf
+        return Aim(found["added_percent"], AIM_PERCENT, error=error)
+
+    return {
+        "added_percent": added(toy),
+        "off_ms": Aim(statistics.fmean(toy["off_ms"]), 1000.0, at_most=False),
+        "pretrained_added_percent": added(toy["pretrained"]),
+    }
+
+
 def describe(name: str, found: dict[str, Any]) -> str:
     error = "" if found["added_error_ms"] is None else f" +- {found['added_error_ms']:.1f}"
     roles = (f"{r} {ms['on'] - ms['off']:+.0f}" for r, ms in found["cpu_by_role_ms"].items())
@@ -298,13 +312,8 @@ def main() -> int:
         lives = measure(load, 1 if args.quick else args.rounds, args.steps or load.steps)
         found[name] = figures(lives)
         print(describe(name, found[name]), flush=True)
-    toy, pretrained = found["toy"], found["pretrained"]
-    aims = {
-        "added_percent": Aim(toy["added_percent"], AIM_PERCENT),
-        "off_ms": Aim(statistics.fmean(toy["off_ms"]), 1000.0, at_most=False),
-        "pretrained_added_percent": Aim(pretrained["added_percent"], AIM_PERCENT),
-    }
-    return finish("overhead", toy | {"pretrained": pretrained}, aims, verify=args.verify, out=out)
+    both = found["toy"] | {"pretrained": found["pretrained"]}
+    return finish("overhead", both, aims_of(both), verify=args.verify, out=out)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Forward and backward on packed rows with chunked logits, against one sample per row.
 
-    python benchmarks/packed_rows.py [--quick] [--verify] [--out FILE]
+    python -m benchmarks.packed_rows [--quick] [--verify] [--out FILE]
 
 The model is random, with the width and vocabulary of SmolLM2-135M, in float32 on one thread.
 Prompts have 45 tokens, of which 24 are a common system prompt; each has 8 answers of 8 tokens.
@@ -20,8 +20,10 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from report import Aim, also_written_to, finish
 
+from benchmarks.report import Aim, also_written_to, finish
+
+from padded_rows import micro_batches, row_length
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
@@ -29,9 +31,6 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-from padded_rows import micro_batches, row_length
 
 VOCAB, SYSTEM, PROMPT, ANSWER, SAMPLES = 49152, 24, 45, 8, 8
 

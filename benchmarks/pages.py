@@ -45,6 +45,10 @@ USAGE = """\
 Each script's docstring has its full method, and `--verify` fails on a missed aim. To record a
 result, pass its file as `--out` (the simulator needs none). Then run `python -m benchmarks.pages`,
 which generates this page. A section names the commit that was measured or that stored the result.
+
+An aim is undecided if it lies within the 95 % confidence interval of the repeated trials (Student's
+t). `--verify` judges the value alone. Steps of one job share the machine's state, so an interval
+over them leaves out the variation between runs.
 """
 
 
@@ -77,10 +81,11 @@ def headlines(results: Path, page_name: str) -> str:
 def _section(path: Path, origin: dict[str, str] | None) -> str:
     result = _read(path)
     blocks = [b if b.startswith("|") else _wrap(b) for b in _filled(SECTIONS[path.stem], path)]
-    if missed := [_miss(name, aim) for name, aim in result.aims.items() if not aim["met"]]:
+    decided = {name: aim for name, aim in result.aims.items() if "undecided" not in aim}
+    if missed := [_miss(name, aim) for name, aim in decided.items() if not aim["met"]]:
         blocks.append(_wrap(f"**Missed:** {'; '.join(missed)}."))
     if close := [f"`{name}`" for name, aim in result.aims.items() if "undecided" in aim]:
-        blocks.append(_wrap(f"**Undecided**, with trials on both sides: {', '.join(close)}."))
+        blocks.append(_wrap(f"**Undecided:** {', '.join(close)}."))
     notes = [f"`{_command(path.stem)}`"]
     if origin is None or origin["sha256"] != _digest(path):
         notes.append("commit and hardware not recorded")

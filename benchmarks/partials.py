@@ -1,6 +1,6 @@
 """What it costs that partial samples are journaled.
 
-    python benchmarks/partials.py [--rounds 5] [--intervals 16,64,256] [--out FILE]
+    python -m benchmarks.partials [--rounds 5] [--intervals 16,64,256] [--out FILE]
 
 A serving role with two real engines, tiny model, is asked for all groups of a step at once, by the
 rollout role's own client, writer and journal (on disk, durable) in this process; then the groups
@@ -16,23 +16,20 @@ import asyncio
 import json
 import random
 import statistics
-import sys
-import tempfile
 import time
 from pathlib import Path
 
 import aiohttp
 import numpy as np
-import psutil
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-from serving_role import TOKEN, ServingRole, serving_role  # noqa: E402
+from benchmarks.served import cpu_s, served
 
-from torchtitan_rl_ft.events.log import EventList  # noqa: E402
-from torchtitan_rl_ft.journal.store import Journal, NewGroup  # noqa: E402
-from torchtitan_rl_ft.rollout.partials import PartialWriter  # noqa: E402
-from torchtitan_rl_ft.rollout.serving_client import ServingClient  # noqa: E402
-from torchtitan_rl_ft.samples import GenerateRequest  # noqa: E402
+from serving_role import TOKEN, ServingRole
+from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.rollout.partials import PartialWriter
+from torchtitan_rl_ft.rollout.serving_client import ServingClient
+from torchtitan_rl_ft.samples import GenerateRequest
 
 WORK = {"64 x 16": (16, 4, 16), "64 x 400": (16, 4, 400)}
 """Groups of a step, samples of a group, tokens of a sample."""
@@ -40,23 +37,8 @@ WORK = {"64 x 16": (16, 4, 16), "64 x 400": (16, 4, 400)}
 OFF = 0
 
 
-def cpu_s(role: ServingRole) -> dict[str, float]:
-    engines = sum(tree_s(engine["pid"]) for engine in role.engines())
-    return {
-        "rollout": used_s(psutil.Process()),
-        "serving": used_s(psutil.Process(role.process.pid)),
-        "engines": engines,
-    }
-
-
-def tree_s(pid: int) -> float:
-    root = psutil.Process(pid)
-    return sum(map(used_s, [root, *root.children(recursive=True)]))
-
-
-def used_s(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return times.user + times.system
+def used_s(role: ServingRole) -> dict[str, float]:
+    return {"rollout": time.process_time()} | cpu_s(role)
 
 
 async def step(
@@ -104,9 +86,9 @@ async def measure(
             for n in range(rounds + 1):  # the first round warms up
                 for interval in random.sample(intervals, len(intervals)):
                     for work, (groups, samples, tokens) in WORK.items():
-                        before, began = cpu_s(role), time.monotonic()
+                        before, began = used_s(role), time.monotonic()
                         await step(client, journal, work, interval, f"{work}-{interval}-{n}")
-                        took_s, after = time.monotonic() - began, cpu_s(role)
+                        took_s, after = time.monotonic() - began, used_s(role)
                         total = groups * samples * tokens
                         figures = {
                             f"{name}_us_per_token": (after[name] - before[name]) / total * 1e6
@@ -125,11 +107,8 @@ def main() -> None:
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     intervals = [OFF, *map(int, args.intervals.split(","))]
-    folder = Path(tempfile.mkdtemp(prefix="partials-"))
-    with serving_role(folder, engines=2) as role:
-        role.until(lambda: set(role.states()) == {"stale"}, 120)
-        role.until_served(role.publish(0)["version"])
-        found = asyncio.run(measure(role, folder / "journal", args.rounds, intervals))
+    with served() as role:
+        found = asyncio.run(measure(role, role.folder.journal, args.rounds, intervals))
     lines = []
     for work in WORK:
         off = medians(found[work, OFF])

@@ -25,7 +25,6 @@ from torchtitan.trainer import Trainer  # noqa: E402
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "fakes"))
 from run_host import made_up_batch  # noqa: E402
-
 from torchtitan_rl_ft.config.resolve import Resolved  # noqa: E402
 from torchtitan_rl_ft.config_registry import base, finished  # noqa: E402
 from torchtitan_rl_ft.journal.views import prefix_views  # noqa: E402

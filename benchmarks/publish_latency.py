@@ -1,6 +1,6 @@
 """From a commit to a serving engine, against a bare safetensors write plus SGLang's reload.
 
-    python benchmarks/publish_latency.py [--quick] [--verify] [--out FILE]
+    python -m benchmarks.publish_latency [--quick] [--verify] [--out FILE]
 
 One real SGLang engine on the CPU takes a random model of 1 GB, by turns in two ways:
 
@@ -33,8 +33,9 @@ from typing import Any, cast
 
 import aiohttp
 import torch
-from report import Aim, also_written_to, finish
 from safetensors.torch import load_file, save_file
+
+from benchmarks.report import Aim, also_written_to, finish, margin
 
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -185,7 +186,12 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="publish-", dir="/dev/shm") as folder:
         for dtype in dtypes:
             figures[dtype] = asyncio.run(measure(Path(folder, dtype), dtype, repeats))
-    aims = {f"{d}: ours / bare": Aim(statistics.median(figures[d]["ratios"]), AIM) for d in dtypes}
+    aims = {
+        f"{d}: ours / bare": Aim(
+            statistics.median(figures[d]["ratios"]), AIM, error=margin(figures[d]["ratios"])
+        )
+        for d in dtypes
+    }
     figures["hash_gb_per_s"] = {
         f"{hash.__name__} x {threads}": hash_gb_per_s(hash, threads)
         for hash in (cpu_hash, gpu_hash)

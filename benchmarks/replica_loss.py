@@ -1,6 +1,6 @@
 """Time that a killed replica group adds to a step, with the default limits.
 
-    python benchmarks/replica_loss.py [--layouts 2 3 2x2 semi job] [--quick] [--verify] [--out FILE]
+    python -m benchmarks.replica_loss [--layouts 2 3 2x2 semi job] [--quick] [--verify] [--out FILE]
 
 Group 1 gets SIGKILL as it enters a phase of its step, and is started again for the next kill. The
 time added is the longest interval between commits, from the kill to the survivors' second commit,
@@ -26,17 +26,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from report import Aim, aims_json, finish
+from benchmarks.report import Aim, aims_json, finish
 
-ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT / "tests" / "support"))
-from job_run import COMMAND, SUPERVISOR, Job  # noqa: E402
-from phase_strike import POINTS, EventTail, strike  # noqa: E402
-from trainer_run import TOKEN, TrainerRun, assert_each_step_once  # noqa: E402
-
-from torchtitan_rl_ft.config.sections import FaultToleranceSection  # noqa: E402
-from torchtitan_rl_ft.host.phase_file import records  # noqa: E402
-from torchtitan_rl_ft.run_folder import RunFolder  # noqa: E402
+from job_run import COMMAND, SUPERVISOR, Job
+from phase_strike import POINTS, EventTail, strike
+from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.host.phase_file import records
+from torchtitan_rl_ft.run_folder import RunFolder
+from trainer_run import TOKEN, TrainerRun, assert_each_step_once
 
 LIMITS = {
     key: getattr(FaultToleranceSection(), key)

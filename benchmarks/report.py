@@ -5,38 +5,74 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-from collections.abc import Generator, Iterable
+import math
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.events.log import Event
 
 
+T_975 = {1: 12.71, 2: 4.3, 3: 3.18, 4: 2.78, 5: 2.57, 6: 2.45, 7: 2.36, 9: 2.26, 14: 2.14, 30: 2.04}
+"""Quantiles of Student's t distribution, by degrees of freedom."""
+
+
+def student_t(trials: int) -> float:
+    return T_975[max(degrees for degrees in T_975 if degrees < trials)]
+
+
+def margin(trials: Sequence[float]) -> float:
+    """Half the width of the 95 % confidence interval of their mean."""
+    if len(trials) < 2:
+        return math.inf
+    return student_t(len(trials)) * stdev(trials) / math.sqrt(len(trials))
+
+
 @dataclass(frozen=True)
 class Aim:
-    """A measured value and what it should be: at most (or at least) `aim`. `trials` are the
-    repeated measurements behind it."""
+    """A measured value and what it should be: at most (or at least) `aim`. `error` is half the
+    width of its 95 % confidence interval: 0 for a count, and infinite after a single trial."""
 
     value: float
     aim: float
     at_most: bool = True
-    trials: tuple[float, ...] = ()
+    error: float = 0.0
+
+    @classmethod
+    def mean(cls, trials: Sequence[float], aim: float, *, at_most: bool = True) -> Aim:
+        return cls(fmean(trials), aim, at_most, margin(trials))
+
+    @classmethod
+    def ratio(
+        cls, top: Sequence[float], bottom: Sequence[float], aim: float, *, at_most: bool = True
+    ) -> Aim:
+        """Of the means of two independent series. The error is propagated to first order."""
+        value = fmean(top) / fmean(bottom)
+        error = math.hypot(margin(top), value * margin(bottom)) / fmean(bottom)
+        return cls(value, aim, at_most, error)
 
     @property
     def met(self) -> bool:
+        """By the value alone."""
         return self.value <= self.aim if self.at_most else self.value >= self.aim
 
     @property
     def undecided(self) -> bool:
-        """The trials fall on both sides of the aim."""
-        return len({Aim(trial, self.aim, self.at_most).met for trial in self.trials}) > 1
+        return abs(self.value - self.aim) < self.error
+
+    @property
+    def interval(self) -> list[float] | None:
+        known = 0 < self.error < math.inf
+        return [self.value - self.error, self.value + self.error] if known else None
 
 
 def aims_json(aims: dict[str, Aim]) -> dict[str, dict[str, Any]]:
     return {
         name: {"value": a.value, "aim": a.aim, "met": a.met}
+        | ({"interval": a.interval} if a.interval else {})
         | ({"undecided": True} if a.undecided else {})
         for name, a in aims.items()
     }
@@ -71,8 +107,7 @@ def finish(
     for name, aim in aims.items():
         sign = "<=" if aim.at_most else ">="
         verdict = "undecided" if aim.undecided else "met   " if aim.met else "MISSED"
-        trials = sorted(set(aim.trials))
-        spread = f", trials {trials[0]:.4g} to {trials[-1]:.4g}" if len(trials) > 1 else ""
+        spread = ", 95 % interval {:.4g} to {:.4g}".format(*aim.interval) if aim.interval else ""
         print(f"{verdict} {name}: {aim.value:.4g} (aim {sign} {aim.aim:g}{spread})")
     result = {"figures": figures, "aims": aims_json(aims)}
     print(json.dumps({"benchmark": benchmark, **result}), flush=True)

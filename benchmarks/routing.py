@@ -1,6 +1,6 @@
 """Requests straight to two real engines against requests through an SGLang gateway.
 
-    python benchmarks/routing.py [--rounds 20] [--groups 32]
+    python -m benchmarks.routing [--rounds 20] [--groups 32]
 
 Two serving roles with two engines each, tiny model; they are asked in turns, so that what else the
 machine does meets both. Seconds for groups of 4 samples of 16 tokens, all asked for at once, and
@@ -12,15 +12,13 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
-import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-from serving_role import ServingRole, serving_role  # noqa: E402
+from benchmarks.served import served
+
+from serving_role import ServingRole
 
 SAMPLES = 4
 SAMPLING = {"max_new_tokens": 16, "ignore_eos": True}
@@ -37,25 +35,13 @@ def seconds_for(role: ServingRole, names: list[str]) -> float:
     return time.monotonic() - began
 
 
-def ready(role: ServingRole) -> None:
-    role.until(lambda: set(role.states()) == {"stale"}, 120)
-    role.until_served(role.publish(0)["version"])
-    if role.status()["gateway"] is not None:
-        role.until(lambda: len(role.status()["gateway"]["listed"]) == 2)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--groups", type=int, default=32)
     args = parser.parse_args()
     with ExitStack() as stack:
-        roles = {}
-        for router in ("own", "smg"):
-            run = Path(tempfile.mkdtemp(prefix="routing-"))
-            roles[router] = stack.enter_context(serving_role(run, engines=2, router=router))
-        for role in roles.values():
-            ready(role)
+        roles = {router: stack.enter_context(served(router=router)) for router in ("own", "smg")}
         together: dict[str, list[float]] = {router: [] for router in roles}
         alone: dict[str, list[float]] = {router: [] for router in roles}
         for n in range(args.rounds + 1):

@@ -1,6 +1,6 @@
 """What the trace of a run costs: while the run writes it down, and to make it.
 
-    python benchmarks/run_trace.py [--samples 100000] [--repeats 5] [--verify] [--out FILE]
+    python -m benchmarks.run_trace [--samples 100000] [--repeats 5] [--verify] [--out FILE]
 
 Events of a run of 16 samples per prompt group and 64 groups per step are written by the code that
 writes them in a run, with and without what each sample went through, by turns; every tenth group
@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from report import Aim, finish
+from benchmarks.report import Aim, finish
 
 from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.events.log import EventLog, Kind

@@ -22,11 +22,10 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.report import Aim, also_written_to, finish
+
+from job_run import COMMAND, SUPERVISOR, Job
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-from job_run import COMMAND, SUPERVISOR, Job  # noqa: E402
 
 QUANTIZED = ["--fault_tolerance.should_quantize"]
 STREAMED = [

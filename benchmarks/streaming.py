@@ -1,6 +1,6 @@
 """What it costs that engines stream: requests for samples, streamed and not.
 
-    python benchmarks/streaming.py [--rounds 8] [--intervals 1,8,16,32,64]
+    python -m benchmarks.streaming [--rounds 8] [--intervals 1,8,16,32,64]
 
 Two serving roles with two real engines each, tiny model: one streams every request, one none. They
 are asked in turns, in random order, so that what else the machine does meets all alike; SGLang
@@ -14,40 +14,19 @@ import argparse
 import json
 import random
 import statistics
-import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 
-import psutil
+from benchmarks.served import cpu_s, served
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
-from serving_role import ServingRole, serving_role  # noqa: E402
+from serving_role import ServingRole
 
 WORK = {"128 x 16": (16, 8, 16), "32 x 256": (4, 8, 256)}
 """Groups asked for at once, samples of a group, tokens of a sample."""
 
 NEVER = 0
 ALWAYS_STREAMS, NEVER_STREAMS = 1, 1_000_000
-
-
-def cpu_s(role: ServingRole) -> tuple[float, float]:
-    """Of serving, and of its engines."""
-    pids = [engine["pid"] for engine in role.engines()]
-    processes = [p for pid in pids for p in tree(pid)]
-    return used_s(psutil.Process(role.process.pid)), sum(map(used_s, processes))
-
-
-def tree(pid: int) -> list[psutil.Process]:
-    root = psutil.Process(pid)
-    return [root, *root.children(recursive=True)]
-
-
-def used_s(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return times.user + times.system
 
 
 def burst(role: ServingRole, work: str, interval: int, name: str) -> dict[str, float]:
@@ -70,8 +49,7 @@ def burst(role: ServingRole, work: str, interval: int, name: str) -> dict[str, f
     took_s, after, total = time.monotonic() - began, cpu_s(role), groups * samples * tokens
     return {
         "tokens_per_s": total / took_s,
-        "serving_us_per_token": (after[0] - before[0]) / total * 1e6,
-        "engines_us_per_token": (after[1] - before[1]) / total * 1e6,
+        **{f"{name}_us_per_token": (after[name] - before[name]) / total * 1e6 for name in after},
     }
 
 
@@ -84,18 +62,9 @@ def main() -> None:
     found: dict[tuple[str, int], list[dict[str, float]]] = {}
     with ExitStack() as stack:
         roles = [
-            stack.enter_context(
-                serving_role(
-                    Path(tempfile.mkdtemp(prefix="streaming-")),
-                    engines=2,
-                    stream_interval_tokens=interval,
-                )
-            )
+            stack.enter_context(served(stream_interval_tokens=interval))
             for interval in (ALWAYS_STREAMS, NEVER_STREAMS)
         ]
-        for role in roles:
-            role.until(lambda role=role: set(role.states()) == {"stale"}, 120)
-            role.until_served(role.publish(0)["version"])
         for n in range(args.rounds + 1):  # the first round warms up
             for interval in random.sample(intervals, len(intervals)):
                 for work in WORK:

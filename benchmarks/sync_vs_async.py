@@ -86,7 +86,7 @@ def aims_of(runs: Mapping[str, Run], *, quick: bool) -> dict[str, Aim]:
         aims["lowest_async_age"] = Aim(min(ages), 1.0, at_most=False)
     for arm in AIMED:
         if kept := gain_kept(runs, arm):
-            aims[f"{arm}/gain_kept"] = Aim(statistics.mean(kept), 0.9, at_most=False, trials=kept)
+            aims[f"{arm}/gain_kept"] = Aim.mean(kept, 0.9, at_most=False)
     return aims
 
 

@@ -1,6 +1,6 @@
 """What torchft, journal and guards cost a training step, against plain TorchTitan.
 
-    python benchmarks/train_throughput.py [--rounds 3] [--steps 12] [--quick] [--verify]
+    python -m benchmarks.train_throughput [--rounds 3] [--steps 12] [--quick] [--verify]
         [--out FILE]
 
 One replica group of the RL trainer (real torchft, real ledger, checkpoints off) and TorchTitan's
@@ -20,13 +20,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from report import Aim, also_written_to, finish
+from benchmarks import ROOT
+from benchmarks.report import Aim, also_written_to, finish
 
-ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT / "tests" / "support"))
-from trainer_run import TOKEN, TrainerRun  # noqa: E402
-
-from torchtitan_rl_ft.host.ports import free_port  # noqa: E402
+from torchtitan_rl_ft.host.ports import free_port
+from trainer_run import TOKEN, TrainerRun
 
 NOT_COUNTED = ("time/wait_batch_s", "time/publish_s", "time/starting_s", "time/checkpoint_s")
 # prompt groups, samples per group, longest answer; steps of about 0.05 s and over 1 s

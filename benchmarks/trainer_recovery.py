@@ -1,6 +1,6 @@
 """How soon a lost trainer group commits again, by how it is replaced.
 
-    python benchmarks/trainer_recovery.py [--repeats N] [--quick] [--arms ARM ...] [--verify]
+    python -m benchmarks.trainer_recovery [--repeats N] [--quick] [--arms ARM ...] [--verify]
                                           [--out FILE]
 
 Real jobs of the debug configuration, with real SGLang. One group of two is killed with SIGKILL;
@@ -42,17 +42,15 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from report import Aim, finish, transport_of
+from benchmarks import ROOT
+from benchmarks.report import Aim, finish, transport_of
 
-ROOT = Path(__file__).parents[1]
-sys.path[:0] = [str(ROOT / "tests" / "support")]
+from job_run import SUPERVISOR, Job
+from torchtitan_rl_ft.events.log import Event, Kind, read_events
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+
 PROBED_JOB = str(ROOT / "tests" / "fakes" / "probed_job.py")
-from job_run import SUPERVISOR, Job  # noqa: E402
-
-from torchtitan_rl_ft.events.log import Event, Kind, read_events  # noqa: E402
-from torchtitan_rl_ft.host import process  # noqa: E402
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic  # noqa: E402
-
 GROUP = "trainer-1"
 LIMIT_S = 180.0
 SETTLE_STEPS = 5

@@ -1,6 +1,6 @@
 """How fast an engine takes a policy that is in memory: as a file, or as tensors.
 
-    python benchmarks/weight_handover.py [--repeats 5] [--verify] [--out FILE]
+    python -m benchmarks.weight_handover [--repeats 5] [--verify] [--out FILE]
 
 A real SGLang engine on the CPU, of 0.4 MB and of 200 MB, takes its weights by turns from a file in
 /dev/shm (`/update_weights_from_disk`, as from a weight server) and as tensors of another process
@@ -30,9 +30,10 @@ from typing import Any
 
 import httpx
 import torch.multiprocessing
-from report import Aim, finish
 from safetensors.torch import load_file
 from sglang.srt.utils import MultiprocessingSerializer
+
+from benchmarks.report import Aim, finish
 
 from torchtitan_rl_ft.host.ports import HOST, free_port
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import shutil
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.learning import example_job
 from benchmarks.learning.record import Difference, Run
 from benchmarks.live.trace import TraceFault
+
+from sample_digests import DUMPS, sample_digests
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
-
-sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
-from sample_digests import DUMPS, sample_digests  # noqa: E402
-from weight_distance import load_weights, share_of_update  # noqa: E402
+from weight_distance import load_weights, share_of_update
 
 OUTPUTS = (*DUMPS, "--export.final", "true")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
 
 from benchmarks.episodes.work import ROLES
 from benchmarks.learning.record import Repeat, Run
@@ -31,11 +30,6 @@ def percents(kills: Sequence[Repeat], kind: str, what: str = "repeated") -> tupl
     return tuple(100 * getattr(loss, what) / loss.in_flight for loss in losses)
 
 
-def step_times(run: Run) -> list[float]:
-    """Without the warm-up step."""
-    return [b.at_s - a.at_s for a, b in pairwise(run.steps)]
-
-
 def per_episode(run: Run, field: str) -> float:
     return statistics.fmean(getattr(step, field) or 0 for step in run.steps[1:])
 
@@ -48,7 +42,7 @@ def aims(runs: Mapping[str, Run]) -> dict[str, Aim]:
 def _repeats(runs: Mapping[str, Run]) -> dict[str, Aim]:
     kills = by_role(runs["repeats/resume"]) if "repeats/resume" in runs else {}
     return {
-        f"{role}_repeats_{kind}_percent": Aim(statistics.fmean(trials), 5, trials=trials)
+        f"{role}_repeats_{kind}_percent": Aim.mean(trials, 5)
         for role in ROLES
         for kind in KINDS
         if (trials := percents(kills.get(role, ()), kind))
@@ -56,14 +50,13 @@ def _repeats(runs: Mapping[str, Run]) -> dict[str, Aim]:
 
 
 def _speed(runs: Mapping[str, Run]) -> dict[str, Aim]:
-    sides = {side: run for side, run in part(runs, "speed").items() if step_times(run)}
+    sides = {side: run for side, run in part(runs, "speed").items() if run.step_times()}
     if len(sides) < len(SIDES):
         return {}
-    ours, trl = (step_times(sides[side]) for side in SIDES)
-    extremes = min(trl) / max(ours), max(trl) / min(ours)
+    ours, trl = (sides[side].step_times() for side in SIDES)
     calls = min(per_episode(run, "calls") for run in sides.values())
     return {
-        "speedup": Aim(statistics.fmean(trl) / statistics.fmean(ours), 1.5, False, extremes),
+        "speedup": Aim.ratio(trl, ours, 1.5, at_most=False),
         "calls_per_episode": Aim(calls, 0.5, at_most=False),
     }
 

@@ -16,6 +16,7 @@ from benchmarks.episodes.figures import VICTIMS
 from benchmarks.learning import example_job
 from benchmarks.learning.record import Run
 from benchmarks.versus_trl import trl_side
+
 from examples.lookup.lookup import lookup
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, provide_model
 from torchtitan_rl_ft.config.resolve import Resolved

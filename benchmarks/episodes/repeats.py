@@ -16,6 +16,7 @@ from benchmarks.learning.record import Kill, Run
 from benchmarks.live.driver import Job, TimedJob
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
+
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.learning.record import Loss, Repeat
+
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 
 ROLES = ENGINE, WORKER, TRAINER, ROLLOUT, SERVING = (

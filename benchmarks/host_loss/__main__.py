@@ -34,6 +34,7 @@ from typing import Any
 from benchmarks.host_loss import arms, figures
 from benchmarks.host_loss.arms import Loss, Trace
 from benchmarks.report import Aim, finish
+
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.cluster import ClusterSection
 from torchtitan_rl_ft.events.log import Kind, read_events

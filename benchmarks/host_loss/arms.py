@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -10,12 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.host_loss.figures import Cut
-from torchtitan_rl_ft.events.log import Kind
 
-sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
-from cluster_job import ON_RAY, ClusterJob  # noqa: E402
-from job_run import COMMAND, SUPERVISOR  # noqa: E402
-from ray_hosts import RayHosts  # noqa: E402
+from cluster_job import ON_RAY, ClusterJob
+from job_run import COMMAND, SUPERVISOR
+from ray_hosts import RayHosts
+from torchtitan_rl_ft.events.log import Kind
 
 TRAINERS, ENGINES = ("trainer-0", "trainer-1"), ("engine-0", "engine-1")
 CALM_STEPS = 8

@@ -13,6 +13,7 @@ from benchmarks.live.driver import PRETRAINED, SUPERVISOR, Job, TimedJob, inject
 from benchmarks.live.trace import TraceFault
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
+
 from examples.peak_memory import PeakMemory
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import Kind

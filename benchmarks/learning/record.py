@@ -82,9 +82,13 @@ class Run(msgspec.Struct):
     repeats: list[Repeat] = []
     scores: dict[str, float] = {}
 
+    def step_times(self) -> list[float]:
+        """Without the warm-up step."""
+        return [b.at_s - a.at_s for a, b in pairwise(self.steps)]
+
     def step_s(self) -> float:
         """The median time between steps, or 0 with fewer than two."""
-        return statistics.median([b.at_s - a.at_s for a, b in pairwise(self.steps)] or [0.0])
+        return statistics.median(self.step_times() or [0.0])
 
     def reached(self, accuracy: float) -> Evaluation | None:
         return next((e for e in self.evaluations if e.accuracy >= accuracy), None)

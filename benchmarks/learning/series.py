@@ -17,6 +17,7 @@ import msgspec
 from benchmarks.learning.example_job import PRETRAINED, resolved
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.live.results import commit_of
+
 from torchtitan_rl_ft.config.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]

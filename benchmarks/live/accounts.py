@@ -14,6 +14,7 @@ from benchmarks.live.arms import LOADS, Arm, config_hash
 from benchmarks.live.driver import DISCARDED, Ran, Restart, lost_groups
 from benchmarks.live.trace import WINDOW_STEPS, TraceFault
 from benchmarks.report import transport_of
+
 from torchtitan_rl_ft.events.accounts import Ettr
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
 from torchtitan_rl_ft.events.model import fold

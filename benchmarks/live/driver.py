@@ -20,6 +20,10 @@ import psutil
 from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm
 from benchmarks.live.arms import PRETRAINED as PRETRAINED
 from benchmarks.live.trace import TraceFault
+
+from job_run import COMMAND, CONFIG, SUPERVISOR
+from job_run import Job as TestJob
+from lost_groups import lost_groups as lost_groups
 from torchtitan_rl_ft.chaos import plan
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
@@ -33,11 +37,6 @@ from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
-
-sys.path[:0] = [str(Path(__file__).parents[2] / "tests" / "support")]
-from job_run import COMMAND, CONFIG, SUPERVISOR  # noqa: E402
-from job_run import Job as TestJob  # noqa: E402
-from lost_groups import lost_groups as lost_groups  # noqa: E402
 
 POLL_S = 0.01
 """The longest delay in noticing an exit, which matches our supervisor's."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.live.arms import Arm
-from benchmarks.report import Aim
+from benchmarks.report import Aim, margin
 
 OURS, SPARE = "role_isolated/trainers/default", "role_isolated/trainers/spare"
 RESTART = "full_restart/trainers"
@@ -143,8 +143,8 @@ def aims(found: Sequence[Row]) -> dict[str, Aim]:
     """The aims that these rows can check."""
     wanted = _spare_aims([r for r in found if r.load == "short"])
     if (ours := main_rows(found).get(OURS)) is not None:
-        kept = 100 * ours.kept_per_slot
-        wanted["throughput_kept_percent"] = Aim(kept, KEPT_PERCENT, at_most=False)
+        kept, error = 100 * ours.kept_per_slot, 100 * margin(ours.kept_per_slot_by_seed)
+        wanted["throughput_kept_percent"] = Aim(kept, KEPT_PERCENT, at_most=False, error=error)
     if isolated := [r for r in found if r.name.startswith("role_isolated")]:
         wanted["samples_lost"] = Aim(float(sum(r.samples_lost for r in isolated)), 0.0)
     return wanted

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Sequence
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 from benchmarks.learning import example_job
 from benchmarks.live.trace import TraceFault
 from benchmarks.report import Aim
+
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -65,7 +64,5 @@ def aims(figures: dict[str, Any]) -> dict[str, Aim]:
     found = {}
     for name, share in SHARES.items():
         lora, full = figures["lora"][name], figures["full"][name]
-        ratio = statistics.median(lora) / statistics.median(full)
-        trials = tuple(a / b for a, b in product(lora, full))
-        found[f"{name}, LoRA / full"] = Aim(ratio, share, trials=trials)
+        found[f"{name}, LoRA / full"] = Aim.ratio(lora, full, share)
     return found

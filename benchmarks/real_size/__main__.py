@@ -29,6 +29,7 @@ from benchmarks.real_size.load import Load
 from benchmarks.real_size.trainer import DONE
 from benchmarks.real_size.watch import RoleWatch
 from benchmarks.report import Aim, finish
+
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.rpc.client import RoleClient

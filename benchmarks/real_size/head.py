@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from benchmarks.real_size import stand_in_ray
 from benchmarks.real_size.load import GPUS_PER_NODE
+
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved

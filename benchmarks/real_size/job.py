@@ -16,6 +16,7 @@ from benchmarks.real_size import long_journal
 from benchmarks.real_size.load import LOAD_ENV, SAMPLES_PER_PROMPT, VOCABULARY, Load
 from benchmarks.real_size.stand_in_ray import SOCKET_ENV
 from benchmarks.real_size.trainer import GO
+
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.models import tiny
 

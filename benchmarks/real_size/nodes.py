@@ -13,6 +13,7 @@ from aiohttp import web
 
 from benchmarks.real_size import scripted_servers
 from benchmarks.real_size.stand_in_ray import SOCKET_ENV
+
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessSpec

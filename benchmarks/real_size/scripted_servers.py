@@ -19,6 +19,7 @@ import numpy as np
 from aiohttp import web
 
 from benchmarks.real_size.load import CYCLE, current
+
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import messages
 

@@ -13,6 +13,7 @@ from typing import Any
 import aiohttp
 
 from benchmarks.real_size.load import GPUS_PER_NODE, current
+
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.place_actor import PlaceSetup
 

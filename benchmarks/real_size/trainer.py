@@ -18,6 +18,7 @@ import numpy as np
 
 from benchmarks.real_size.load import CYCLE, current
 from benchmarks.real_size.stand_in_ray import node_name
+
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.host.phase_file import PhaseFile

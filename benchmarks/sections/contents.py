@@ -8,6 +8,7 @@ from benchmarks.sections import (
     accuracy_under_faults,
     episodes,
     ettr_live,
+    fault_cost,
     faults,
     lora,
     overhead,
@@ -31,7 +32,6 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     "host_loss": ("A lost host", faults.host_loss_headline),
     "soak": ("Random faults", faults.soak_headline),
     "ettr_live": ("Throughput under faults", ettr_live.ettr_live_headline),
-    "weight_sync": ("Weight transfer", weights.weight_sync_headline),
     "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
     "overhead": ("Cost of recording", overhead.overhead_headline),
 }
@@ -45,6 +45,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         episodes.episodes,
         sync_vs_async.sync_vs_async,
         lora.lora,
+        fault_cost.fault_cost,
         faults.replica_loss,
         faults.host_loss,
         trainer_recovery.trainer_recovery,

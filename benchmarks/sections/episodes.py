@@ -54,7 +54,7 @@ def _speed(runs: Mapping[str, Run]) -> Iterator[Row]:
                 "trainer": NAMES[side],
                 "steps x episodes": f"{len(run.steps) - 1} x {run.steps[-1].samples}",
                 "episodes/s": f"{timed.samples_per_s:.2f}",
-                "step, s": _mean_and_range(figures.step_times(run)),
+                "step, s": _mean_and_range(run.step_times()),
                 "sampled tokens": f"{timed.answer_tokens:.0f}",
                 "calls": f"{figures.per_episode(run, 'calls'):.2f}",
                 "reward": f"{figures.per_episode(run, 'reward'):.2f}",
@@ -79,7 +79,7 @@ def _learning(runs: Mapping[str, Run]) -> Iterator[Row]:
 def episodes_headline(r: Result) -> str:
     runs, found = stored_runs(r.figures), []
     if shares := [name for name in r.aims if "_repeats_" in name]:
-        worst = max(shares, key=r.value)
+        worst = max(shares, key=lambda name: r.aims[name].get("interval", [r.value(name)])[-1])
         found.append(
             f"""a killed role repeats up to {r.value(worst):.1f} % of the tokens or tool time in
             flight with the recovery `resume` ({r.verdict(worst, " %")})"""

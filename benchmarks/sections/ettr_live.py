@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from benchmarks.live import tables as live
 from benchmarks.live.arms import LOADS, PRETRAINED
+from benchmarks.report import aims_json
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
 
@@ -24,10 +25,11 @@ def _model(row: live.Row) -> str:
 def ettr_live_headline(r: Result) -> str:
     rows = _rows(r)
     ours, restart = rows[live.OURS], max(b.kept_per_slot for b in live.restarts(rows.values()))
-    verdict = "met" if 100 * ours.kept_per_slot >= live.KEPT_PERCENT else "**missed**"
+    name = "throughput_kept_percent"
+    aims = live.aims(list(rows.values()))
     note = count(len(ours.seeds), "seed")
-    if verdict != "met" or LOADS[ours.load].config == PRETRAINED:  # only a real model can meet it
-        note += f"; aim: {live.KEPT_PERCENT:g} %, {verdict}"
+    if not aims[name].met or LOADS[ours.load].config == PRETRAINED:  # only a real model can meet it
+        note += "; " + Result({"aims": aims_json(aims)}).verdict(name, " %")
     return f"""with a trainer killed every ten steps, a job on {_model(ours)} keeps
         {live.percent(ours.kept_per_slot)} % of its fault-free samples per second
         ({note}). Restarting the whole job keeps

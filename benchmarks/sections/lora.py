@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import mean, median
+from statistics import mean
 from typing import Any
 
 from benchmarks.sections.result import Result
@@ -26,7 +26,7 @@ def lora(r: Result) -> list[str]:
     costs = [_cost(r, state, name) for name in state["full"]]
     return [
         f"""SmolLM2-135M trains in two replica groups, with all weights and with an adapter of rank
-        16. The table has the medians of {len(state["lora"]["heal time"])} kills and
+        16. The table has the means of {len(state["lora"]["heal time"])} kills and
         {len(state["lora"]["checkpoint time"])} synchronous saves. A heal is the transfer and
         loading of the state. A rejoin lasts from the kill to the end of the heal, and includes
         starting the trainer and loading its model.""",
@@ -41,7 +41,7 @@ def lora(r: Result) -> list[str]:
 
 
 def _cost(r: Result, state: dict[str, Any], name: str) -> tuple[str, ...]:
-    full, adapter = median(state["full"][name]), median(state["lora"][name])
+    full, adapter = mean(state["full"][name]), mean(state["lora"][name])
     shown = (f"{x / 1e6:,.0f} MB" if "bytes" in name else f"{x:.2f} s" for x in (full, adapter))
     verdict = f" ({r.verdict(aim)})" if (aim := f"{name}, LoRA / full") in r.aims else ""
     return name, *shown, f"{adapter / full:.3f}{verdict}"

@@ -14,10 +14,8 @@ def overhead_headline(r: Result) -> str:
         ({r.verdict("added_percent", " %")})"""
     if "pretrained" not in r.figures:
         return f"{text}."
-    errors = [_error_percent(f) for f in (r.figures, r.figures["pretrained"])]
     return f"""{text} of a toy model, and {r.value("pretrained_added_percent"):.1f} % to a step of
-        SmolLM2-135M ({r.verdict("pretrained_added_percent", " %")}). The standard errors are
-        {" and ".join(errors)} points, and a result within twice that may be noise."""
+        SmolLM2-135M ({r.verdict("pretrained_added_percent", " %")})."""
 
 
 def overhead(r: Result) -> list[str]:

@@ -29,7 +29,9 @@ class Result:
     def verdict(self, aim: str, unit: str = "") -> str:
         found = self.aims[aim]
         word = "undecided" if "undecided" in found else "met" if found["met"] else "**missed**"
-        return f"aim: {number(found['aim'])}{unit}, {word}"
+        interval = found.get("interval")
+        spread = "95 % interval {:.3g} to {:.3g}; ".format(*interval) if interval else ""
+        return f"{spread}aim: {number(found['aim'])}{unit}, {word}"
 
     def records(self, table: int) -> list[dict[str, Any]]:
         found = self.data["tables"][table]

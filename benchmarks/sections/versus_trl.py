@@ -13,8 +13,8 @@ from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, TRL
 NAMES = {OURS: "this project", TRL: "TRL"}
 ANSWERS = {
     "short": "on short answers",
-    "long": "on answers longer than their prompts",
-    "long_small": "on those in a third of the batch",
+    "long": "on long answers",
+    "long_small": "on long answers with 16 samples per step",
 }
 
 
@@ -64,7 +64,7 @@ def versus_trl_headline(r: Result) -> str:
         span([run.peak_gb for name, run in runs.items() if name.endswith(side)] or [0], ".0f")
         for side in SIDES
     )
-    return f"""with SmolLM2-135M, samples per second against TRL's GRPOTrainer are
+    return f"""on a CPU, against TRL without vLLM, SmolLM2-135M's samples per second are
         {speedups or "not measured"}. The job takes {ours} GB of memory, TRL {trl} GB."""
 
 

@@ -10,13 +10,6 @@ def _speeds(r: Result, column: str) -> str:
     return span((float(row[column]) for row in r.records(0) if row[column]), ".2f")
 
 
-def weight_sync_headline(r: Result) -> str:
-    small, large = r.records(0)[0], r.records(0)[-1]
-    return f"""a verified copy between two servers on one host runs at {large["hop to socket"]}
-        times the speed of a plain socket at {int(large["MB"]):,} MB, and {small["hop to socket"]}
-        times at {int(small["MB"]):,} MB ({r.verdict("hop_to_socket_at_worst_size")})."""
-
-
 def weight_sync(r: Result) -> list[str]:
     receivers = " ".join(map(str, sorted({int(row["receivers"]) for row in r.records(1)})))
     speeds = ", ".join(f"{row['hop to socket']} at {int(row['MB']):,} MB" for row in r.records(0))

@@ -8,6 +8,7 @@ from functools import cache
 import numpy as np
 
 from benchmarks.simulator import parameters as p
+
 from torchtitan_rl_ft.journal import views
 from torchtitan_rl_ft.rollout.schedule import Mode, Rules
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from benchmarks.simulator.parameters import INSPECTION_S, Cause, Symptom
+
 from torchtitan_rl_ft.engines import verdict
 from torchtitan_rl_ft.engines.prober import REFUSED_DELAY_S
 from torchtitan_rl_ft.engines.states import EngineState

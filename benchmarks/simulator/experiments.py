@@ -19,6 +19,7 @@ from benchmarks.simulator.strategies.full_restart import FullRestart
 from benchmarks.simulator.strategies.laminar_like import LaminarLike
 from benchmarks.simulator.strategies.role_isolated import RoleIsolated
 from benchmarks.simulator.strategies.slime_like import SlimeLike
+
 from torchtitan_rl_ft.rollout.schedule import Mode
 
 MODE: Mode = "semi_async"

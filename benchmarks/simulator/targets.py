@@ -27,6 +27,7 @@ from benchmarks.simulator.experiments import (
 from benchmarks.simulator.failures import Fault
 from benchmarks.simulator.strategies.full_restart import FullRestart
 from benchmarks.simulator.strategies.role_isolated import RoleIsolated
+
 from torchtitan_rl_ft.rollout.schedule import Mode
 
 STEPS_S = (25.0, 33.0, 42.0, 50.0, 60.0, 70.0, 80.0, 100.0, 140.0, 200.0, 342.0, 600.0)

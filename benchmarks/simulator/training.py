@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from benchmarks.simulator.cluster import Cluster, Workload, slowdown
+
 from torchtitan_rl_ft.rollout.schedule import wanted
 
 EPSILON = 1e-6

@@ -23,6 +23,7 @@ from benchmarks.simulator.failures import Fault, Role
 from benchmarks.simulator.job import Result
 from benchmarks.simulator.strategies.full_restart import FullRestart
 from benchmarks.simulator.strategies.role_isolated import RoleIsolated
+
 from torchtitan_rl_ft.rollout.schedule import Mode
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 

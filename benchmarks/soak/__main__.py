@@ -26,6 +26,7 @@ from benchmarks.sections.text import markdown_table
 from benchmarks.soak import growth, storm, summary
 from benchmarks.soak.jobs import SPECS
 from benchmarks.soak.summary import GROWTH, PARTS, Parts
+
 from torchtitan_rl_ft.run_folder import write_atomic
 
 FAULTS, QUICK_FAULTS = 50, 12  # of each job, at least

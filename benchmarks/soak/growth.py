@@ -12,6 +12,7 @@ from benchmarks.live.driver import SUPERVISOR, Job
 from benchmarks.soak import usage
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Watch
+
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.server.leftovers import user_memory
 

@@ -21,6 +21,7 @@ from benchmarks.soak.jobs import ENGINES, Spec, Wave, waves
 from benchmarks.soak.strikes import Striker, overlapping
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Failed, Watch
+
 from torchtitan_rl_ft.chaos import engine_wrapper
 from torchtitan_rl_ft.chaos.plan import Fault, parse_action
 from torchtitan_rl_ft.chaos.targets import Targets

@@ -8,6 +8,7 @@ from typing import Any
 
 from benchmarks.live.driver import Job, lost_groups
 from benchmarks.soak.watch import Failed
+
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.audit import Audit, audit_rows, snapshot

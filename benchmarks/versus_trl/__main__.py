@@ -76,6 +76,8 @@ def main() -> int:
     found = {"trl": install.PINS["trl"], "target": args.target, "overrides": overrides}
     found["trl_ranks"] = args.trl_ranks
     aims = figures.aims(arms.runs, args.target)
+    if args.quick:
+        aims = {"problems": aims["problems"]}
     return report.finish(
         "versus_trl", found | arms.figures(), aims, verify=args.verify, out=args.out
     )

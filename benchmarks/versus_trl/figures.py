@@ -9,7 +9,7 @@ from benchmarks.learning.record import Run
 from benchmarks.report import Aim
 
 SIDES = OURS, TRL = "ours", "trl"
-SPEEDUPS = {"short": 2.0, "long": 1.2, "long_small": 1.2}
+SPEEDUPS = {"long": 1.5, "short": 2.0, "long_small": 1.2}
 """The aim of each load, as a multiple of TRL's samples per second."""
 
 LEARNING = CALM, KILLED = "no_faults", "kills"
@@ -50,8 +50,8 @@ def aims(runs: Mapping[str, Run], target: float) -> dict[str, Aim]:
         ours, trl = (throughput(runs.get(f"{load}/{side}")) for side in SIDES)
         if ours is None or trl is None:
             continue
-        speedup = ours.samples_per_s / trl.samples_per_s
-        found[f"{load}_speedup"] = Aim(speedup, wanted, at_most=False)
+        times = (runs[f"{load}/{side}"].step_times() for side in (TRL, OURS))
+        found[f"{load}_speedup"] = Aim.ratio(*times, wanted, at_most=False)
         if load == "long":
             least = min(side.answer_tokens / side.prompt_tokens for side in (ours, trl))
             found["long_answer_to_prompt_tokens"] = Aim(least, 1, at_most=False)

@@ -20,6 +20,7 @@ from benchmarks.live.driver import PRETRAINED, Job, TimedJob
 from benchmarks.live.trace import TraceFault
 from benchmarks.soak.watch import POLL_S
 from benchmarks.versus_trl import install
+
 from examples.peak_memory import PeakMemory
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, provide_model
 from torchtitan_rl_ft.config.resolve import Resolved

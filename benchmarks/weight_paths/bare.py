@@ -19,6 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from benchmarks.weight_paths.crew import LIMIT_S, Sample
+
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.weights.server.agent import Agent, load
 from torchtitan_rl_ft.weights.server.memory import MappedFile

@@ -16,6 +16,7 @@ import aiohttp
 import torch
 
 from benchmarks.weight_paths.crew import LIMIT_S, Sample
+
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.changes import Changes

@@ -1,12 +1,15 @@
 """BENCHMARKS.md and the README's figures say what the saved results say."""
 
 import json
+import os
 import shutil
+import subprocess
+import sys
 
 import pytest
 
 from benchmarks import pages
-from benchmarks.report import transport_of
+from benchmarks.report import Aim, transport_of
 from benchmarks.sections.contents import SECTIONS
 from benchmarks.sections.text import markdown_table
 from torchtitan_rl_ft.events.log import Event, Kind
@@ -55,7 +58,7 @@ def test_only_a_changed_result_gets_the_new_commit(results):
 
     pages.record_provenance(results, "new", "8 cores")
     assert "overhead`, commit new, 8 cores" in pages.page(results)
-    assert "packed_rows.py`, commit old, 2 cores" in pages.page(results)
+    assert "packed_rows`, commit old, 2 cores" in pages.page(results)
 
 
 def test_a_result_without_a_section_is_linked(results):
@@ -74,12 +77,25 @@ def test_a_damaged_file_is_named(tmp_path, text, problem):
 
 def test_every_benchmark_with_results_has_a_section_with_its_command():
     commands = [line.split("`")[1] for line in pages.page().splitlines() if "[results]" in line]
-    assert "python benchmarks/partials.py" in commands
+    assert "python -m benchmarks.partials" in commands
     for path in pages.RESULTS.iterdir():
         scripts = (f"{path.stem}.py", f"{path.stem}/__main__.py")
         if any((pages.ROOT / "benchmarks" / script).exists() for script in scripts):
             assert path.stem in SECTIONS
             assert any(path.stem in command for command in commands), path.name
+
+
+def test_an_interval_that_includes_the_aim_decides_nothing():
+    kept = Aim.mean([96.8, 101.9, 83.2], 95, at_most=False)
+    assert kept.error == pytest.approx(24.0, abs=0.1) and kept.undecided
+    assert Aim.mean([1.0], 100).undecided and not Aim(0, 0).undecided
+    assert Aim.ratio([6, 6, 6], [1, 2, 3], 1).error == pytest.approx(3.72, abs=0.01)
+
+
+def test_a_benchmark_also_runs_as_a_script(tmp_path):
+    env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    command = [sys.executable, pages.ROOT / "benchmarks" / "routing.py", "--help"]
+    assert b"--rounds" in subprocess.check_output(command, cwd=tmp_path, env=env)
 
 
 def test_a_table_escapes_its_separator():

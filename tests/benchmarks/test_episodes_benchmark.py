@@ -71,11 +71,11 @@ def page(results, runs):
 
 
 @pytest.mark.parametrize(
-    ("percents", "verdict"), [((1, 4), "met"), ((2, 6), "undecided"), ((6, 8), "**missed**")]
+    ("percents", "verdict"), [((1, 2, 3), "met"), ((1, 4), "undecided"), ((7, 8, 9), "**missed**")]
 )
-def test_kills_on_both_sides_of_the_aim_decide_nothing(tmp_path, capsys, percents, verdict):
+def test_the_verdict_follows_the_interval_of_the_kills(tmp_path, capsys, percents, verdict):
     text = page(tmp_path, {"repeats/resume": killed(*percents), "repeats/replay": killed(90)})
-    assert f"(aim: 5 %, {verdict})" in text
+    assert f"aim: 5 %, {verdict})" in text
     assert "| replay | rollout | 1 | 32 | 90.0 | 0.0 | 100 and 100 |" in text
     assert ("undecided rollout" in capsys.readouterr().out) == (verdict == "undecided")
 

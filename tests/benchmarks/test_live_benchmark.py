@@ -332,7 +332,7 @@ def test_throughput_is_a_share_of_the_same_seed_per_held_slot(tmp_path):
     kept = tables.aims(rows)["throughput_kept_percent"]
     assert kept.value == pytest.approx(90.0) and not kept.met
     headline = " ".join(ettr_live_headline(Result({"arms": arms})).split())
-    assert "keeps 90.0 %" in headline and "**missed**" in headline and "keeps 50.0 %" in headline
+    assert "keeps 90.0 %" in headline and "undecided" in headline and "keeps 50.0 %" in headline
     assert all(len(tables.cells(row)) == len(tables.HEAD) for row in rows)
     plots.save(rows, tmp_path / "live.png")
     assert (tmp_path / "live.png").stat().st_size > 10_000

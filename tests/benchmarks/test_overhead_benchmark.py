@@ -51,7 +51,7 @@ def test_a_quick_run_leaves_the_results_alone(tmp_path, monkeypatch, capsys):
     full, quick = tmp_path / "results.json", tmp_path / "outputs" / "quick.json"
     monkeypatch.setattr(overhead, "RESULTS", full)
     monkeypatch.setattr(overhead, "QUICK", quick)
-    lives = [{"on": life(1.5), "off": life(1.0)}]
+    lives = [{"on": life(1.5, 1.5), "off": life(1.0, 1.0)}]
     monkeypatch.setattr(overhead, "measure", lambda load, rounds, steps: lives)
     monkeypatch.setattr(sys, "argv", ["overhead", "--quick", "--verify"])
     assert overhead.main() == 1  # 50 % were added

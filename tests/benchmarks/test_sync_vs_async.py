@@ -15,7 +15,7 @@ def test_seeds_are_paired_and_a_split_result_is_undecided():
     runs = {"sync/0": run(0.5), "sync/1": run(0.9), "sync/2": Run([], [], [], [], 0.0, ["hang"])}
     runs |= {f"async_tis/{seed}": run(0.5) for seed in range(3)}
     aims = aims_of(runs, quick=False)
-    assert aims["async_tis/gain_kept"].trials == pytest.approx((1.0, 0.5))
+    assert aims["async_tis/gain_kept"].interval == pytest.approx([-2.4275, 3.9275])
     assert aims["async_tis/gain_kept"].undecided and not aims["problems"].met
 
 

@@ -10,6 +10,7 @@ from benchmarks.simulator import parameters as p
 from benchmarks.simulator.failures import Fault
 from benchmarks.simulator.parameters import Symptom
 from benchmarks.simulator.strategies.base import Steps, restart_job
+
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.engines import verdict

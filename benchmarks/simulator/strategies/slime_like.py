@@ -11,6 +11,7 @@ from benchmarks.simulator import parameters as p
 from benchmarks.simulator.failures import Fault
 from benchmarks.simulator.strategies.base import Steps
 from benchmarks.simulator.strategies.full_restart import FullRestart
+
 from torchtitan_rl_ft.engines import verdict
 
 if TYPE_CHECKING:

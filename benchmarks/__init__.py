@@ -1,0 +1,9 @@
+"""Run each benchmark from the repository's root, with `python -m benchmarks.NAME`."""
+
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+
+# Benchmarks start and watch jobs with the helpers of the tests.
+sys.path += [str(ROOT / "tests" / name) for name in ("support", "fakes")]

@@ -1,0 +1,68 @@
+"""The steps that one kill costs a job on SmolLM2-135M, and the fixed costs of a step.
+
+    python -m benchmarks.fault_cost [--rounds N] [--quick] [--verify] [--out FILE] [--folder DIR]
+
+One sync job loses a trainer group in each phase of a step, then rollout and an engine. A second job
+trains the same samples without faults. Neither learns, or saves checkpoints. A kill is charged the
+extra time of all steps from the kill to one step after the recovery. The undisturbed steps on both
+sides of those correct for a drift in the machine's speed.
+
+A third job is restarted as a whole, 1.5 steps after a checkpoint. It pays nothing for checkpoints
+or for scheduling.
+
+Aims: a quarter of a step per trainer kill, and a twentieth of the restart. Handing the weights to
+the engines and summing the gradients take at most 10 % of a step together.
+
+--quick kills a trainer in three phases, and judges only whether the jobs were sound.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+from pathlib import Path
+from statistics import median
+
+from benchmarks.fault_cost import figures, jobs
+from benchmarks.report import finish
+
+QUICK = ("waiting_for_batch", "forward_backward", "publish")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--rounds", type=int, default=1, help="trainer kills in each phase")
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--verify", action="store_true")
+    parser.add_argument("--out", type=Path)
+    parser.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
+    args = parser.parse_args()
+    if args.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    if args.folder and args.folder.exists():
+        parser.error(f"--folder {args.folder} exists: name a new folder")
+    targets = (
+        QUICK * args.rounds if args.quick else (*jobs.PHASES * args.rounds, "rollout", "engine-0")
+    )
+    with tempfile.TemporaryDirectory() as temp:
+        folder = Path(args.folder or temp).resolve()
+        killed = jobs.run(folder / "killed", targets)
+        calm = jobs.run(folder / "calm", steps=len(killed.samples))
+        found = figures.compare(killed, calm, len(os.sched_getaffinity(0)))
+        if not args.quick:
+            step_s = figures.step_times(calm.events)[jobs.RESTART_STEP]
+            extra_s = jobs.restarted_step_s(folder / "restarted", step_s) - step_s
+            found["restart_steps"] = extra_s / found["step_s"]
+    for kill in found["kills"]:
+        print("{subject} {phase}: {steps:.2f} steps, CPU for its start {start:.2f}".format(**kill))
+    for name, percents in found["profile"].items():
+        print(f"{name}: {median(percents):.1f} % of a step of {found['step_s']:.1f} s")
+    return finish("fault_cost", found, figures.aims(found), verify=args.verify, out=args.out)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

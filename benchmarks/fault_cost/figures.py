@@ -1,0 +1,102 @@
+"""What the kills cost, and where the time of an undisturbed step goes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
+from typing import Any
+
+from benchmarks.report import Aim
+
+from torchtitan_rl_ft.events.ettr import measure
+from torchtitan_rl_ft.events.log import Event, Kind
+
+
+@dataclass(frozen=True)
+class Kill:
+    """`phase` is where it struck. `start_cpu_s` is what the replacement used until it was ready."""
+
+    subject: str
+    phase: str
+    steps: range
+    start_cpu_s: float
+
+
+@dataclass(frozen=True)
+class Ran:
+    events: list[Event]
+    samples: list[list[str]]  # digests, by step
+    kills: list[Kill]
+
+
+def step_times(events: list[Event]) -> dict[int, float]:
+    """From the first commit of each step's predecessor to its own."""
+    at_s = {e.step or 0: e.mono_s for e in reversed(events) if e.kind == Kind.COMMIT}
+    return {step: at_s[step] - at_s[step - 1] for step in sorted(at_s)[1:]}
+
+
+def extra_s(steps: range, killed: dict[int, float], calm: dict[int, float]) -> float:
+    """At the speed that the machine had in the calm job."""
+    around = steps.start - 1, steps.stop
+    drift = sum(killed[step] for step in around) / sum(calm[step] for step in around)
+    return sum(killed[step] / drift - calm[step] for step in steps)
+
+
+def profile(events: list[Event]) -> dict[str, list[float]]:
+    """The parts of each step after the second, in percent. A part ends when the last process has
+    finished it, so a wait for a slower group counts as computing."""
+    ends = {
+        "publish and load": (Kind.INSTALL, None),
+        "generate": (Kind.SEAL, None),
+        "quorum": (Kind.PHASE, "forward_backward"),
+        "forward and backward": (Kind.PHASE, "reduce"),
+        "gradient sum": (Kind.PHASE, "commit"),
+        "clip and vote": (Kind.PHASE, "optimizer"),
+        "optimizer": (Kind.COMMIT, None),
+    }
+    found = defaultdict(list)
+    for start_s, end_s in pairwise([e.mono_s for e in events if e.kind == Kind.COMMIT][1:]):
+        last_s = {
+            (e.kind, e.phase if e.kind == Kind.PHASE else None): e.mono_s
+            for e in events
+            if start_s < e.mono_s <= end_s
+        }
+        marks_s = [start_s, *(last_s[end] for end in ends.values())]
+        for name, (a, b) in zip(ends, pairwise(marks_s), strict=True):
+            found[name].append(round(100 * (b - a) / (end_s - start_s), 2))
+    return found
+
+
+def compare(killed: Ran, calm: Ran, cores: int) -> dict[str, Any]:
+    times = step_times(killed.events), step_times(calm.events)
+    step_s = median(times[1].values())
+    kills = [
+        {
+            "subject": kill.subject,
+            "phase": kill.phase,
+            "steps": extra_s(kill.steps, *times) / step_s,
+            "start": kill.start_cpu_s / cores / step_s,
+        }
+        for kill in killed.kills
+    ]
+    pairs = zip(killed.samples, calm.samples, strict=True)
+    return {
+        "step_s": step_s,
+        "kills": kills,
+        "reported_steps": (measure(killed.events).delay_s or 0.0) / step_s,
+        "different_batches": sum(a != b for a, b in pairs),
+        "profile": profile(calm.events),
+    }
+
+
+def aims(figures: dict[str, Any]) -> dict[str, Aim]:
+    found = {"different_batches": Aim(figures["different_batches"], 0)}
+    if restart := figures.get("restart_steps"):
+        costs = [k["steps"] for k in figures["kills"] if k["subject"].startswith("trainer")]
+        parts = figures["profile"]["publish and load"], figures["profile"]["gradient sum"]
+        found["steps_per_trainer_kill"] = Aim.mean(costs, 0.25)
+        found["share_of_restart"] = Aim.mean([cost / restart for cost in costs], 0.05)
+        found["fixed_costs_percent"] = Aim.mean(list(map(sum, zip(*parts, strict=True))), 10)
+    return found
