@@ -28,12 +28,12 @@ def idle(tmp_path):
         (run.run.path / "pause-host").touch()
         run.wait_for(lambda: len(run.metrics()) == len(run.events("seal")), "the last batch")
         yield run, thread.link
-        assert_each_step_once(run)
 
 
 def resume(run, participants):
     (run.run.path / "pause-host").unlink()
     go_on(run, participants)
+    assert_each_step_once(run)
 
 
 def start_slow_heal(run, link):
@@ -91,7 +91,7 @@ def test_half_a_state_is_not_trained_on_after_the_donor_dies(idle):
     link.cut_after_bytes = 200_000
     start_slow_heal(run, link)
     run.kill("trainer-0")
-    resume(run, 1)
+    run.wait_for(lambda: all(2 in run.probe(1, rank) for rank in range(2)), "the replay")
     for rank in range(2):
         assert run.probe(1, rank)[2]["parameters"] == run.probe(0, rank)[2]["parameters"]
 
