@@ -78,6 +78,7 @@ _libraries: list[Any] = []
 
 def main(argv: Sequence[str]) -> None:
     """Run one SGLang server until it is stopped."""
+    gc.disable()  # imports create no garbage, yet the collector would take a sixth of their time
     _load_only_needed_model(argv)
     _stub_kernel_loader()
     _fork_children()
@@ -99,6 +100,7 @@ def main(argv: Sequence[str]) -> None:
     # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported
     # modules would add half a second to each weight update.
     gc.freeze()
+    gc.enable()
     serve(argv)
 
 
