@@ -23,8 +23,9 @@ def fault_cost(r: Result) -> list[str]:
         The ratio is {r.value("share_of_restart"):.3f} ({r.verdict("share_of_restart")}).""",
         "\n".join(markdown_table(head, rows)),
         f"""Each row is one kill, so it includes the noise of three or more steps. The last column
-        is the replacement's CPU time until it is ready, divided among the cores: about the most
-        that sharing them can explain. The rows add up to {sum(k["steps"] for k in f["kills"]):.1f}
+        is the replacement's CPU time until it is ready, divided among the cores. Sharing them
+        can cost twice that, because a step waits for its slowest engine.
+        The rows add up to {sum(k["steps"] for k in f["kills"]):.1f}
         steps, and the job's [own estimate](docs/ettr.md#throughput) is
         {f["reported_steps"]:.1f}.""",
         f"""An undisturbed step consists of: {parts}. Publishing, loading and the sum take
