@@ -128,6 +128,22 @@ def test_an_outage_after_the_last_commit_is_lost_unless_the_job_finishes():
     assert delay_s(log) == 0.0
 
 
+@pytest.mark.parametrize("more_steps", [0, 4])
+def test_the_wait_for_engines_after_a_replay_is_lost(more_steps):
+    log = job()
+    steps(log, 5)
+    log.now_s += 100.0
+    log.start(startup_s=10.0, phase="resume")
+    log.supersede(to_step=4)
+    log.train(3.0)
+    log.now_s += 30.0
+    log.emit("serving", Kind.INSTALL, subject="engine-0", version=6, step=5)
+    checkpoint(log, 8.0)  # no other step has one
+    steps(log, more_steps)
+    log.emit("supervisor", Kind.RUN, phase="end", cause="finished", exit_code=0)
+    assert delay_s(log, whole_run=True) == pytest.approx(143.0)
+
+
 def test_summing_up_old_steps_keeps_the_delay(monkeypatch):
     monkeypatch.setattr(delay, "MAX_STEPS", 8)
     log = job()

@@ -30,6 +30,9 @@ MAX_STEPS = 128
 REFILLED = frozenset({"standby", "engine", "relay"})
 """Roles whose restart can slow the job outside of any outage. They report when they are ready."""
 
+NEEDED_AT_THE_END = frozenset({"rollout", "serving"})
+"""Roles without which the final evaluation and the export stand still."""
+
 CLEAN_EXITS = frozenset({ExitCode.DONE, ExitCode.REQUEUE, ExitCode.INTERRUPTED})
 
 _Extras = frozenset[Kind]
@@ -41,7 +44,7 @@ class _Step(NamedTuple):
     start_s: float
     end_s: float
     extras: _Extras  # what else took time: a start-up (RUN), a checkpoint, an evaluation
-    new: bool = True  # False if the step had been committed before
+    new: bool = True  # False if all of it is lost, as when the step had been committed before
 
 
 class Delay:
@@ -57,12 +60,17 @@ class Delay:
         self._disturbances: list[Interval] = []  # besides the outages
         self._lost: set[str] = set()  # processes of REFILLED that have to start again
         self._starting_s: dict[str, float] = {}  # those that do
+        self._last_event_s = start_s
+        self._down_since_s: float | None = None  # from a job's failure until it can generate again
+        self._downtimes: list[Interval] = []
         # What `_compact` has summed up:
         self._compacted_s: float | None = 0.0
         self._earlier: list[_Step] = []  # the last undisturbed steps
 
     def add(self, event: ev.TypedEvent) -> None:
         at_s, subject = event.mono_s, event.subject
+        if isinstance(event, ev.Issue | ev.Install | ev.Eval):
+            self._back_up(at_s)
         match event:
             case ev.Commit():
                 self._commit(event)
@@ -87,6 +95,7 @@ class Delay:
                 self._started(subject, at_s)
                 if event.phase == "fault" and role_of(subject) in REFILLED:
                     self._lost.add(subject)
+        self._last_event_s = at_s
 
     @property
     def stopped(self) -> bool:
@@ -96,6 +105,11 @@ class Delay:
     def replays(self, commit: ev.Commit) -> bool:
         """Call it before `add`."""
         return commit.step <= self._highest_step
+
+    def _back_up(self, at_s: float) -> None:
+        if self._down_since_s is not None:
+            self._downtimes.append(Interval(self._down_since_s, at_s))
+            self._down_since_s = None
 
     def _started(self, subject: str, at_s: float) -> None:
         if (since_s := self._starting_s.pop(subject, None)) is not None:
@@ -111,14 +125,27 @@ class Delay:
         if event.starts_segment:
             if self._since_s is None:
                 self._since_s, self._extras, self._startup_end_s = at_s, {Kind.RUN}, None
+            elif self._highest_step >= 0 and self._down_since_s is None:
+                self._down_since_s = min(self._last_event_s, at_s)
         elif (event.exit_code or ExitCode.DONE) in CLEAN_EXITS or refused:
+            self._charge_the_end(at_s)
             self._since_s = None
         else:
             self._starting_s[event.name] = at_s  # until the next run segment
 
+    def _charge_the_end(self, end_s: float) -> None:
+        """No step compares with the time after the last commit, so only standstills count."""
+        self._back_up(end_s)
+        outages = [o for o in self._outages() if o.role in NEEDED_AT_THE_END and o.closed]
+        for start_s, stop_s, _ in union([*map(_interval, outages), *self._downtimes]):
+            if self._since_s is not None and stop_s > self._since_s:
+                self._steps.append(_Step(max(start_s, self._since_s), stop_s, frozenset(), False))
+
     def _commit(self, event: ev.Commit) -> None:
         at_s, new = event.mono_s, not self.replays(event)
-        if not new and Kind.RUN in self._extras:  # the replay is lost, but the start-up is not
+        if new:
+            self._back_up(at_s)
+        elif Kind.RUN in self._extras:  # the replay is lost, but the start-up is not
             self._since_s = self._startup_end_s
         if self._since_s is not None and at_s >= self._since_s:
             self._steps.append(_Step(self._since_s, at_s, frozenset(self._extras), new))
@@ -135,6 +162,7 @@ class Delay:
         by_extras = _by_extras(step for step in calm if step.end_s <= until_s)
         self._earlier = sorted(s for steps in by_extras.values() for s in steps[-NEIGHBORS:])
         self._disturbances = [d for d in self._disturbances if d.end_s > until_s]
+        self._downtimes = [d for d in self._downtimes if d.end_s > until_s]
 
     def total_s(self, end_s: float) -> float | None:
         """The delay until `end_s`. None if there is no undisturbed step to compare with."""
@@ -152,6 +180,7 @@ class Delay:
                 *(_interval(outage) for outage in self._outages()),
                 *(Interval(since_s, now_s) for since_s in self._starting_s.values()),
                 *self._disturbances,
+                *self._downtimes,
             ]
         )
         overlaps_s = [_overlap_s(step, disturbances) for step in steps]
