@@ -68,6 +68,9 @@ def trainers(events: list[Event]) -> dict[str, list[tuple[float, float]]]:
                 found[name].append((since_s, event.mono_s))
         elif event.phase == "publish" and name not in began:  # a duty of the step before
             began[name] = (event.mono_s, event.step - 1, True)
+    for name, (since_s, step, voted) in began.items():  # the job is still running
+        if voted and step in trained[name]:
+            found[name].append((since_s, events[-1].mono_s))
     for name, gaps in unnoticed(events).items():
         for other, spans in found.items():
             if other != name:
