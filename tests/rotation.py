@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tiers import extended_seconds
 
-TURN_S = 400
+TURN_S = 600
 """What a CI run has left for extended tests if it has to install first."""
 
 
