@@ -142,6 +142,8 @@ def make_dump(
 
 def _replies_text(tokens: np.ndarray, versions: np.ndarray, codec: Codec) -> str:
     """A blank line stands for each observation."""
+    if NOT_SAMPLED not in versions:  # splitting takes longer than decoding a short reply
+        return codec.response_text(tokens.tolist())
     edges = np.flatnonzero(np.diff(versions != NOT_SAMPLED, prepend=False, append=False))
     return "\n\n".join(codec.response_text(ids.tolist()) for ids in np.split(tokens, edges)[1::2])
 
