@@ -21,16 +21,17 @@ from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, Publi
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 
-pytestmark = [pytest.mark.timeout(120), pytest.mark.parametrize("transport", ["nixl", "disk"])]
+pytestmark = pytest.mark.timeout(120)
+either_transport = pytest.mark.parametrize("transport", ["nixl", "disk"])
 
 
 class Trainer:
     """While `proofs` is clear, serving stands still before it reads a version's bytes."""
 
-    def __init__(self, pool: Pool, transport: Any) -> None:
+    def __init__(self, pool: Pool, transport: Any, sync: bool) -> None:
         self.pool, self.proofs, self.waiting = pool, asyncio.Event(), asyncio.Event()
         self._weights = load_file(pool.model / WEIGHTS_FILE)
-        settings = PublishSettings(transport, pool.model, 1 << 20, 0, False)
+        settings = PublishSettings(transport, pool.model, 1 << 20, 0, sync)
         serving = RoleClient("serving", lambda: pool.url, TOKEN)
         self._publisher = PolicyPublisher(settings, self, serving, GroupLink(), pool.folder)
 
@@ -41,6 +42,12 @@ class Trainer:
     def publish(self, step: int) -> asyncio.Task[int]:
         return asyncio.create_task(asyncio.to_thread(self._publisher.publish, version(step)))
 
+    def damage(self, step: int) -> None:
+        folder = Path(self.pool.service.releases.locate(version(step)).path)
+        with open(folder / WEIGHTS_FILE, "r+b") as file:
+            file.seek(-4, 2)
+            file.write(b"\x01\x02\x03\x04")
+
     async def until_served(self, number: int) -> None:
         await self.pool.until(lambda: self.pool.service.pool.serving(number))
 
@@ -50,9 +57,11 @@ def version(step: int) -> Version:
 
 
 @asynccontextmanager
-async def trainer_of(path: Path, transport: str, monkeypatch: Any) -> AsyncIterator[Trainer]:
+async def trainer_of(
+    path: Path, transport: str, monkeypatch: Any, sync: bool = False
+) -> AsyncIterator[Trainer]:
     async with open_pool(path, tiny_model(path / "m"), weights={}, engines=1) as pool:
-        trainer = Trainer(pool, transport)
+        trainer = Trainer(pool, transport, sync)
         kind = incoming.IncomingFolder if transport == "disk" else incoming._IncomingUploads
         verify = kind.verify
 
@@ -71,6 +80,7 @@ async def trainer_of(path: Path, transport: str, monkeypatch: Any) -> AsyncItera
         yield trainer
 
 
+@either_transport
 async def test_the_trainer_waits_for_neither_proof_nor_engine(tmp_path, transport, monkeypatch):
     async with trainer_of(tmp_path, transport, monkeypatch) as trainer:
         pool = trainer.pool
@@ -88,13 +98,12 @@ async def test_the_trainer_waits_for_neither_proof_nor_engine(tmp_path, transpor
         assert not pool.seen("fault") and not pool.seen("warn")
 
 
+@either_transport
 async def test_damage_that_is_found_later_reaches_no_engine(tmp_path, transport, monkeypatch):
     async with trainer_of(tmp_path, transport, monkeypatch) as trainer:
         pool, releases = trainer.pool, trainer.pool.service.releases
         assert await trainer.publish(1) == 2
-        with open(Path(releases.locate(version(1)).path) / WEIGHTS_FILE, "r+b") as file:
-            file.seek(-4, 2)
-            file.write(b"\x01\x02\x03\x04")
+        trainer.damage(1)
         trainer.proofs.set()
         await pool.until(lambda: releases.awaits_publish == "lost version 2")
         assert pool.service.version == 1 and pool.states() == ["serving"]
@@ -102,3 +111,27 @@ async def test_damage_that_is_found_later_reaches_no_engine(tmp_path, transport,
         assert releases.awaits_publish is None
         assert [e["version"] for e in pool.seen("install")] == [1, 3]
         assert "differs from its" in pool.seen("warn")[0]["cause"]
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_in_sync_mode_engines_load_meanwhile_and_serve_afterwards(
+    tmp_path, monkeypatch, damaged
+):
+    async with trainer_of(tmp_path, "nixl", monkeypatch, sync=True) as trainer:
+        pool, releases = trainer.pool, trainer.pool.service.releases
+        number = await trainer.publish(1)
+        while await next(pool.service.pool.engines).client.held_version(5) != number:
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(0.2)
+        assert pool.states() == ["installing"]
+        if damaged:
+            trainer.damage(1)
+        trainer.proofs.set()
+        if damaged:
+            await pool.until(lambda: pool.seen("fault"))
+            assert releases.awaits_publish == "lost version 2" and pool.states() == ["stale"]
+            number = await trainer.publish(1)
+        await trainer.until_served(number)
+        installs = [(e["version"], e["proof"]) for e in pool.seen("install")]
+        assert installs == [(1, "exact"), (3 if damaged else 2, "exact")]
+        assert releases.awaits_publish is None

@@ -358,7 +358,7 @@ async def test_another_job_waits_for_no_file_system_of_its_predecessor(
             assert (await pool.publish(1, scale=1.2)) == (2, [0])
             assert time.monotonic() - start < 5.0
             hang.set()
-            with pytest.raises(PublishRefused, match="serving works for another job"):
+            with pytest.raises(PublishRefused, match="another job has taken over"):
                 await late
         assert (await pool.publish(2, scale=1.3)) == (3, [0])
 

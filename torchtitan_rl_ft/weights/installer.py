@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
 from torchtitan_rl_ft.weights.proof import Checksums, Proof
-from torchtitan_rl_ft.weights.transports.base import Release, WeightTransport
+from torchtitan_rl_ft.weights.transports.base import Release, TransportFailed, WeightTransport
 
 WEIGHTS = "weights"
 """SGLang's tag for the memory that holds the weights."""
@@ -134,10 +135,15 @@ async def _prove(
     digest_before: str | None,
     left_s: Callable[[], float],
 ) -> None:
-    """Raises InstallFailed."""
+    """Raises InstallFailed, and for a pending proof WeightsInvalid or TransportFailed."""
     held = await engine.held_version(left_s())
     if held != number:
         raise InstallFailed(f"the engine reports version {held}, not {number}")
-    problem = proof.problem(await engine.checksums(left_s()), before, digest_before)
-    if problem is not None:
+    shown = await engine.checksums(left_s())
+    try:
+        async with asyncio.timeout(left_s()):
+            await proof.derived()
+    except TimeoutError:
+        raise TransportFailed(f"version {number} is still being verified") from None
+    if (problem := proof.problem(shown, before, digest_before)) is not None:
         raise InstallFailed(problem)

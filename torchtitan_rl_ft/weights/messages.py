@@ -69,11 +69,12 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     writer: str = "trainer"
     wait_relays: Literal["first", "all"] = "first"
-    """How many weight servers must hold the image before the answer."""
+    """How many weight servers must hold the image before the answer. With "all", generation is
+    waiting for this version, so engines load it while it is verified."""
 
     verify_later: bool = False
     """Answer once the version has its number, unless it is the sender's first. If the weights then
-    turn out to be damaged, no engine gets them and serving asks for them again."""
+    turn out to be damaged, no engine serves them and serving asks for them again."""
 
     def __post_init__(self) -> None:
         chunks = range(len(self.manifest.chunks) if self.manifest else 0)

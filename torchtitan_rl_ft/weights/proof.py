@@ -10,6 +10,7 @@ update of one engine, but not an error that all engines make alike.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -103,6 +104,9 @@ class Proof:
         """Whether the expected checksums are known."""
         return self.exact is not None or self._witness is not None
 
+    async def derived(self) -> None:
+        """Wait until `problem` may be called. Raises WeightsInvalid."""
+
     def problem(self, shown: Checksums, before: Checksums, digest_before: str | None) -> str | None:
         """Why the engine may not serve, or None.
 
@@ -135,6 +139,23 @@ class Proof:
             return "all checksums are those from before the update"
         self._torn = shown
         return f"the checksums of rank {stale[0]} are those from before the update"
+
+
+class PendingProof(Proof):
+    """An exact proof whose checksums are derived while engines load the version."""
+
+    def __init__(self, model_digest: str) -> None:
+        super().__init__(model_digest, {})
+        self._ended, self._failure = asyncio.Event(), ""
+
+    def end(self, exact: dict[str, str] | None, failure: str = "") -> None:
+        self.exact, self._failure = exact or {}, failure
+        self._ended.set()
+
+    async def derived(self) -> None:
+        await self._ended.wait()
+        if not self.exact:
+            raise WeightsInvalid(self._failure)
 
 
 def proofs_of(

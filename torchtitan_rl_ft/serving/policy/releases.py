@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -28,7 +28,7 @@ from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location, Published, PublishRequest
-from torchtitan_rl_ft.weights.proof import EngineLayout, Proof
+from torchtitan_rl_ft.weights.proof import EngineLayout, PendingProof, Proof
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import Release, WeightsLost
 
@@ -64,7 +64,7 @@ class Releases:
     @property
     def awaits_publish(self) -> str | None:
         """Why the trainer has to repeat its last publish, or None."""
-        if (damaged := self._pool.damaged) is not None:
+        if (damaged := self._pool.damaged) not in (None, self._lost):
             return f"damaged version {damaged}"
         return f"lost version {self._lost}" if self._lost is not None else None
 
@@ -210,7 +210,9 @@ class Releases:
         def check_sender() -> None:
             permit()
             if store is not self._store:  # its numbers are no longer unique
-                raise PublishRefused(f"step {step} not published: serving works for another job")
+                raise PublishRefused(
+                    f"step {step} not published: another job has taken over serving"
+                )
 
         async def number() -> Release:
             check_sender()
@@ -221,6 +223,19 @@ class Releases:
                 cause = f"step {step} was version {known.version}; it is current again"
                 self._events.emit(Kind.WARN, cause=cause, step=step, version=release.version)
             return release
+
+        def announce(release: Release, proofs: Sequence[Proof]) -> None:
+            check_sender()
+            self._verified_senders = {request.attempt}
+            self._events.emit(
+                Kind.PUBLISH,
+                step=step,
+                version=release.version,
+                path=incoming.path,
+                proof=proofs[0].kind,
+                transport=release.transport,
+            )
+            self._require(release, manifest, proofs)
 
         step = request.step
         if (release := self._already_current(request.version, store)) is not None:
@@ -235,21 +250,15 @@ class Releases:
                 if request.verify_later and self._verified_senders == {request.attempt}:
                     await incoming.accept()
                     numbered.set_result(release := await number())
-                    proofs = await self._verify_numbered(incoming, release)
-                    check_sender()
+                    if request.wait_relays == "all" and self._will_be_exact(manifest):
+                        pending = [PendingProof(manifest.model_digest) for _ in self._groups]
+                        announce(release, pending)
+                        await self._derive(incoming, release, pending)
+                    else:
+                        announce(release, await self._verify_numbered(incoming, release))
                 else:
                     proofs = await incoming.verify(self._layouts())
-                    release = await number()
-                self._verified_senders = {request.attempt}
-                self._events.emit(
-                    Kind.PUBLISH,
-                    step=step,
-                    version=release.version,
-                    path=incoming.path,
-                    proof=proofs[0].kind,
-                    transport=release.transport,
-                )
-                self._require(release, manifest, proofs)
+                    announce(release := await number(), proofs)
             held = {v for e in self._pool.engines for v in (e.version, e.loading) if v is not None}
             await asyncio.to_thread(store.prune, held)
         return release
@@ -265,17 +274,38 @@ class Releases:
         try:
             return await incoming.verify(self._layouts())
         except (PublishRefused, PublishLate):
-            if release.version > self._shared.version:  # else another job has published since
+            if release.version >= self._shared.version:  # else another job has published since
                 self._lost = release.version
                 self._verified_senders = set()  # if it fails again, the sender gets the error
                 self._shared.changes.notify()
             raise
 
+    def _will_be_exact(self, manifest: Manifest) -> bool:
+        """Whether every engine gets an exact proof. No other would notice damaged bytes."""
+        targets = (self._shared.targets.get(group.name) for group in self._groups)
+        return (
+            _specs(manifest) == self._shapes
+            and not self._shared.rollout.external_urls
+            and all(target and target.proof.kind == "exact" for target in targets)
+        )
+
+    async def _derive(
+        self, incoming: Incoming, release: Release, pending: list[PendingProof]
+    ) -> None:
+        try:
+            proofs = await self._verify_numbered(incoming, release)
+        except (PublishRefused, PublishLate) as e:
+            for proof in pending:
+                proof.end(None, str(e))
+            raise
+        for proof, derived in zip(pending, proofs, strict=True):
+            proof.end(derived.exact)
+
     def _already_current(self, weights: Version, store: VersionStore) -> Release | None:
         known, target = store.find(weights), self._pool.target
         if known is None or target is None or known != target.release:
             return None
-        return known if known.version != self._shared.damaged else None
+        return known if known.version not in (self._shared.damaged, self._lost) else None
 
     def _layouts(self) -> list[EngineLayout]:
         return [self._shared.commands.layout(group) for group in self._groups]
@@ -301,7 +331,7 @@ class Releases:
                     f"{shapes.get(name)}, in earlier versions {known.get(name)}"
                 )
 
-    def _require(self, release: Release, manifest: Manifest, proofs: list[Proof]) -> None:
+    def _require(self, release: Release, manifest: Manifest, proofs: Sequence[Proof]) -> None:
         self._restoring = self._lost = None
         self._shapes = _specs(manifest)
         if self._servers is not None:
