@@ -35,9 +35,7 @@ class IdleHeal:
         finally:
             self.transport.disallow_checkpoint()
 
-    def fetch(
-        self, donor: Donor, link: GroupLink, dead_groups: Callable[[], set[int]]
-    ) -> Transfer | None:
+    def fetch(self, donor: Donor, link: GroupLink, is_lost: Callable[[], bool]) -> Transfer | None:
         """Collective over the group. Returns None if a transfer failed, which leaves the tensors
         undefined. Raises HealFailed if a transfer waits for a donor whose host is lost."""
         executor = ThreadPoolExecutor(1, "heal", initializer=keep_device())
@@ -52,7 +50,7 @@ class IdleHeal:
                 raise HealFailed(
                     f"trainer-{donor.replica_id} ended while this group fetched its state"
                 )
-            lost = donor.replica_id in dead_groups()
+            lost = is_lost()
         if (error := fetched.exception()) is not None:
             logger.warning("could not fetch the state of trainer-%d: %s", donor.replica_id, error)
         if not link.all_agree(error is None):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from torchtitan_rl_ft.trainer.errors import HealFailed, JobFailed, NumericStop, 
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.numeric import NumericGuards
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup, trainer_name
+from torchtitan_rl_ft.trainer.replica.lost_members import LostMembers
 from torchtitan_rl_ft.trainer.step.attempt import Result, Work
 from torchtitan_rl_ft.trainer.step.ledger import DEAD_GROUPS_DEADLINE_S, RETRY_DELAY_S, GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
@@ -70,8 +72,13 @@ class Recovery:
         over, and heals in the quorum. Raises HealFailed."""
         assert self.group.idle_heal is not None
         self.phases.enter("quorum")
+
+        def is_lost() -> bool:
+            members, own_id = {"donor": donor.replica_id}, self.group.replica_id
+            return bool(LostMembers(None, self._dead_groups).among(members, own_id, math.inf))
+
         with self.group.around_heal():
-            transfer = self.group.idle_heal.fetch(donor, self.link, self._dead_groups)
+            transfer = self.group.idle_heal.fetch(donor, self.link, is_lost)
         if transfer is None:
             self.attach()
         else:
