@@ -466,6 +466,14 @@ SUSPICIOUS = [
     ("--fault_tolerance.replica_groups 1", f"{FT}.replica_groups"),
     ("--fault_tolerance.quorum_retries 0", f"{FT}.quorum_retries"),
     (f"--{FT}.semi_sync_method diloco --{FT}.fragment_sync_delay 1", "overlaps no transfer"),
+    *(
+        (
+            f"--{FT}.semi_sync_method diloco --{FT}.sync_steps 4 "
+            f"--{FT}.num_fragments 2 --{FT}.{key}",
+            "only adds traffic",
+        )
+        for key in ("fragment_sync_delay 1", "fragment_update_alpha 0.5")
+    ),
     ("--recovery.role_max_restarts 0", "recovery.role_max_restarts"),
     ("--weights.ucx_devices all", "weights.ucx_devices"),
     (

@@ -73,6 +73,18 @@ class Network:
             self._foreign += _unroutable(host)
             self._ip(f"link set {port} nomaster")
 
+    def limit(self, host: Host, mbit_per_s: float | None) -> None:
+        """Limit each direction of a host's link. None lifts the limit."""
+        queue = f"tbf rate {mbit_per_s}mbit burst 256kb latency 50ms" if mbit_per_s else "pfifo"
+        for device, pid in ((self._ports[host], None), (INTERFACE, host.init_pid)):
+            self._run("tc", "qdisc", "replace", "dev", device, "root", *queue.split(), pid=pid)
+
+    def traffic(self, host: Host) -> int:
+        """The bytes that have crossed a host's link, in both directions."""
+        table = Path(f"/proc/{host.init_pid}/net/dev").read_text()
+        counters = table.partition(f"{INTERFACE}:")[2].split()
+        return int(counters[0]) + int(counters[8])
+
     # Faults, which last until `heal` ----------------------------------------------------
 
     def cut(self, host: Host) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from images import Policy
+from images import Policy, flip
 from inprocess_places import PretendRay
 from policies import tiny_model, write_policy
 from serving_pool import TOKEN, open_pool
@@ -66,6 +66,21 @@ class Cluster:
 
     async def publish(self, step, *hosts, **fields):
         return await self.announce(await self.upload(step, *hosts), **fields)
+
+    async def reserve_copy(self, step, *hosts):
+        body = {**self.policy(step).reserve_body(range(len(hosts))), "hosts": hosts}
+        status, reserved = await self.ask("POST", "/v1/copy/reserve", json=body)
+        assert status == 200, reserved
+        return reserved
+
+    async def commit_copy(self, upload, policy):
+        manifest = msgspec.to_builtins(policy.manifest)
+        body = {"upload": upload, "manifest": manifest, "writer": "own", "deadline_s": LIMIT_S}
+        assert await self.ask("POST", "/v1/copy", json=body) == (200, {})
+
+    def sources(self, step, node):
+        events = self.pool.seen("fetch", step=step, nodes=[node])
+        return [source for event in events for source in event["bytes_from"]]
 
     @property
     def servers(self):
@@ -129,6 +144,66 @@ async def test_only_nodes_with_engines_receive_a_version(tmp_path, model):
         assert (await cluster.reserve(3, ""))[0] == 400
         assert not cluster.pool.seen("warn") and not cluster.pool.seen("fault")
     assert not list(tmp_path.glob("memory/*/*/*"))
+
+
+async def test_a_node_takes_its_own_groups_copy_or_else_a_transfer(tmp_path, model):
+    async with open_cluster(tmp_path, model, {"a": 1, "t": 0}, engines=1) as cluster:
+
+        async def write_copy(step, policy=None):
+            (upload,) = await cluster.reserve_copy(step, "a")
+            (policy := policy or cluster.policy(step)).write(upload["file"])
+            return upload, policy
+
+        async def sources(body):
+            assert (await cluster.announce(body))["installed"] == [0]
+            return cluster.sources(body["step"], "a")
+
+        body = await cluster.upload(1, "t")
+        sender = cluster.servers["t"]["name"]
+        assert not await cluster.reserve_copy(1, "t"), "no engine"
+        assert not await cluster.reserve_copy(1, "a", "t"), "the group spans nodes"
+        copy = await write_copy(1)
+        assert not await cluster.reserve_copy(1, "a"), "a second group on the node"
+        await cluster.commit_copy(*copy)
+        await cluster.commit_copy(*copy)
+        assert await sources(body) == ["own"]
+
+        # The group asks only after the publish.
+        await cluster.announce(body := await cluster.upload(2, "t"), wait="none")
+        await cluster.commit_copy(*await write_copy(2))
+        assert await sources(body) == ["own"]
+
+        # It freezes while it writes.
+        body = await cluster.upload(3, "t")
+        upload, policy = await write_copy(3)
+        assert await sources(body) == [sender] and not Path(upload["file"]).exists()
+        await cluster.commit_copy(upload, policy)
+        assert cluster.sources(3, "a") == [sender]
+
+        # It does not ask in time.
+        assert await sources(await cluster.upload(4, "t")) == [sender]
+        assert not await cluster.reserve_copy(4, "a")
+
+        # Its weights differ.
+        body = await cluster.upload(5, "t")
+        other = Policy.read(write_policy(tmp_path / "other", model, 5, scale=9.0)[0])
+        await cluster.commit_copy(*await write_copy(5, other))
+        assert await sources(body) == ["own", sender]
+
+        # It shares the publisher's node, and asks first.
+        early = asyncio.create_task(cluster.reserve_copy(6, "a"))
+        await asyncio.sleep(0.1)
+        assert await sources(await cluster.upload(6, "a")) == ["trainer"] and not await early
+        assert not cluster.pool.seen("warn") and not cluster.pool.seen("fault")
+
+        # Its copy is damaged after it was hashed.
+        body = await cluster.upload(7, "t")
+        upload, policy = await write_copy(7)
+        flip(folder := Path(upload["file"]).parent, policy, "model.norm.weight")
+        await cluster.commit_copy(upload, policy)
+        await cluster.announce(body, wait="none")
+        await cluster.until(lambda: cluster.pool.seen("install", version=7))
+        assert policy.is_in(folder)
 
 
 async def test_an_engine_that_spans_nodes_gets_one_path(tmp_path, model):

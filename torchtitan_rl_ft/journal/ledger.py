@@ -35,6 +35,7 @@ from torchtitan_rl_ft.journal.messages import (
     Stop,
 )
 from torchtitan_rl_ft.journal.protocol import (
+    COPY,
     PUBLISH,
     SAVE,
     Adopt,
@@ -77,6 +78,7 @@ class Ledger:
         max_numeric_refusals: int = 3,
         at_numeric_limit: Literal["drop", "stop"] = "stop",
         publishes: bool = True,
+        copies: bool = False,
         exits: Exits | None = None,
         lease_s: float = LEASE_S,
         live_ttl_s: float = LIVE_TTL_S,
@@ -88,6 +90,7 @@ class Ledger:
         """`why_incomplete` and `find_checkpoints` inspect the checkpoint folders (checkpoints.py).
         The newest `keep_checkpoints` are kept; 0 keeps all. No step after `last_step` begins. Set
         `publishes` to False if nothing serves policies. `exits` decides when the job stops early.
+        With `copies`, groups that do not publish a commit write it for their own nodes' engines.
         `of_run` returns run-wide values for each line of the metrics file."""
         self.journal = journal
         self._events, self._mono_s = events, mono_s
@@ -98,7 +101,7 @@ class Ledger:
         self._checkpoints.begin_after_newest()
         self._max_numeric_refusals = max_numeric_refusals
         self._at_numeric_limit: Literal["drop", "stop"] = at_numeric_limit
-        self._publishes = publishes
+        self._publishes, self._copies = publishes, copies
         self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
@@ -423,8 +426,13 @@ class Ledger:
         if status == "committed":
             self._exit_if_due()
         continues = self._outcome is None or self._outcome.kind != REQUEUE
-        granted = self._publishes and continues and self.duty(member, PUBLISH, state)[0]
-        return CommitAnswer(status, reason, (PUBLISH,) if granted else ())
+        if self._publishes and continues:
+            if self.duty(member, PUBLISH, state)[0]:
+                return CommitAnswer(status, reason, (PUBLISH,))
+            if self._copies and state == self.journal.tip:
+                self._members.set_busy(member.uuid, True)
+                return CommitAnswer(status, reason, (COPY,))
+        return CommitAnswer(status, reason, ())
 
     def duty(self, member: Member, kind: str, state: Version) -> tuple[bool, str]:
         """Lease a duty to the member if it is free. Returns (granted, reason)."""

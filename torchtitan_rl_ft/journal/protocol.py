@@ -49,6 +49,8 @@ from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision
 from torchtitan_rl_ft.version import Version
 
 PUBLISH, SAVE = "publish", "save"
+COPY = "copy"
+"""Write a version for the engines on the group's own node. It has no lease: nobody takes over."""
 
 
 @dataclass(frozen=True, slots=True)

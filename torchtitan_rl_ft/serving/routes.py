@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -19,7 +20,7 @@ from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest, Seconds
+from torchtitan_rl_ft.weights.messages import CopyRequest, PublishRequest, ReserveRequest, Seconds
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.holder_messages import LeaseRequest, Report, Returned
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
@@ -89,23 +90,38 @@ class Routes:
 
         return [
             web.post("/v1/reserve", self.reserve),
+            web.post("/v1/copy/reserve", functools.partial(self.reserve, copy=True)),
+            web.post("/v1/copy", self.copy),
             web.get("/v1/holders", self.holders),
             post(Report, directory.report),
             post(LeaseRequest, directory.lease),
             post(Returned, directory.returned),
         ]
 
-    async def reserve(self, request: web.Request) -> web.Response:
+    async def reserve(self, request: web.Request, copy: bool = False) -> web.Response:
         """See `ReserveRequest`."""
         body, servers = await read_body(request, ReserveRequest), self._service.weight_servers
         assert servers is not None
         self._check_publisher(body.attempt)
+        reserve = servers.reserve_copy if copy else servers.reserve
         try:
-            uploads = await asyncio.wait_for(servers.reserve(body), body.deadline_s)
+            uploads = await asyncio.wait_for(reserve(body), body.deadline_s)
         except (ServerError, TimeoutError) as e:
             why = str(e) or f"a weight server did not answer within {body.deadline_s:g} s"
             raise RequestError(503, f"no memory is reserved for step {body.step}: {why}") from e
         return web.json_response(msgspec.to_builtins(uploads))
+
+    async def copy(self, request: web.Request) -> web.Response:
+        """See `CopyRequest`."""
+        body, servers = await read_body(request, CopyRequest), self._service.weight_servers
+        assert servers is not None
+        self._check_publisher(body.attempt)
+        try:  # shielded, because each copy must be recorded
+            await asyncio.wait_for(asyncio.shield(servers.commit_copy(body)), body.deadline_s)
+        except (ServerError, TimeoutError) as e:
+            why = str(e) or f"{body.upload.server} did not answer within {body.deadline_s:g} s"
+            raise RequestError(503, why) from e
+        return web.json_response({})
 
     async def publish(self, request: web.Request) -> web.Response:
         """See `PublishRequest`."""

@@ -18,6 +18,9 @@ class ReserveRequest(msgspec.Struct):
     On a cluster, `hosts` has the host name of each rank's node; without it, the ranks are on
     serving's host. On one host, `nodes` has each rank's index into the weight servers, modulo their
     number. 503 means that no server has memory for it now.
+
+    A group that does not publish sends this to `POST /v1/copy/reserve`. An empty answer means that
+    its node needs no copy from it.
     """
 
     step: int
@@ -84,6 +87,16 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     @property
     def version(self) -> Version:
         return Version(self.step, self.token)
+
+
+class CopyRequest(msgspec.Struct):
+    """`POST /v1/copy`: `upload` holds a whole version that another group publishes."""
+
+    upload: Upload
+    manifest: Manifest
+    writer: str
+    deadline_s: Seconds
+    attempt: str | None = None
 
 
 class Published(msgspec.Struct, omit_defaults=True):

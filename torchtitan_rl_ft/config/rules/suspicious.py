@@ -112,13 +112,21 @@ def _fault_tolerance(job: Job) -> Iterator[str]:
             "without quorum retries, every group fails when the lighthouse restarts",
             "fault_tolerance.quorum_retries",
         )
+    keys = "fault_tolerance.fragment_sync_delay", "fault_tolerance.fragment_update_alpha"
+    streaming = [key for key in keys if get(key) > 0]
     fragments = max(ft.num_fragments, len(ft.module_fqns_per_model_fragment))
     if ft.semi_sync_method is not None and ft.fragment_sync_delay > 0 and fragments == 1:
         yield job.broken(
-            "with one fragment, the delay postpones the merge but overlaps no transfer; use two "
-            "or more",
+            "with one fragment, the delay postpones the merge but overlaps no transfer; use 0",
             "fault_tolerance.fragment_sync_delay",
             "fault_tolerance.num_fragments",
+        )
+    elif ft.semi_sync_method is not None and streaming and fragments > 1:
+        yield job.broken(
+            "streaming only adds traffic and saves no time: a window still ends with a sync of the "
+            f"whole model, so it sends about {2 - 1 / fragments:.2g} times the bytes; on a slow "
+            "link, use 0 and set fault_tolerance.should_quantize",
+            *streaming,
         )
     if sections.recovery.role_max_restarts == 0:
         yield job.broken("no role is ever restarted", "recovery.role_max_restarts")

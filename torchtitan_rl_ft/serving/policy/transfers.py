@@ -5,7 +5,7 @@ version after about log2(N) transfer times. A version whose shards were written 
 assembled the same way: a receiver asks one server after the other for the chunks that it lacks.
 
 Only nodes with engines receive, unless one of them cannot reach those that hold the version. All
-servers then do, and so offer it a detour.
+servers then do, and so offer it a detour. A node whose own group writes it receives nothing.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.serving.policy.local_copies import LocalCopies
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -74,6 +75,7 @@ class Transfers:
     ) -> None:
         self._servers, self._weights, self._shared = servers, weights, shared
         self._changes, self._wanted, self._needed = changes, wanted, needed
+        self.local = LocalCopies()
         self.running: dict[WeightServer, Transfer] = {}
         """By receiver."""
 
@@ -151,7 +153,8 @@ class Transfers:
                 bytes_from += {transfer.sender.name: arrived}
                 receiver.record(copy, seconds, bytes_from)
                 await self._finish(receiver, transfer, copy.problem)
-                digest = "" if copy.complete else digest
+                if copy.complete:
+                    digest, self.local.transfer_s[receiver] = "", seconds
             except ServerError as e:
                 await self._finish(receiver, transfer, str(e))
             finally:
@@ -175,6 +178,8 @@ class Transfers:
             and not self._backing_off(s, receiver)
         ]
         for manifest in wanted:
+            if self.local.is_expected(receiver, manifest.version.step):
+                return None
             held = own.chunks if (own := receiver.copy_of(manifest.digest)) else set()
             offers = [
                 Transfer(manifest, sender, source.id, missing)
@@ -190,13 +195,17 @@ class Transfers:
         """Raises ServerError."""
         assert transfer.sender.client is not None
         partial = receiver.copy_of(transfer.manifest.digest)
+        drop: list[str] = []
+        if partial is None:
+            drop += receiver.drop_except(self._needed())
+            drop += self.local.abandon(receiver, transfer.manifest.version.step)
         request = Receive(
             partial.id if partial else None,
             transfer.manifest,
             sorted(transfer.chunks),
             transfer.sender.client.url,
             transfer.source_id,
-            [] if partial else receiver.drop_except(self._needed()),
+            drop,
             transfer.sender.name,
         )
         answer_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)

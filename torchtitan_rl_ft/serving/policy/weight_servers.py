@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.engines.shared import Shared
+from torchtitan_rl_ft.serving.policy.local_copies import SKEW_S, Writing
 from torchtitan_rl_ft.serving.policy.server_sets import HostServers, NodeServers
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers, chunks_on
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup, WeightServer
@@ -20,11 +21,17 @@ from torchtitan_rl_ft.supervisor.launchers.base import Place
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
-from torchtitan_rl_ft.weights.messages import Location, PublishRequest, ReserveRequest, Upload
+from torchtitan_rl_ft.weights.messages import (
+    CopyRequest,
+    Location,
+    PublishRequest,
+    ReserveRequest,
+    Upload,
+)
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, plain_layouts, proofs_of
 from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.leftovers import LINKS, link, remove_leftovers
-from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Reserve, Verify
+from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Free, Reserve, Verify
 from torchtitan_rl_ft.weights.transports.base import (
     Release,
     ReleaseSuperseded,
@@ -64,6 +71,7 @@ class WeightServers:
         self._transfers = Transfers(
             self.all, setup.weights, shared, self._changes, self.wanted, self.needed
         )
+        self._local = self._transfers.local
 
     # Processes ------------------------------------------------------------------------------
 
@@ -135,7 +143,7 @@ class WeightServers:
 
         async def reserve_on(server: WeightServer) -> Upload:
             id, file = await server.call_across_restarts(
-                lambda: Reserve(request.step, request.nbytes, server.drop_except(self.needed())),
+                lambda: self._reservation(server, request),
                 tuple[str, str],
                 scaled_s(WORK_LIMIT_S, request.nbytes),
             )
@@ -144,8 +152,58 @@ class WeightServers:
         await self._changes.wait_until(lambda: not self._verifying, math.inf)
         servers = self._set.of_ranks(request)
         distinct = list(set(servers))
+        if self.setup.plan is not None:
+            self._local.publish_begins(request.step, distinct)
+            self._changes.notify()
         uploads = await asyncio.gather(*map(reserve_on, distinct))
         return [uploads[distinct.index(server)] for server in servers]
+
+    def _reservation(self, server: WeightServer, request: ReserveRequest) -> Reserve:
+        drop = server.drop_except(self.needed()) + self._local.abandon(server)
+        return Reserve(request.step, request.nbytes, drop)
+
+    async def reserve_copy(self, request: ReserveRequest) -> list[Upload]:
+        """Like `reserve`, for a group that does not publish. Empty unless all its ranks are on one
+        node, whose engines would otherwise need a transfer."""
+        local, step, hosts = self._local, request.step, set(request.hosts)
+        server = next((s for s in self.all if hosts == {s.node} and s.has_engines), None)
+        if server is None:
+            return []
+        # The publisher goes first, because it may be on the same node.
+        await self._changes.wait_until(lambda: local.step == step or not self._verifying, math.inf)
+        await self._changes.wait_until(lambda: local.step == step, SKEW_S)
+        local.offered[server] = step
+        transfer = self._transfers.running.get(server)
+        arriving = transfer is not None and transfer.manifest.version.step == step
+        if arriving or not server.responsive or not local.lacks_writer(server, step):
+            return []
+        reservation = self._reservation(server, request)
+        writing = local.writing[server] = Writing(step)
+        try:
+            limit_s = scaled_s(WORK_LIMIT_S, request.nbytes)
+            writing.upload, file = await server.call(reservation, tuple[str, str], limit_s)
+        finally:
+            if not writing.upload:
+                del local.writing[server]
+        return [Upload(server.name, writing.upload, file)] * len(request.nodes)
+
+    async def commit_copy(self, request: CopyRequest) -> None:
+        """A copy that a transfer has replaced is dropped. Raises ServerError."""
+        manifest, id = request.manifest, request.upload.id
+        if (server := next((s for s in self.all if s.name == request.upload.server), None)) is None:
+            raise ServerError(f"there is no weight server {request.upload.server}")
+        writing, limit_s = self._local.writing.get(server), scaled_s(WORK_LIMIT_S, manifest.nbytes)
+        if writing is None and id not in server.copies:  # perhaps an earlier serving role's
+            await server.call(Free([id]), dict, limit_s)
+        if writing is None or writing.upload != id:
+            return
+        writing.upload = ""
+        try:
+            commit = Commit(id, manifest, list(range(len(manifest.chunks))))
+            answer = await self._commit(server, commit, [])
+            server.record(answer.copy, bytes_from={request.writer: manifest.nbytes})
+        finally:
+            del self._local.writing[server]
 
     async def commit(
         self, request: PublishRequest, manifest: Manifest, layouts: Sequence[EngineLayout]
@@ -156,6 +214,7 @@ class WeightServers:
         # A single server derives the proofs in the same request. With several, transfers should
         # run meanwhile, but not before each upload is known: it would be fetched a second time.
         at_once = layouts if len(self.all) == 1 else []
+        self._local.publish_written(request.step)
         self._uncommitted.append(manifest)
         try:
             for upload, chunks in request.uploads:

@@ -16,7 +16,14 @@ from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.limits import scaled_s
-from torchtitan_rl_ft.weights.messages import Published, PublishRequest, ReserveRequest, Upload
+from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.messages import (
+    CopyRequest,
+    Published,
+    PublishRequest,
+    ReserveRequest,
+    Upload,
+)
 
 SERVING_DEADLINE_S = 55.0
 ANSWER_S = 5.0
@@ -40,14 +47,19 @@ class Announcer:
         return (status or {}).get("dtype")
 
     def reserve(
-        self, step: int, nbytes: int, ranks: Sequence[tuple[int, str]]
+        self, step: int, nbytes: int, ranks: Sequence[tuple[int, str]], *, copy: bool = False
     ) -> list[Upload] | None:
         """`ranks` has each rank's entries of `ReserveRequest.nodes` and `hosts`. None if serving
         does not have the route: it is a kept session of an earlier release."""
         nodes, hosts = map(list, zip(*ranks, strict=True))
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
         request = ReserveRequest(step, nbytes, nodes, deadline_s, self._attempt, hosts)
-        return msgspec.convert(self._post("/v1/reserve", request, True), list[Upload] | None)
+        route = "/v1/copy/reserve" if copy else "/v1/reserve"
+        return msgspec.convert(self._post(route, request, True), list[Upload] | None)
+
+    def announce_copy(self, upload: Upload, manifest: Manifest, writer: str) -> None:
+        deadline_s = scaled_s(SERVING_DEADLINE_S, manifest.nbytes)
+        self._post("/v1/copy", CopyRequest(upload, manifest, writer, deadline_s, self._attempt))
 
     def announce(self, version: Version, nbytes: int, **weights: Any) -> int:
         """`weights` are fields of `PublishRequest`. Returns the version's number."""
@@ -62,7 +74,10 @@ class Announcer:
         return msgspec.convert(self._post("/v1/publish", request), Published).version
 
     def _post(
-        self, route: str, request: ReserveRequest | PublishRequest, optional: bool = False
+        self,
+        route: str,
+        request: ReserveRequest | PublishRequest | CopyRequest,
+        optional: bool = False,
     ) -> Any:
         def post() -> Any:
             body = msgspec.to_builtins(request)

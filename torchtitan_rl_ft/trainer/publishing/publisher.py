@@ -1,7 +1,8 @@
 """Publishes the live parameters as a policy version, through shared memory or the disk.
 
-Only the group that holds the ledger's publish duty writes. If it dies or freezes halfway, the
-ledger gives the duty to another group, which writes the version again.
+The group that holds the ledger's publish duty writes the version. If it dies or freezes halfway,
+the ledger gives the duty to another group, which writes it again. On a cluster, the other groups
+write copies for the engines on their own nodes.
 """
 
 from __future__ import annotations
@@ -83,7 +84,8 @@ class PolicyPublisher:
         self._settings, self._weights, self._link, self._run = settings, weights, link, run
         self._announcer = Announcer(serving, link)
         self._uploader = Uploader(link, settings.buffer_bytes)
-        self._ranks: list[tuple[int, str]] = []
+        self._name = f"trainer-{settings.replica_id}"
+        self._nbytes: dict[torch.dtype | None, int] = {}
         self._engine_dtype = functools.cache(self._announcer.engine_dtype)
         self._unannounced: dict[Version, dict[str, Any]] = {}
 
@@ -102,8 +104,29 @@ class PolicyPublisher:
                 self._unannounced[version] = fields
             raise
 
-    def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
-        """Returns the arguments of `Announcer.announce`."""
+    def copy(self, version: Version) -> None:
+        """Write a version that another group publishes, if that saves this node a transfer. Raises
+        as `publish`."""
+        dtype, in_memory = self._format(version)
+        if not in_memory:
+            return
+        if dtype not in self._nbytes:  # later offers that are declined do not touch the tensors
+            self._nbytes[dtype] = self._uploader.plan(self._weights.tensors(), dtype).image.nbytes
+        nbytes = self._nbytes[dtype]
+        if uploads := self._announcer.reserve(version.step, nbytes, self._ranks, copy=True):
+            tensors = self._weights.tensors()
+            merge = self._lora.factors().merge if self._lora is not None else None
+            manifest, _ = self._uploader.write(tensors, version, uploads, dtype, merge)
+            self._announcer.announce_copy(uploads[0], manifest, self._name)
+
+    @functools.cached_property
+    def _ranks(self) -> list[tuple[int, str]]:
+        """Collective. On one host, rank r of group g uses weight server g + r."""
+        own = self._settings.replica_id + self._link.rank, socket.gethostname()
+        return self._link.gather(own)
+
+    def _format(self, version: Version) -> tuple[torch.dtype | None, bool]:
+        """The version's dtype, and whether it goes through shared memory."""
         dtype, in_memory = None, self._settings.transport == "nixl"
         if (precision := self._settings.precision) is not None:
             name = narrowed(precision.trained, self._engine_dtype())
@@ -112,9 +135,14 @@ class PolicyPublisher:
                 in_memory = in_memory and self._settings.on_cluster
             elif name != precision.trained:
                 dtype = getattr(torch, name)
-        tensors = self._weights.tensors()
-        if precision is not None:  # untrained tensors have the dtype of their file
+            # Untrained tensors have the dtype of their file.
             dtype = dtype or getattr(torch, precision.trained)
+        return dtype, in_memory
+
+    def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
+        """Returns the arguments of `Announcer.announce`."""
+        dtype, in_memory = self._format(version)
+        tensors, precision = self._weights.tensors(), self._settings.precision
         factors = self._lora.factors() if self._lora is not None else None
         merge = factors.merge if factors else None
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
@@ -132,10 +160,6 @@ class PolicyPublisher:
     def _upload(
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None
     ) -> dict[str, Any] | None:
-        """On one host, rank r of group g uses weight server g + r."""
-        settings = self._settings
-        own = settings.replica_id + self._link.rank, socket.gethostname()
-        self._ranks = self._ranks or self._link.gather(own)
         nbytes = self._uploader.plan(tensors, dtype).image.nbytes
         if not (uploads := self._announcer.reserve(version.step, nbytes, self._ranks)):
             return None
@@ -144,8 +168,8 @@ class PolicyPublisher:
             "nbytes": nbytes,
             "manifest": manifest,
             "uploads": written,
-            "writer": f"trainer-{settings.replica_id}",
-            "wait_relays": "all" if settings.sync else "first",
+            "writer": self._name,
+            "wait_relays": "all" if self._settings.sync else "first",
         }
 
     def _write_folder(

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.client import CommitAnswer
-from torchtitan_rl_ft.journal.protocol import PUBLISH
+from torchtitan_rl_ft.journal.protocol import COPY, PUBLISH
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -37,6 +37,17 @@ class WeightPublisher:
         """Publish if the ledger chose this group."""
         if PUBLISH in reply.duties:
             self.publish()
+        elif COPY in reply.duties:
+            self._copy()
+
+    def _copy(self) -> None:
+        version = self.ledger.state.version
+        self.ledger.phases.enter("publish")
+        try:
+            self.transport.copy(version)
+        except RoleUnreachable as e:
+            cause = f"no local copy of step {version.step}, so engines get it by a transfer: {e}"
+            self.ledger.events.emit(Kind.WARN, cause=cause, step=version.step)
 
     def publish(self) -> None:
         """If serving is unreachable, the task expires and the ledger offers it again."""
