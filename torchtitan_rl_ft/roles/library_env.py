@@ -26,6 +26,8 @@ package's own variables."""
 def with_defaults(base: Mapping[str, str]) -> dict[str, str]:
     env = dict(base)
     env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun: ranks share the cores
+    # Huge pages for the heap (glibc 2.35). Page faults are most of a CPU rank's start.
+    env.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
     if "PYTORCH_CUDA_ALLOC_CONF" not in env:  # the older name of the same setting
         # Micro-batches differ in length, which fragments segments of a fixed size.
         env.setdefault("PYTORCH_ALLOC_CONF", "expandable_segments:True")
