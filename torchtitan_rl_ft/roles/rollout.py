@@ -220,6 +220,7 @@ def _ledger(
         last_step=int(resolved.get("training.steps")),
         max_numeric_refusals=sections.recovery.max_numeric_refusals,
         publishes=debug_mode(sections.rollout) is not DebugMode.TRAIN_ONLY,
+        copies=sections.cluster.on_ray and sections.rollout.weight_transport != "disk",
         exits=exits_of(resolved),
         of_run=EttrMetrics.of(resolved),
         evaluations=evaluations,
