@@ -111,6 +111,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def __init__(self, config: Config) -> None:
         self._cleanup = contextlib.ExitStack()
+        if torchtitan_cpu.needed():
+            keep_heap()
         self.run_folder = addresses.find_run(config.dump_folder, config.rollout)
         if not standby.is_standby():
             self._handle_signals(config)
@@ -148,6 +150,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self._throughput = self._build_throughput()
         self._warm_up()
 
+        if standby.is_standby():
+            trim_heap()
         # A standby waits here. Everything below depends on the replica id.
         if (promotion := standby.wait_for_promotion(standby.BUILT)) is not None:
             self.config.fault_tolerance.replica_id = promotion.replica_id
@@ -392,9 +396,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def train(self) -> None:
         """Train until the ledger ends the run. Raises SystemExit if it failed or is requeued."""
         self.loop.recovery.attach()
-        trim_heap()  # initialization and loading have freed large buffers
-        if self.device.type == "cpu":
-            keep_heap()
+        if self.device.type != "cpu":
+            trim_heap()  # initialization and loading have freed large buffers
         state = self.train_state
         self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
         self.ft_manager.before_overwrite = self.checkpointer.maybe_wait_for_staging
