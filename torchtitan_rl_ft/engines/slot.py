@@ -239,6 +239,9 @@ class Slot(SupervisedProcess):
         process = await EngineProcess.start(
             self.launcher, self.places, command, fingerprint, log, shared.records.api_key
         )
+        if not self.wanted:  # the start may have waited for a fork server
+            await process.end(shared.rollout.cleanup_timeout)
+            raise OSError("the slot was lent or removed meanwhile")
         return self._begin(process).process.main
 
     async def watch(self, process: Process) -> str:
