@@ -1,5 +1,6 @@
 """Summing gradients over groups does not copy all of them at once."""
 
+import pytest
 import torch
 
 from torchtitan_rl_ft.trainer.replica import gradients
@@ -17,3 +18,20 @@ def test_all_buckets_are_summed_with_few_in_flight(monkeypatch):
     gradients.sum_over_groups(shards, all_reduce)
     torch.testing.assert_close(shards, expected)
     assert max(in_flight) == gradients.BUCKETS_IN_FLIGHT and in_flight[-1] == 0
+
+
+@pytest.mark.parametrize("small", [0, 2])
+@pytest.mark.parametrize("lost", [False, True])
+def test_large_gradients_are_summed_in_place_once_all_groups_answered(monkeypatch, small, lost):
+    monkeypatch.setattr(gradients, "IN_PLACE_BYTES", 64)
+    shards = [torch.randn(8, 4), *torch.randn(small, 3), torch.randn(8, 4).T]
+    expected, sent = [(1 if lost else 2) * g for g in shards], []
+
+    def all_reduce(flat):
+        sent.append(flat.data_ptr())
+        flat.mul_(2)
+        return lambda: None
+
+    assert gradients.sum_gradients(shards, all_reduce, lambda: lost and sent) is not lost
+    torch.testing.assert_close(shards, expected)
+    assert (shards[0].data_ptr() in sent) is not lost

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.trainer.replica.shards import local_shard
 
 BUCKET_BYTES = 32 * 1024 * 1024
 BUCKETS_IN_FLIGHT = 3
+IN_PLACE_BYTES = 1024 * 1024
 
 
 def local_gradients(params: Iterable[torch.nn.Parameter]) -> list[torch.Tensor]:
@@ -23,6 +24,30 @@ def local_gradients(params: Iterable[torch.nn.Parameter]) -> list[torch.Tensor]:
             p.grad = torch.zeros_like(p)
         shards.append(local_shard(p.grad))
     return shards
+
+
+def sum_gradients(
+    gradients: list[torch.Tensor],
+    all_reduce: Callable[[torch.Tensor], Callable[[], None]],
+    failed: Callable[[], object],
+) -> bool:
+    """Like `sum_over_groups`, but large gradients are not copied. An abandoned sum may still write
+    to them, so after a failure they must be dropped, unless this returns False.
+
+    The small ones go first, so that a group that was lost earlier spoils no gradient.
+    """
+    small = [g for g in gradients if g.nbytes < IN_PLACE_BYTES] or [gradients[0].new_zeros(1)]
+    replaced = sum_over_groups(small, all_reduce, failed)
+    for bucket in _buckets([g for g in gradients if g.nbytes >= IN_PLACE_BYTES]):
+        if failed():
+            break
+        dense = [g.contiguous() for g in bucket]
+        for wait in reversed([all_reduce(g.view(-1)) for g in dense]):
+            wait()
+        for g, summed in zip(bucket, dense, strict=True):
+            if summed is not g:
+                g.copy_(summed)
+    return replaced
 
 
 def sum_over_groups(

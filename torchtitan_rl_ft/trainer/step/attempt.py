@@ -19,7 +19,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, WEIGHT, MicroBatch
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
-from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_over_groups
+from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_gradients
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.step import coverage
@@ -176,7 +176,7 @@ class Attempt:
         summed, stats = True, self.loss.take_stats()
         if work.quorum.participants > 1:
             with self.group.around_sum(work.quorum, work.update.last):
-                summed = sum_over_groups(gradients, self.group.all_reduce, self.group.errored)
+                summed = sum_gradients(gradients, self.group.all_reduce, self.group.errored)
         self._unsummed = None
         if not summed and own.finite and len(local.shares) == 1:
             self._unsummed = Computed(local.shares[0], local.loss, local.logprobs, stats, [])
@@ -248,7 +248,7 @@ class Attempt:
         instead of waiting for this one until their timeout."""
         self._refused = None
         self.model.discard()
-        sum_over_groups(local_gradients(self.parameters), self.group.all_reduce)
+        sum_gradients(local_gradients(self.parameters), self.group.all_reduce, self.group.errored)
         size = (
             batch.n_samples + self._n_logprobs(batch) + math.prod(self.guards.table_shape(quorum))
         )
