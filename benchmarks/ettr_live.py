@@ -1,7 +1,17 @@
 """Measures how much throughput a real job keeps under faults, with each way to recover.
 
-    python -m benchmarks.ettr_live [--quick] [--seeds N ...] [--steps N] [--loads NAME ...]
-                                   [--spare] [--only TEXT] [--out FILE] [--keep FOLDER] [--verify]
+    python -m benchmarks.ettr_live [--quick] [--kills N] [--seeds N ...] [--steps N] [--spare]
+        [--loads NAME ...] [--only TEXT] [--out FILE] [--keep FOLDER] [--verify]
+
+Aims: with one trainer kill in ten steps, the default recovery keeps 95 % of the throughput and
+loses no sample.
+
+A series of kills in one job on SmolLM2-135M decides the first aim. All its steps have the same
+work. Each kill is charged the extra time of its steps, against the undisturbed step before and
+after them, so a drift in the machine's speed cancels. The next kill follows at once. With a mean
+cost of c steps, the share kept is 10 / (10 + c). `--only kills` runs the series alone.
+
+Separate jobs, the arms, compare the ways to recover, and validate the simulator.
 
 Every job has two trainer groups and two engines. Its learning rate is 1e-9, so that the load stays
 constant, and it neither evaluates nor exports. A seed sets rl.seed and the fault trace: in every
@@ -16,9 +26,8 @@ These arms run for each seed:
                    later rollouts are lost. Scheduling costs nothing, and files are in the page
                    cache. If a process exits without an injected fault, the arm runs again.
 
-The result is trained samples per second and held slot, as a share of no_fault. Time runs to the
-last commit. The headline leaves out the first start-up, and the table also has the share with it.
-Aims: the default recovery keeps 95 % and loses no sample.
+An arm's result is trained samples per second and held slot, as a share of no_fault. Time runs to
+the last commit, with and without the first start-up.
 
 Loads:
 
@@ -34,9 +43,10 @@ Loads:
 --only selects from the arms of all loads, unless --loads names some. It also reaches the arms
 `all_roles`, which lose an engine in every ten steps and the rollout role in every twenty as well.
 
-The default run has three seeds of 10 steps and takes about 28 minutes on two cores. --quick has one
-seed. Each arm is saved when it ends, and an interrupted run continues if the commit is the same and
-the tree is clean. Otherwise the run replaces the file.
+The default run has 16 kills and one seed, and takes about 25 minutes on two cores. Without the
+series, it has three seeds. --quick has 2 kills, and does not judge the share kept. Each kill and
+arm is saved when it ends. An interrupted run reuses finished arms and a finished series if the
+commit is the same and the tree is clean. Otherwise the run replaces the file.
 """
 
 from __future__ import annotations
@@ -55,7 +65,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.live import plots, tables
+from benchmarks.live import kill_series, plots, tables
 from benchmarks.live.accounts import account, key_of
 from benchmarks.live.arms import ENGINES, GROUPS, LOADS, Arm, config_hash, plan
 from benchmarks.live.driver import ArmFailed, Disturbed, run
@@ -66,6 +76,7 @@ from benchmarks.report import Aim, aims_json, finish
 ROOT = Path(__file__).parents[1]
 FULL = ROOT / "benchmarks" / "results" / "ettr_live.json"
 QUICK = ROOT / "outputs" / "ettr_live_quick.json"
+SERIES = "kills"
 
 
 def machine() -> dict[str, Any]:
@@ -120,6 +131,23 @@ def measure(arms: list[Arm], results: Results, keep: Path | None = None) -> list
     return failed
 
 
+def measure_kills(kills: int, results: Results, keep: Path | None) -> list[str]:
+    """Run the series, unless it is saved. Returns its problems."""
+    data = results.data
+
+    def save(kill: dict[str, Any]) -> None:
+        data["kills"].append(kill)
+        results.write()
+        print(f"{tables.steps_lost(kill):.2f} steps lost: {kill}", flush=True)
+
+    if len(data.get("kills", ())) != kills or data["kill_problems"]:
+        data |= {"kills": [], "kill_problems": ["interrupted"]}
+        with tempfile.TemporaryDirectory(prefix="ettr_live_") as temp:
+            data["kill_problems"] = kill_series.run(unused(keep or Path(temp), SERIES), kills, save)
+        results.write()
+    return [f"{SERIES}: {problem}" for problem in data["kill_problems"]]
+
+
 def run_one(
     arm: Arm, trace: list[TraceFault], keep: Path | None = None, tries: int = 2
 ) -> dict[str, Any]:
@@ -171,6 +199,7 @@ def table(found: list[tables.Row]) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--kills", type=int, help="in the series; 0 leaves it out")
     parser.add_argument("--seeds", type=int, nargs="+")
     parser.add_argument("--steps", type=int, help="per arm; the default depends on the load")
     parser.add_argument("--loads", nargs="+", choices=LOADS, help="default: pretrained")
@@ -186,10 +215,16 @@ def main() -> int:
     args = parser.parse_args()
     if args.steps is not None and args.steps < WINDOW_STEPS:
         parser.error(f"--steps {args.steps}: a fault needs a window of {WINDOW_STEPS} steps")
+    kills = args.kills
+    if kills is None:
+        selected = args.only in ("", SERIES) and (not args.loads or "pretrained" in args.loads)
+        kills = (2 if args.quick else 16) if selected else 0
+    if kills < 0:
+        parser.error(f"--kills {kills}: give 0 or more")
     out = args.out or (QUICK if args.quick else FULL)
     planned = plan(
         quick=args.quick,
-        seeds=args.seeds,
+        seeds=args.seeds or ([0] if kills else None),
         steps=args.steps,
         loads=args.loads or (list(LOADS) if args.only else ["pretrained"]),
         spare=args.spare or bool(args.only),
@@ -197,26 +232,30 @@ def main() -> int:
     )
     arms = wanted(planned, args.only)
     try:
-        if not arms:
+        if not arms and not (kills and args.only == SERIES):
             raise ValueError(f"no arm's key has {args.only!r}")
         results = Results(out, machine(), {a.load: a.steps for a in arms}, commit_of(ROOT))
     except ValueError as e:
         print(f"ettr_live: error: {e}", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # jobs are ended
-    failed = measure(arms, results, args.keep)
+    failed = measure_kills(kills, results, args.keep) if kills else []
+    failed += measure(arms, results, args.keep)
     found = tables.rows(results.arms)
     print("\n".join(table(found)))
-    aims = tables.aims(found)
-    if found:
-        results.data["aims"] = aims_json(aims)
-        results.write()
-        plots.save(found, out.with_suffix(".png"))
+    aims = tables.aims(found, results.data.get("kills", ()))
+    if args.quick:
+        aims.pop("throughput_kept_percent", None)
     if failed:
         print("\n".join(["not measured:", *failed]))
         aims["arms_that_failed"] = Aim(float(len(failed)), 0.0)
+    if found or kills:
+        results.data["aims"] = aims_json(aims)
+        results.write()
+    if found:
+        plots.save(found, out.with_suffix(".png"))
     lacking = tables.unmeasured(found)
-    if args.verify and lacking:
+    if args.verify and arms and lacking:
         print("\n".join(["not measured, so nothing is verified:", *lacking]))
         aims["arms_not_measured"] = Aim(float(len(lacking)), 0.0)
     figures = {

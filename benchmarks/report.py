@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import io
 import json
@@ -76,6 +77,17 @@ def aims_json(aims: dict[str, Aim]) -> dict[str, dict[str, Any]]:
         | ({"undecided": True} if a.undecided else {})
         for name, a in aims.items()
     }
+
+
+def options(description: str | None, quick: str = "a short run") -> argparse.ArgumentParser:
+    """A parser with the options that every benchmark has."""
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--quick", action="store_true", help=quick)
+    parser.add_argument("--verify", action="store_true", help="exit with 1 if an aim is missed")
+    parser.add_argument("--out", type=Path, help="the result file")
+    return parser
 
 
 def transport_of(events: Iterable[Event]) -> str:

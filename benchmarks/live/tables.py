@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.live.arms import Arm
+from benchmarks.live.trace import WINDOW_STEPS
 from benchmarks.report import Aim, margin
 
 OURS, SPARE = "role_isolated/trainers/default", "role_isolated/trainers/spare"
@@ -37,8 +39,10 @@ class Row:
     kept_per_slot_with_startup: float
     kept_within_run: float | None  # the job's own estimate, from its undisturbed steps
     strict: float  # ETTR, with standbys counted
+    strict_by_seed: list[float]
     paper: float
     recovery_s: dict[str, float]
+    recovery_by_seed_s: dict[str, list[float]]
     samples_lost: int
     samples_too_old: int
 
@@ -61,6 +65,7 @@ def _row(pairs: Sequence[tuple[Saved, Saved]]) -> Row:
     with_startup = [_rate(a, startup=True) / _rate(calm, startup=True) for a, calm in pairs]
     estimates = [k for a in each if (k := a.get("throughput_kept")) is not None]
     roles = dict.fromkeys(role for a in each for role in a["recovery_s"])
+    recoveries = {r: [a["recovery_s"][r] for a in each if r in a["recovery_s"]] for r in roles}
     return Row(
         load=arm.load,
         name=arm.name,
@@ -77,11 +82,10 @@ def _row(pairs: Sequence[tuple[Saved, Saved]]) -> Row:
         kept_per_slot_with_startup=working * statistics.fmean(with_startup),
         kept_within_run=statistics.fmean(estimates) if len(estimates) == len(each) else None,
         strict=working * _mean(each, lambda a: a["ettr"]["strict"]),
+        strict_by_seed=[working * a["ettr"]["strict"] for a in each],
         paper=working * _mean(each, lambda a: a["ettr"]["paper"]),
-        recovery_s={
-            r: statistics.median(a["recovery_s"][r] for a in each if r in a["recovery_s"])
-            for r in roles
-        },
+        recovery_s={role: statistics.median(times) for role, times in recoveries.items()},
+        recovery_by_seed_s=recoveries,
         samples_lost=sum(a["samples"]["lost"] for a in each),
         samples_too_old=sum(a["samples"]["too_old"] for a in each),
     )
@@ -139,12 +143,29 @@ def restarts(found: Iterable[Row]) -> list[Row]:
     return [r for r in found if r.name.startswith(RESTART)]
 
 
-def aims(found: Sequence[Row]) -> dict[str, Aim]:
-    """The aims that these rows can check."""
+def usual_step_s(kill: Saved) -> float:
+    """The mean of the undisturbed steps around a kill of the series. A linear drift cancels."""
+    return (kill["steps_s"][0] + kill["steps_s"][-1]) / 2
+
+
+def steps_lost(kill: Saved) -> float:
+    return sum(step_s / usual_step_s(kill) - 1 for step_s in kill["steps_s"][1:-1])
+
+
+def kept_percent(kills: Sequence[Saved]) -> Aim:
+    """With one such kill in every ten steps. The error is propagated to first order."""
+    windows = [WINDOW_STEPS + steps_lost(kill) for kill in kills]
+    return Aim.ratio([100 * WINDOW_STEPS] * 2, windows, KEPT_PERCENT, at_most=False)
+
+
+def aims(found: Sequence[Row], kills: Sequence[Saved] = ()) -> dict[str, Aim]:
+    """The aims that these rows and the series of kills can check."""
     wanted = _spare_aims([r for r in found if r.load == "short"])
-    if (ours := main_rows(found).get(OURS)) is not None:
-        kept, error = 100 * ours.kept_per_slot, 100 * margin(ours.kept_per_slot_by_seed)
-        wanted["throughput_kept_percent"] = Aim(kept, KEPT_PERCENT, at_most=False, error=error)
+    if kills:
+        wanted["throughput_kept_percent"] = kept_percent(kills)
+    elif (ours := main_rows(found).get(OURS)) is not None:
+        kept = [100 * share for share in ours.kept_per_slot_by_seed]
+        wanted["throughput_kept_percent"] = Aim.mean(kept, KEPT_PERCENT, at_most=False)
     if isolated := [r for r in found if r.name.startswith("role_isolated")]:
         wanted["samples_lost"] = Aim(float(sum(r.samples_lost for r in isolated)), 0.0)
     return wanted
@@ -155,11 +176,14 @@ def _spare_aims(short: Sequence[Row]) -> dict[str, Aim]:
     spare, baselines = next((r for r in short if r.name == SPARE), None), restarts(short)
     if spare is None or not baselines:
         return {}
-    gain = spare.strict - max(b.strict for b in baselines)
-    wanted = {"strict_points_above_full_restart": Aim(100 * gain, 20.0, at_most=False)}
-    restart_s = [b.recovery_s["job"] for b in baselines if "job" in b.recovery_s]
-    if restart_s and "trainer" in spare.recovery_s:
-        wanted["recovery_to_full_restart"] = Aim(spare.recovery_s["trainer"] / min(restart_s), 0.2)
+    best = max(baselines, key=lambda b: b.strict)
+    gain = 100 * (spare.strict - best.strict)
+    error = 100 * math.hypot(margin(spare.strict_by_seed), margin(best.strict_by_seed))
+    wanted = {"strict_points_above_full_restart": Aim(gain, 20.0, at_most=False, error=error)}
+    restart_s = [b.recovery_by_seed_s["job"] for b in baselines if "job" in b.recovery_s]
+    if restart_s and (ours_s := spare.recovery_by_seed_s.get("trainer")):
+        fastest_s = min(restart_s, key=statistics.fmean)
+        wanted["recovery_to_full_restart"] = Aim.ratio(ours_s, fastest_s, 0.2)
     return wanted
 
 

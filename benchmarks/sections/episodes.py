@@ -11,7 +11,7 @@ from benchmarks.episodes.probes import CALL_S, PASS_S, REPLY_TOKENS, TURNS
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
-from benchmarks.sections.versus_trl import NAMES
+from benchmarks.sections.versus_trl import NAMES, SETTING
 from benchmarks.versus_trl.figures import throughput
 
 Row = dict[str, object]
@@ -40,10 +40,10 @@ def _repeats(runs: Mapping[str, Run]) -> Iterator[Row]:
                 "recovery": recovery,
                 "killed": role,
                 "trials": len(kills),
-                "its episodes": span((kill.episodes for kill in kills), "d"),
+                "episodes affected": span((kill.episodes for kill in kills), "d"),
                 "tokens repeated, %": _mean_and_range(figures.percents(kills, "tokens")),
                 "tool time repeated, %": _mean_and_range(figures.percents(kills, "tool_time")),
-                "by restarting its episodes, %": " and ".join(restart),
+                "if those restarted, %": " and ".join(restart),
             }
 
 
@@ -86,7 +86,7 @@ def episodes_headline(r: Result) -> str:
         )
     if "speedup" in r.aims:
         found.append(
-            f"""the lookup example runs {r.value("speedup"):.1f} times as fast as in TRL
+            f"""{SETTING}, the lookup example runs {r.value("speedup"):.1f} times as fast
             ({r.verdict("speedup")})"""
         )
     if "accuracy_percent" in r.aims and runs[UNTRAINED].scores:
@@ -106,10 +106,11 @@ def episodes(r: Result) -> list[str]:
         and a token at least {1000 * PASS_S:g} ms. A reply has up to {REPLY_TOKENS} tokens.
         One role is killed when half of the calls have
         ended. Tokens are counted in the engines, and calls in the environment. Shares are of what
-        all running episodes had done by then, as mean and range. The last column is computed, for
-        tokens and tool time; restarting all episodes would repeat 100 %.""",
-        "speed": f"""{example} trains SmolLM2-135M, against GRPOTrainer of TRL {f["trl"]} with
-        {count(f["trl_ranks"], "rank")} at the fastest CPU settings that we found. Both have the
+        all running episodes had done by then, as mean and range. The last column is computed: the
+        tokens and tool time that restarting the affected episodes would repeat.""",
+        "speed": f"""{example} trains SmolLM2-135M {SETTING}.
+        GRPOTrainer of TRL {f["trl"]} has
+        {count(f["trl_ranks"], "rank")} and the fastest CPU settings that we found. Both have the
         same prompt tokens, tool, reward, batch, limits, optimizer, precision and cores. Tokens,
         calls and reward are means per episode.""",
         "learning": f"""{example} learns while a trainer group, an engine, an environment worker
@@ -119,8 +120,8 @@ def episodes(r: Result) -> list[str]:
     }
     after = {
         "repeats": """A kill loses open replies, so the share of tokens grows with faster tools and
-        earlier kills. A kill of an engine, serving or a worker touches few episodes, whose own
-        share is larger. Prefill is not counted.
+        earlier kills. A kill of an engine, serving or a worker touches few episodes, so each of
+        them repeats a larger share than the table shows. Prefill is not counted.
         `replay`, the default for classes, runs an episode's
         calls again by design: it saves the tokens but no tool time, and has no aim.""",
         "speed": """The task favours us: most of an episode is a prompt that all episodes share.

@@ -6,11 +6,11 @@ from benchmarks.live import tables as live
 from benchmarks.live.arms import LOADS, PRETRAINED
 from benchmarks.report import aims_json
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, span
+from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
 
 HEAD = (
-    *("arm", "samples/s", "kept per slot, %", "range of seeds", "with start-up", "within run"),
-    *("strict ETTR", "paper ETTR", "recovery, s", "samples lost"),
+    *("job", "samples/s", "throughput per device, % of no faults", "range of seeds"),
+    *("with start-up", "own estimate", "strict ETTR", "paper ETTR", "recovery, s", "samples lost"),
 )
 
 
@@ -23,17 +23,20 @@ def _model(row: live.Row) -> str:
 
 
 def ettr_live_headline(r: Result) -> str:
-    rows = _rows(r)
-    ours, restart = rows[live.OURS], max(b.kept_per_slot for b in live.restarts(rows.values()))
-    name = "throughput_kept_percent"
-    aims = live.aims(list(rows.values()))
-    note = count(len(ours.seeds), "seed")
-    if not aims[name].met or LOADS[ours.load].config == PRETRAINED:  # only a real model can meet it
-        note += "; " + Result({"aims": aims_json(aims)}).verdict(name, " %")
-    return f"""with a trainer killed every ten steps, a job on {_model(ours)} keeps
-        {live.percent(ours.kept_per_slot)} % of its fault-free samples per second
-        ({note}). Restarting the whole job keeps
-        {live.percent(restart)} %."""
+    rows, kills, name = _rows(r), r.data.get("kills", ()), "throughput_kept_percent"
+    aims = live.aims(list(rows.values()), kills)
+    if kills:
+        model, basis = "SmolLM2-135M", f"computed from the cost of {count(len(kills), 'kill')}"
+    else:
+        model, basis = _model(rows[live.OURS]), f"over {count(len(rows[live.OURS].seeds), 'seed')}"
+    text = f"""with a trainer killed every ten steps, a job on {model} keeps
+        {with_error(aims[name].value, aims[name].error, ".1f")} % of its throughput, {basis}.
+        {Result({"aims": aims_json(aims)}).judged(name, " %")}"""
+    if restarts := live.restarts(rows.values()):
+        best = max(restarts, key=lambda row: row.kept_per_slot)
+        text += f""" Restarting the whole job keeps {live.percent(best.kept_per_slot)} %
+            ({count(best.faults, "kill")})."""
+    return text
 
 
 def _memory(r: Result, load: str) -> str:
@@ -58,27 +61,56 @@ def _cells(row: live.Row) -> tuple[str, ...]:
 
 
 def ettr_live(r: Result) -> list[str]:
-    rows = _rows(r)
-    ours, calm = rows[live.OURS], rows["no_fault"]
-    calm_steps_s = [
-        a["step_s"] for a in r.data["arms"] if (a["load"], a["strategy"]) == (calm.load, "no_fault")
+    return [
+        *(_series(r.data["kills"]) if r.data.get("kills") else []),
+        *(_arms(r) if live.OURS in _rows(r) else []),
+        """With the default recovery, the survivor keeps its gradients and also computes the lost
+        group's samples. The replacement heals while the engines generate, if it is ready by then.
+        On two cores, it takes CPU time from the others while it builds its model and heals.""",
+    ]
+
+
+def _series(kills: list[live.Saved]) -> list[str]:
+    head = ("killed in this quarter of a step", "kills", "steps lost", "range", "recovery, s")
+    quarters = {
+        str(q + 1): [k for k in kills if min(int(4 * k["share"]), 3) == q] for q in range(4)
+    }
+    rows = [
+        (
+            *(name, len(these), mean_of(lost, ".2f"), span(lost, ".2f")),
+            span((kill["recovery_s"] for kill in these), ".0f"),
+        )
+        for name, these in (quarters | {"any": kills}).items()
+        if (lost := list(map(live.steps_lost, these)))
     ]
     return [
-        f"""Jobs on {_model(ours)} with two groups and two engines run {calm.steps} steps of
+        f"""One sync job on SmolLM2-135M, with two groups and two engines, loses a trainer group
+        {count(len(kills), "time")}. Its answers have a fixed length, it saves no checkpoints, and
+        undisturbed steps take {span(map(live.usual_step_s, kills), ".1f")} s. A kill is charged
+        the extra time of all steps until one after the replacement's first commit. The reference
+        is the undisturbed step on each side, so a drift in the machine's speed cancels. So would a
+        slowdown that outlasts the recovery.""",
+        "\n".join(markdown_table(head, rows)),
+        """With a mean loss of c steps, one kill in ten steps keeps 10 / (10 + c) of the throughput.
+        The kills here are about four steps apart, and `recovery.role_restart_window_s` is shortened
+        in proportion, so that restarts back off as they would at ten.""",
+    ]
+
+
+def _arms(r: Result) -> list[str]:
+    rows = _rows(r)
+    ours, calm = rows[live.OURS], rows["no_fault"]
+    return [
+        f"""Separate jobs on {_model(ours)} compare the strategies. They run {calm.steps} steps of
         {calm.step_s:.1f} s in {LOADS[ours.load].mode} mode. A trainer is killed once in every ten
         steps: {count(ours.faults, "kill")} over {count(len(ours.seeds), "seed")}, the same for
         each strategy. The default recovery holds no standby{_memory(r, ours.load)}. A job
         restart pays for its own checkpoints and loses the work since the last one, but pays nothing
         for scheduling.""",
         "\n".join(markdown_table(HEAD, [_cells(row) for row in rows.values()])),
-        """The share kept compares trained samples per second and held slot with the fault-free run
-        of the same seed. It leaves out the first start-up, which would dilute the loss. It needs
-        two runs, so it includes any drift in the machine's speed. "Within run" is the job's
-        [own estimate](docs/ettr.md#throughput) from its undisturbed steps, which charges neither
-        checkpoints nor standbys. Recovery lasts from the kill to the first commit of the new
-        process. ETTR counts standbys as slots here.""",
-        f"""Without faults, the seeds' steps take {span(calm_steps_s, ".1f")} s, so one seed says
-        little. With the default recovery, a fault costs the pass that the survivor repeats or
-        computes alone, and the heal, for which all groups wait. On two cores, the new process also
-        takes CPU time from the others while it builds its model and first touches its memory.""",
+        """Throughput per device is relative to the fault-free job of the same seed, without the
+        first start-up. Two jobs can differ by a tenth without any fault, so this table shows only
+        large differences. The job's [own estimate](docs/ettr.md#throughput) comes from its
+        undisturbed steps, and charges neither checkpoints nor standbys. Recovery lasts from the
+        kill to the first commit of the new process. A standby counts as a device, also in ETTR.""",
     ]

@@ -3,34 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from statistics import fmean
 
 from benchmarks.learning.record import Run, stored_runs
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, span
+from benchmarks.sections.text import count, markdown_table, mean_of, with_error
 from benchmarks.versus_trl import figures
-from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, TRL
+from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
 
 NAMES = {OURS: "this project", TRL: "TRL"}
 ANSWERS = {
     "short": "on short answers",
     "long": "on long answers",
     "long_small": "on long answers with 16 samples per step",
+    "long_tiny": "on long answers with 8 samples per step",
 }
+SETTING = "on a CPU, against TRL without vLLM"
 
 
 def speed_table(runs: Mapping[str, Run]) -> str:
-    head = ("answers", "trainer", "samples/s", "step, s", "prompt tokens", "answer tokens")
+    head = ("load", "trainer", "samples/s", "step, s", "prompt tokens", "answer tokens")
     rows = [
         (
-            *(load, NAMES[side], f"{t.samples_per_s:.2f}", f"{t.step_s:.1f}"),
+            *(load, NAMES[side], f"{t.samples_per_s:.2f}", mean_of(run.step_times(), ".1f")),
             *(f"{t.prompt_tokens:.0f}", f"{t.answer_tokens:.0f}", f"{100 * t.skipped_share:.0f} %"),
-            f"{run.peak_gb:.1f}",
+            *(f"{figures.start_s(run):.0f}", f"{run.peak_gb:.1f}"),
         )
-        for load in SPEEDUPS
+        for load in (*SPEEDUPS, STOCK)
         for side in SIDES
         if (run := runs.get(f"{load}/{side}")) and (t := figures.throughput(run))
     ]
-    return "\n".join(markdown_table((*head, "skipped", "peak GB"), rows))
+    return "\n".join(markdown_table((*head, "skipped", "start, s", "peak GB"), rows))
 
 
 def time_table(runs: Mapping[str, Run], target: float) -> str:
@@ -54,44 +57,71 @@ def _time(run: Run, target: float) -> tuple[str, str, str]:
 
 
 def versus_trl_headline(r: Result) -> str:
-    speedups = ", ".join(
-        f"{r.value(aim):.2f} times {ANSWERS[load]} ({r.verdict(aim)})"
-        for load in SPEEDUPS
-        if (aim := f"{load}_speedup") in r.aims
-    )
     runs = stored_runs(r.figures)
-    ours, trl = (
-        span([run.peak_gb for name, run in runs.items() if name.endswith(side)] or [0], ".0f")
-        for side in SIDES
-    )
-    return f"""on a CPU, against TRL without vLLM, SmolLM2-135M's samples per second are
-        {speedups or "not measured"}. The job takes {ours} GB of memory, TRL {trl} GB."""
+    both = figures.pairs(runs)
+    if not both:
+        return "not measured."
+    load, stock = next(iter(both)), figures.stock_speedup(runs)
+    ratio = figures.speedup(*both[load])
+    text = f"""{SETTING}, SmolLM2-135M trains {with_error(ratio.value, ratio.error, ".2f")} times
+        as fast {ANSWERS[load]}"""
+    if stock:
+        text += f", or {with_error(stock.value, stock.error, '.2f')} times without our CPU kernels"
+    sides = list(zip(*both.values(), strict=True))
+    start = [fmean(map(figures.start_s, side)) for side in sides]
+    memory = [fmean(run.peak_gb for run in side) for side in sides]
+    return f"""{text}. {r.judged(f"{load}_speedup")} A job starts in {start[0]:.0f} s and needs
+        {memory[0]:.0f} GB; TRL takes {start[1]:.0f} s and {memory[1]:.0f} GB."""
+
+
+def _ratio_table(r: Result, runs: Mapping[str, Run]) -> str:
+    def judged(aim: str) -> str:
+        return f"{r.value(aim):.2f} ({r.verdict(aim)})" if aim in r.aims else "not judged"
+
+    both = figures.pairs(runs)
+    rows = [(f"samples/s {ANSWERS[load]}", judged(f"{load}_speedup")) for load in both]
+    if stock := figures.stock_speedup(runs):
+        ratio = with_error(stock.value, stock.error, ".2f")
+        rows.insert(1, ("the same without our CPU kernels", ratio))
+    if memory := [ours.peak_gb / trl.peak_gb for ours, trl in both.values()]:
+        rows += [("start time", judged("start_ratio")), ("peak memory", mean_of(memory, ".2f"))]
+    return "\n".join(markdown_table((SETTING, "this project / TRL"), rows))
 
 
 def versus_trl(r: Result) -> list[str]:
     f, runs = r.figures, stored_runs(r.figures)
     overrides = f" with `{' '.join(f['overrides'])}`" if f["overrides"] else ""
-    return [
-        f"""`smollm2_135m.toml`{overrides}, with its journal and fault tolerance, against
+    lengths = "All answers of a load have the same length, on both sides."
+    if unequal := figures.unequal_loads(runs):
+        lengths = f"Answer lengths or skipped samples differ in `{'`, `'.join(unequal)}`."
+    blocks = [
+        f"""`smollm2_135m.toml`{overrides}, with its journal and fault tolerance, runs against
         GRPOTrainer of TRL {f["trl"]} at the fastest CPU settings that we found, with
         {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
-        model, prompts, reward, batch, length limit, optimizer, precision and cores. Tokens are
-        means per sample. A sample is skipped if its advantage is 0.""",
+        model, prompts, reward, batch, optimizer, precision and cores. {lengths}""",
+        _ratio_table(r, runs),
+        """A start lasts from the launch to the end of the first step, less a usual step. The
+        intervals of start time and memory are over the loads. Those of speed are over the steps of
+        one run per side, and a ratio varies by about 0.1 between runs. Tokens are means per
+        sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
-        """A step has 48 answers, or 16 in `long_small`. Generation takes about half of our step,
-        and forward and backward a third or more, mostly in matrix products. Each decoding pass
-        reads all weights and runs SGLang's Python layers. Each step also sums the gradients, and
-        then publishes and verifies the weights. These fixed costs weigh most in a small batch. A
-        ratio varies by about 0.1 between runs, so `long_small` can fall on either side of its
-        aim.""",
-        """On a CPU, TRL applies the output layer to prompt positions too, which its Triton path on
-        GPUs avoids, and it generates without vLLM here. It keeps torch's default matrix kernels,
-        while our engines decode with oneDNN on AMD processors. These ratios do not predict
-        a GPU's.""",
-        """Times to a held-out accuracy include start-up, and an evaluation of 50 prompts every
-        third step. Both sides train on 4 prompts a step at a learning rate of 2e-5. That is one
-        seed, and other samples can need more steps or miss the target. Our kills hit a trainer
-        group and an engine. TRL loses all its ranks, and resumes at once from its previous
-        step.""",
-        time_table(runs, f["target"]),
+        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Generation takes about
+        half of our step, and forward and backward a third or more, mostly in matrix products. Each
+        step also sums the gradients, and then publishes and verifies the weights. These fixed costs
+        weigh most in a small batch. We compute a prompt once per group and TRL once per sample,
+        which matters most with short answers.""",
+        """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
+        positions too, which its Triton path on GPUs avoids. It keeps torch's default kernels, while
+        our engines have their own for attention, sampling and matrix products, and prefill a shared
+        prompt once. `long_stock` runs without these changes to SGLang.""",
     ]
+    if any(name.startswith(LEARNING) for name in runs):
+        blocks += [
+            """Times to a held-out accuracy include start-up, and an evaluation of 50 prompts every
+            third step. Both sides train on 4 prompts a step at a learning rate of 2e-5. That is one
+            seed, and other samples can need more steps or miss the target. Our kills hit a trainer
+            group and an engine. TRL loses all its ranks, and resumes at once from its previous
+            step.""",
+            time_table(runs, f["target"]),
+        ]
+    return blocks

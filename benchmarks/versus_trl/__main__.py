@@ -8,9 +8,19 @@ Further arguments go to that job. TRL takes these from the job's configuration: 
 their order, reward, batch, length limit, temperature, AdamW and clipping. Both train in float32 at
 a constant learning rate, and average the loss over the batch's tokens.
 
-short, long, long_small: samples per second after a warm-up step, at a learning rate that changes
-    nothing. The short load is the example's. The long ones ask for stories, in the example's batch
-    and in a third of it. Their reward differs within each group, so that we cannot skip samples.
+The default parts measure samples per second after a warm-up step, in about 25 minutes. Both sides
+ignore the end-of-sequence token, so every answer has the same length. The learning rate changes
+nothing, and the reward differs within each group, so that we cannot skip samples.
+
+long, long_small, long_tiny: stories of 64 tokens, with 48, 16 and 8 samples per step.
+long_stock: our side of `long` with SGLang's own CPU kernels, and without the shared prefill.
+short: 48 answers of 12 tokens to the example's prompts.
+
+A start lasts from the launch to the end of the first step, less a usual step. Aim: no longer than
+TRL's. --quick judges only that the jobs were sound and did equal work.
+
+Two more parts run only if --parts names them. They have one seed, so they decide nothing.
+
 no_faults: the time from launch to the first greedy evaluation that reaches --target.
 kills: the same, with a SIGKILL half a step after steps 1 and 2. We lose a trainer group and then an
     engine. TRL loses its ranks, and resumes at once. It saves after every step here, which is its
@@ -44,15 +54,16 @@ from benchmarks import report
 from benchmarks.learning import example_job, series
 from benchmarks.live.trace import TraceFault
 from benchmarks.sections import versus_trl as section
-from benchmarks.versus_trl import figures, install, loads, trl_side
-from benchmarks.versus_trl.figures import CALM, KILLED, LEARNING, OURS, SIDES, SPEEDUPS, TRL
+from benchmarks.versus_trl import figures, install, loads, stock_kernels, trl_side
+from benchmarks.versus_trl.figures import CALM, KILLED, LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
 
-PARTS = (*SPEEDUPS, *LEARNING)
+TIMED = ("long", STOCK, *(load for load in SPEEDUPS if load != "long"))
+PARTS = (*TIMED, *LEARNING)
 
 
 def main() -> int:
     parser = series.parser(__doc__)
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=TIMED)
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES)
     parser.add_argument("--target", type=float, default=0.6, help="a held-out accuracy, 0 to 1")
     trl_side.add_options(parser)
@@ -65,19 +76,25 @@ def main() -> int:
     arms = series.Series(args, overrides)
     with tempfile.TemporaryDirectory() as scratch:
         for part in (p for p in PARTS if p in args.parts):
-            load = part if part in SPEEDUPS else "learn"
+            load = part if part in TIMED else "learn"
             arguments = [*loads.arguments(load, Path(scratch), quick=args.quick), *overrides]
+            if part == STOCK:
+                if OURS in args.sides:
+                    arms.measure(f"{part}/{OURS}", partial(stock_kernels.run, arguments=arguments))
+                continue
             for side in args.sides:
                 trace = _kills(arms, side) if part == KILLED else []
                 arm = partial(trainers[side], arguments=arguments, trace=trace, target=args.target)
                 arms.measure(f"{part}/{side}", arm)
 
-    print(section.speed_table(arms.runs), section.time_table(arms.runs, args.target), sep="\n\n")
+    print(section.speed_table(arms.runs))
+    if set(args.parts) & set(LEARNING):
+        print(section.time_table(arms.runs, args.target))
     found = {"trl": install.PINS["trl"], "target": args.target, "overrides": overrides}
     found["trl_ranks"] = args.trl_ranks
     aims = figures.aims(arms.runs, args.target)
     if args.quick:
-        aims = {"problems": aims["problems"]}
+        aims = {name: aims[name] for name in ("problems", "loads_with_unequal_work")}
     return report.finish(
         "versus_trl", found | arms.figures(), aims, verify=args.verify, out=args.out
     )

@@ -9,8 +9,11 @@ from benchmarks.learning.record import Run
 from benchmarks.report import Aim
 
 SIDES = OURS, TRL = "ours", "trl"
-SPEEDUPS = {"long": 1.5, "short": 2.0, "long_small": 1.2}
+SPEEDUPS = {"long": 1.5, "short": 2.0, "long_small": 1.2, "long_tiny": 1.0}
 """The aim of each load, as a multiple of TRL's samples per second."""
+
+STOCK = "long_stock"
+"""The long load without our CPU kernels. Only our side runs it."""
 
 LEARNING = CALM, KILLED = "no_faults", "kills"
 KILLS = ((1, "any trainer"), (2, "any engine"))
@@ -44,17 +47,52 @@ def throughput(run: Run | None) -> Throughput | None:
     )
 
 
+def pairs(runs: Mapping[str, Run]) -> dict[str, tuple[Run, Run]]:
+    """Our run and TRL's, for each load that both have timed."""
+    return {
+        load: (runs[f"{load}/{OURS}"], runs[f"{load}/{TRL}"])
+        for load in SPEEDUPS
+        if all(throughput(runs.get(f"{load}/{side}")) for side in SIDES)
+    }
+
+
+def speedup(ours: Run, trl: Run, wanted: float = 1.0) -> Aim:
+    return Aim.ratio(trl.step_times(), ours.step_times(), wanted, at_most=False)
+
+
+def stock_speedup(runs: Mapping[str, Run]) -> Aim | None:
+    ours, trl = runs.get(f"{STOCK}/{OURS}"), runs.get(f"long/{TRL}")
+    if ours and trl and throughput(ours) and throughput(trl) and not ours.problems:
+        return speedup(ours, trl)
+    return None
+
+
+def start_s(run: Run) -> float:
+    """From the launch to the end of the first step, less a usual step. This includes whatever a
+    trainer puts off until its first step."""
+    return run.steps[0].at_s - run.step_s()
+
+
+def unequal_loads(runs: Mapping[str, Run]) -> list[str]:
+    """The loads whose steps did not all generate and train the same number of answer tokens."""
+    return [
+        load
+        for load, (ours, trl) in pairs(runs).items()
+        if len({(step.answer_tokens, step.skipped) for step in ours.steps + trl.steps}) > 1
+    ]
+
+
 def aims(runs: Mapping[str, Run], target: float) -> dict[str, Aim]:
-    found = {}
-    for load, wanted in SPEEDUPS.items():
-        ours, trl = (throughput(runs.get(f"{load}/{side}")) for side in SIDES)
-        if ours is None or trl is None:
-            continue
-        times = (runs[f"{load}/{side}"].step_times() for side in (TRL, OURS))
-        found[f"{load}_speedup"] = Aim.ratio(*times, wanted, at_most=False)
-        if load == "long":
-            least = min(side.answer_tokens / side.prompt_tokens for side in (ours, trl))
-            found["long_answer_to_prompt_tokens"] = Aim(least, 1, at_most=False)
+    both = pairs(runs)
+    found = {f"{load}_speedup": speedup(*pair, SPEEDUPS[load]) for load, pair in both.items()}
+    if both:
+        found["start_ratio"] = Aim.mean([start_s(a) / start_s(b) for a, b in both.values()], 1)
+    if "long" in both:
+        least = min(
+            run.steps[-1].answer_tokens / run.steps[-1].prompt_tokens for run in both["long"]
+        )
+        found["long_answer_to_prompt_tokens"] = Aim(least, 1, at_most=False)
+    found["loads_with_unequal_work"] = Aim(len(unequal_loads(runs)), 0)
     if killed := [run for name, run in runs.items() if name.startswith(f"{KILLED}/")]:
         missed = sum(len(KILLS) - kills_before(run, target) for run in killed)
         found["kills_that_missed"] = Aim(missed, 0)

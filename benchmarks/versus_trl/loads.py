@@ -5,37 +5,37 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from benchmarks.learning import equal_steps
+
 from examples.make_destinations import CITIES
 
 CONSTANT = "--optimizer.lr 1e-9 --rl.eval_prompts 0"
-"""Nothing is learned, so answers keep their length."""
 
 LOADS = {
-    "short": f"{CONSTANT} --training.steps 6",
-    "long": f"{CONSTANT} --training.steps 4 --rollout.max_response_tokens 64",
-    "long_small": f"{CONSTANT} --training.steps 6 --rl.groups_per_step 2 "
-    "--rollout.max_response_tokens 64",
+    "long": f"{CONSTANT} --training.steps 6",
+    "long_stock": f"{CONSTANT} --training.steps 4",
+    "short": f"{CONSTANT} --training.steps 4",
+    "long_small": f"{CONSTANT} --training.steps 4 --rl.groups_per_step 2",
+    "long_tiny": f"{CONSTANT} --training.steps 5 --rl.groups_per_step 1",
     "learn": "--rl.groups_per_step 4 --optimizer.lr 2e-5 --training.steps 9 --rl.eval_interval 3 "
     "--rl.eval_prompts 50",
 }
 
-TINY = "--rl.groups_per_step 2 --rl.samples_per_prompt 4"
-QUICK = {
-    "short": f"{TINY} --training.steps 2 --rollout.max_response_tokens 8",
-    "long": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40",
-    "long_small": f"{TINY} --training.steps 2 --rollout.max_response_tokens 40 "
-    "--rl.groups_per_step 1 --rl.samples_per_prompt 8",
-    "learn": f"{TINY} --training.steps 3 --rollout.max_response_tokens 8 --rl.eval_prompts 10",
-}
+SHORT_TOKENS, LONG_TOKENS = 12, 64
+
+QUICK = "--rl.groups_per_step 2 --rl.samples_per_prompt 4 --training.steps 2"
+QUICK_LEARN = f"{QUICK} --training.steps 3 --rollout.max_response_tokens 8 --rl.eval_prompts 10"
 
 
 def arguments(load: str, scratch: Path, *, quick: bool) -> list[str]:
     """The long loads' data is written to `scratch`."""
-    found = [*LOADS[load].split(), *(QUICK[load].split() if quick else [])]
-    if load.startswith("long"):
-        reward = Path(__file__).with_name("long_reward.py")
-        found += ["--data.path", str(_stories(scratch)), "--rl.reward", f"{reward}:compute_score"]
-    return found
+    found = LOADS[load].split()
+    if load == "learn":
+        return found + (QUICK_LEARN.split() if quick else [])
+    found += equal_steps.arguments(SHORT_TOKENS if quick or load == "short" else LONG_TOKENS)
+    if load != "short":
+        found += ["--data.path", str(_stories(scratch))]
+    return found + (QUICK.split() if quick else [])
 
 
 def _stories(scratch: Path) -> Path:

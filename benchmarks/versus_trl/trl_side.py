@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from benchmarks.learning.equal_steps import IGNORE_EOS
 from benchmarks.learning.example_job import MEMORY_INTERVAL_S, STALL_S, resolved
 from benchmarks.learning.record import Evaluation, Kill, Run, Step
 from benchmarks.live.driver import PRETRAINED, Job, TimedJob
@@ -92,6 +93,8 @@ def grpo_config(job: Resolved, setup: Setup, *, saves: bool) -> dict[str, Any]:
             f"{samples} samples do not fill the micro-batches of {setup.ranks} TRL ranks: change "
             "the batch, or per_device_train_batch_size in --trl-config"
         )
+    if IGNORE_EOS in job.get("rollout.engine_args"):
+        tuned["generation_kwargs"] = {"eos_token_id": -1, **tuned.get("generation_kwargs", {})}
     return {
         "use_cpu": True,
         "ddp_backend": "gloo" if setup.ranks > 1 else None,

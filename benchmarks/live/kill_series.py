@@ -1,0 +1,91 @@
+"""Kills trainer groups of one job, one after the other, and times the steps around each kill."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import time
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from benchmarks.learning import equal_steps
+from benchmarks.live.arms import GROUPS, PRETRAINED, Arm
+from benchmarks.live.driver import Job, TimedJob
+from benchmarks.live.trace import WINDOW_STEPS
+from benchmarks.soak.verdicts import judged
+from benchmarks.soak.watch import Watch
+
+from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.events.log import Kind
+
+ANSWER_TOKENS, WARM_UP_STEPS, STEPS_PER_KILL = 16, 2, 4
+
+RESTART_WINDOW_S = RecoverySection().role_restart_window_s * STEPS_PER_KILL / WINDOW_STEPS
+"""Gives about the restart back-off that the default gives with one kill in ten steps."""
+
+ARGUMENTS = (
+    *Arm("role_isolated", "trainers", "pretrained", 10_000, 0, checkpoint_every_steps=10_000).keys,
+    *equal_steps.arguments(ANSWER_TOKENS),
+    *("--recovery.role_restart_window_s", str(RESTART_WINDOW_S), "--recovery.disable_last_saving"),
+)
+
+
+def draw(kills: int) -> list[tuple[str, float]]:
+    """Each kill's victim and its time as a share of a step. The times cover the step evenly."""
+    rng = random.Random(0)
+    found = [(f"trainer-{i % GROUPS}", (i + rng.random()) / kills) for i in range(kills)]
+    return rng.sample(found, kills)
+
+
+def run(folder: Path, kills: int, save: Callable[[dict[str, Any]], None]) -> list[str]:
+    """Calls `save` after each kill, and returns the job's problems."""
+    with TimedJob(folder / "run", PRETRAINED) as job:
+        killer = _Killer(job)
+
+        def drive() -> None:
+            job.start(*ARGUMENTS)
+            killer.warm_up()
+            for victim, share in draw(kills):
+                save(killer.kill(victim, share))
+            job.interrupt()
+            job.end()
+
+        return [problem for found in judged(job, drive)["problems"].values() for problem in found]
+
+
+class _Killer:
+    def __init__(self, job: Job) -> None:
+        self._watch = Watch(job)
+        self._watch.listeners.append(self._see)
+        self._updates: dict[str, dict[str, Any]] = {}  # each group's last optimizer phase
+
+    def warm_up(self) -> None:
+        self._watch.until(lambda: self._watch.participants == GROUPS, "all groups to train")
+        self._watch.until_step(self._watch.step + WARM_UP_STEPS)
+
+    def kill(self, victim: str, share: float) -> dict[str, Any]:
+        """`steps_s` begins and ends with an undisturbed step. Those between them last from the kill
+        to one step after the replacement's first commit."""
+        watch, commits_s = self._watch, self._watch.commits_mono_s
+        first, pid = watch.step, self._updates[victim]["pid"]
+        due_s = commits_s[first] + share * (commits_s[first] - commits_s[first - 1])
+        time.sleep(max(0.0, due_s - time.monotonic()))
+        os.kill(pid, signal.SIGKILL)
+        killed_s = time.monotonic()
+        watch.until(lambda: self._updates[victim]["pid"] != pid, f"the return of {victim}")
+        back = self._updates[victim]["step"]
+        watch.until_step(back + 2)
+        marks_s = (commits_s[step] for step in range(first - 1, back + 3))
+        return {
+            "subject": victim,
+            "share": round(share, 3),
+            "recovery_s": round(commits_s[back] - killed_s, 2),
+            "steps_s": [round(b - a, 3) for a, b in pairwise(marks_s)],
+        }
+
+    def _see(self, line: dict[str, Any]) -> None:
+        if (line["kind"], line.get("phase")) == (Kind.PHASE, "optimizer"):
+            self._updates[line["name"]] = line
