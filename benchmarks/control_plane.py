@@ -56,7 +56,10 @@ def measure(engines: int, steps: int, folder: Path) -> dict[str, Any]:
         release(job)
         job.wait_step(first := job.step() + 2)
         began_s, before = time.monotonic(), cpu_s(job)
-        job.wait_step(first + steps)
+        totals_s = [sum(before.values())]
+        for step in range(first, first + steps):
+            job.wait_step(step + 1)
+            totals_s.append(sum(cpu_s(job).values()))
         took_s, after = time.monotonic() - began_s, cpu_s(job)
         installs = sum(first <= e.step < first + steps for e in job.events(Kind.INSTALL))
         assert installs == engines * steps and not job.events(Kind.FAULT), job.story()
@@ -66,13 +69,9 @@ def measure(engines: int, steps: int, folder: Path) -> dict[str, Any]:
         "engines": engines,
         "samples": samples,
         "step_s": round(took_s / steps, 2),
+        "ms_per_engine": [1000 * (b - a) / engines for a, b in itertools.pairwise(totals_s)],
         "cpu_ms": {role: round(ms, 1) for role, ms in per_step_ms.items()},
     }
-
-
-def growth(small: dict[str, Any], large: dict[str, Any]) -> float:
-    """The factor by which the CPU time grows, divided by that of the engines."""
-    return large["cpu_ms"]["total"] / small["cpu_ms"]["total"] * small["engines"] / large["engines"]
 
 
 def main() -> int:
@@ -91,7 +90,9 @@ def main() -> int:
         cells = "  ".join(f"{role} {ms:6.0f} ms" for role, ms in row["cpu_ms"].items())
         print(f"{engines:4} engines  step {row['step_s']:.1f} s  {cells}", flush=True)
     aims = {
-        f"growth_{a['engines']}_to_{b['engines']}": Aim(growth(a, b), 1.0)
+        f"growth_{a['engines']}_to_{b['engines']}": Aim.ratio(
+            b["ms_per_engine"], a["ms_per_engine"], 1.0
+        )
         for a, b in itertools.pairwise(rows)
     }
     figures = {"steps": steps, "rows": rows}

@@ -7,7 +7,7 @@ role: first wait 0, interval 1 s, timeout 2 s. Labelled faults and innocents, a 
 real engine can be made to do is done by fake ones. A retirement of an engine in which nothing was
 broken is a false alarm, whenever it comes; not of one that ended by itself (its port was taken).
 Aims: precision and recall 1, exits in less than 2 s and hangs in less than interval + timeout
-(medians). 12 minutes, with --quick 4.
+(means). 12 minutes, with --quick 4.
 
 `--part roles`: two real trainer groups and a process that beats as the rollout role does, under the
 watcher of the supervisor (detection_roles.py). Aim: hangs in less than the limit (4 s) and 3 s.
@@ -45,7 +45,7 @@ from benchmarks.detection_cases import (
     Fault,
     Innocent,
 )
-from benchmarks.report import Aim, finish
+from benchmarks.report import Aim, aims_json, finish
 
 from serving_pool import open_pool
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -281,6 +281,18 @@ def show(found: dict[str, Any]) -> None:
                 )
 
 
+def aims_of(found: dict[str, Any], *, engines: bool) -> dict[str, Aim]:
+    aims = {name: Aim(found[name], 1.0, at_most=False) for name in ("precision", "recall")}
+    limits_s = {"hang": INTERVAL_S + TIMEOUT_S, "exit": 2.0}
+    if not engines:  # a wedged rank is given a second to write its stacks
+        limits_s = {"hang": detection_roles.SILENCE_S + 3.0}
+    for kind, limit_s in limits_s.items():
+        delays_s = [t["delay_s"] for t in found["trials"] if t["kind"] == kind]
+        noticed_s = [UNNOTICED_S if delay_s is None else delay_s for delay_s in delays_s]
+        aims[f"{kind}s/mean_s"] = Aim.mean(noticed_s, limit_s)
+    return aims
+
+
 def main() -> int:
     parser = argparse.ArgumentParser()
     parser.add_argument("--part", choices=("engines", "roles"), default="engines")
@@ -308,16 +320,9 @@ def main() -> int:
     for trial in accused:
         print(f"false alarm: {trial.case}: {trial.cause}")
     out = args.out or ROOT / f"benchmarks/results/{name}.json"
-    out.write_text(json.dumps({**found, "trials": [asdict(t) for t in trials]}, indent=1))
-    # A wedged rank is given a second to write its stacks.
-    hang_s = INTERVAL_S + TIMEOUT_S if engines else detection_roles.SILENCE_S + 3.0
-    aims = {
-        "precision": Aim(found["precision"], 1.0, at_most=False),
-        "recall": Aim(found["recall"], 1.0, at_most=False),
-        "hangs/median_s": Aim(found["hangs"].get("median_s", UNNOTICED_S), hang_s),
-    }
-    if engines:
-        aims["exits/median_s"] = Aim(found["exits"].get("median_s", UNNOTICED_S), 2.0)
+    stored = {**found, "trials": [asdict(t) for t in trials]}
+    aims = aims_of(stored, engines=engines)
+    out.write_text(json.dumps(stored | {"aims": aims_json(aims)}, indent=1))
     return finish(name, found, aims, verify=args.verify)
 
 

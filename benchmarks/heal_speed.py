@@ -123,12 +123,12 @@ def main() -> int:
         for name, found in heals.items()
     }
     ours = figures["ours"]
-    speedup = ours["gb_per_s"] / figures["torchft"]["gb_per_s"]
+    speeds = ([heal["gb_per_s"] for heal in found] for found in heals.values())
     aims = {
-        "speed, ours / torchft": Aim(speedup, 1.0, at_most=False),
+        "speed, ours / torchft": Aim.ratio(*speeds, 1.0, at_most=False),
         "extra host memory / state": Aim(max(ours["donor_extra"], ours["joiner_extra"]), 0.1),
     }
-    return finish("heal_speed", figures, aims, verify=args.verify, out=args.out)
+    return finish("heal_speed", figures | {"heals": heals}, aims, verify=args.verify, out=args.out)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -33,6 +34,7 @@ from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 VOCAB, SYSTEM, PROMPT, ANSWER, SAMPLES = 49152, 24, 45, 8, 8
+REPEATS = 4
 
 
 def random_model(layers: int) -> torch.nn.Module:
@@ -92,18 +94,23 @@ def main() -> int:
     (samples,) = prefix_views(batch, np.arange(n), 1)
     (rows,) = micro_batches(batch, samples, rows=n, length=length, count=1)
     (row,) = MicroBatcher(rows=n, seq_len=64).split(batch, [samples], 0)
-    packed_s, packed_mb, found = measure(
-        model, lambda: packed_loss(model, loss, row, row.labels_BAC)
-    )
-    padded_s, padded_mb, expected = measure(
-        model, lambda: loss(model(rows.input_BS), rows.labels_BSC)[0]
-    )
+    packed, padded = [], []
+    for _ in range(REPEATS):
+        seconds, packed_mb, found = measure(
+            model, lambda: packed_loss(model, loss, row, row.labels_BAC)
+        )
+        packed.append(seconds)
+        seconds, padded_mb, expected = measure(
+            model, lambda: loss(model(rows.input_BS), rows.labels_BSC)[0]
+        )
+        padded.append(seconds)
+    packed_s, padded_s = fmean(packed), fmean(padded)
     figures = {
         "padded": {"positions": rows.input_BS.numel(), "cpu_s": padded_s, "peak_mb": padded_mb},
         "packed": {"positions": row.input_BS.numel(), "cpu_s": packed_s, "peak_mb": packed_mb},
     }
     aims = {
-        "speedup": Aim(padded_s / packed_s, 4.0, at_most=False),
+        "speedup": Aim.ratio(padded, packed, 4.0, at_most=False),
         "memory_ratio": Aim(packed_mb / padded_mb, 0.3),
         "gradient_difference": Aim(float((found - expected).norm() / expected.norm()), 1e-5),
     }

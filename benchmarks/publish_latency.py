@@ -12,6 +12,8 @@ One real SGLang engine on the CPU takes a random model of 1 GB, by turns in two 
 The engine is in bfloat16, as on a GPU; the full run adds one in float32. Aim: ours takes at most
 twice as long. The first two versions allocate the server's memory and are reported apart. The full
 run takes about three minutes and 10 GB of memory.
+
+`--part weight_handover` compares loading a file with receiving tensors.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ import aiohttp
 import torch
 from safetensors.torch import load_file, save_file
 
-from benchmarks.report import Aim, also_written_to, finish, margin
+from benchmarks.report import Aim, also_written_to, finish, margin, run_part
 
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -179,6 +181,7 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--verify", action="store_true")
     parser.add_argument("--out", type=Path)
+    run_part(parser, ["weight_handover"])
     args = parser.parse_args()
     torch.set_num_threads(1)  # as in a trainer rank
     dtypes, repeats = (["bfloat16"], 5) if args.quick else (["bfloat16", "float32"], 9)

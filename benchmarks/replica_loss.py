@@ -156,6 +156,7 @@ def main() -> int:
                 rows.append(row)
                 added.append(kill.added_s)
             aims[f"{layout}/most_added_s"] = Aim(max(added), AIM_S)
+            aims[f"{layout}/mean_added_s"] = Aim.mean(added, AIM_S)
             if args.out is not None:  # an interrupted run keeps its finished layouts
                 write(args.out, rows, aims)
     return finish("replica_loss", LIMITS, aims, verify=args.verify)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import io
 import json
 import math
+import sys
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -88,6 +90,17 @@ def options(description: str | None, quick: str = "a short run") -> argparse.Arg
     parser.add_argument("--verify", action="store_true", help="exit with 1 if an aim is missed")
     parser.add_argument("--out", type=Path, help="the result file")
     return parser
+
+
+def run_part(parser: argparse.ArgumentParser, parts: Sequence[str]) -> None:
+    """Add --part. If it is given, run that module with the other arguments, and exit."""
+    selector = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for each in (parser, selector):
+        each.add_argument("--part", choices=parts, help="run this instead; it has its own --help")
+    args, rest = selector.parse_known_args()
+    if args.part:
+        sys.argv[1:] = rest
+        sys.exit(importlib.import_module(f"benchmarks.{args.part}").main())
 
 
 def transport_of(events: Iterable[Event]) -> str:

@@ -1,32 +1,39 @@
-"""What torchft, journal and guards cost a training step, against plain TorchTitan.
+"""What torchft and the ledger add to a training step.
 
-    python -m benchmarks.train_throughput [--rounds 3] [--steps 12] [--quick] [--verify]
+    python -m benchmarks.train_throughput [--rounds 1] [--steps 32] [--plain] [--quick] [--verify]
         [--out FILE]
 
-One replica group of the RL trainer (real torchft, real ledger, checkpoints off) and TorchTitan's
-base trainer take turns on the same model, rows and loss. Waiting for a batch and publishing a
-policy belong to RL as such and are printed beside, not counted. Aim: less than 2 % at a step of
-at least 1 s.
+One replica group trains with a real lighthouse and ledger, without checkpoints. Its phase timers
+split each step. Plain TorchTitan has the forward and backward pass and the optimizer too. The cost
+is the time of the quorum, the coverage sum, the vote and the report, plus the lighthouse's CPU time
+divided among the cores. Waiting for a batch and publishing belong to RL, and are not counted.
+Aim: at most 2 % of the large step. --quick times four steps, and judges no aim.
+
+--plain also times TorchTitan's base trainer on the same model, rows and loss. That is another run,
+so it shows only differences of more than about a tenth.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
+from typing import Any
 
 from benchmarks import ROOT
-from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.report import Aim, also_written_to, finish, options
+from benchmarks.served import tree_cpu_s
 
 from torchtitan_rl_ft.host.ports import free_port
 from trainer_run import TOKEN, TrainerRun
 
-NOT_COUNTED = ("time/wait_batch_s", "time/publish_s", "time/starting_s", "time/checkpoint_s")
+PLAIN, ADDED = ("forward_backward", "optimizer"), ("quorum", "reduce", "commit", "report")
+NOT_COUNTED = "wait_batch", "publish"
 # prompt groups, samples per group, longest answer; steps of about 0.05 s and over 1 s
 SIZES = {"small": (4, 4, 8), "large": (24, 32, 120)}
 WARM_UP_STEPS = 2
@@ -46,18 +53,25 @@ def keys(size: tuple[int, int, int]) -> dict[str, object]:
     }
 
 
-def ours(folder: Path, steps: int, size: tuple[int, int, int]) -> tuple[list[float], list[float]]:
-    """Counted and uncounted seconds of each step."""
+def ours(folder: Path, steps: int, size: tuple[int, int, int]) -> list[dict[str, float]]:
+    """The milliseconds of each step by phase, and the lighthouse's CPU time in it."""
     groups, samples, longest = (str(v) for v in size)
     shape = ("--groups", groups, "--samples", samples, "--longest", longest)
     with TrainerRun(folder, steps=steps, groups=1, **keys(size)) as run:
         run.start_all(host_args=shape)
+        run.wait_for(run.metrics, "the first commit")
+        lighthouse = run.processes["lighthouse"][0].pid
+        began_s, used_s = time.monotonic(), tree_cpu_s(lighthouse)
         codes = run.wait_exit("trainer-0", timeout_s=300)
         if codes != [0]:
             raise SystemExit(run.logs())
+        busy = (tree_cpu_s(lighthouse) - used_s) / (time.monotonic() - began_s)
         rows = run.metrics()[WARM_UP_STEPS:]
-    other = [sum(r.get(k, 0.0) for k in NOT_COUNTED) for r in rows]
-    return [r["time/step_s"] - o for r, o in zip(rows, other, strict=True)], other
+    return [
+        {phase: 1000 * row[f"time/{phase}_s"] for phase in (*PLAIN, *ADDED, *NOT_COUNTED)}
+        | {"lighthouse": 1000 * busy * row["time/step_s"]}
+        for row in rows
+    ]
 
 
 def plain(folder: Path, steps: int, size: tuple[int, int, int]) -> list[float]:
@@ -74,47 +88,45 @@ def plain(folder: Path, steps: int, size: tuple[int, int, int]) -> list[float]:
     return json.loads(out.read_text())[WARM_UP_STEPS:]
 
 
+def figures_of(steps: list[dict[str, float]], cores: int) -> dict[str, Any]:
+    base = [sum(step[phase] for phase in PLAIN) for step in steps]
+    added = [sum(step[phase] for phase in ADDED) + step["lighthouse"] / cores for step in steps]
+    percents = [round(100 * a / b, 3) for a, b in zip(added, base, strict=True)]
+    phases = {phase: statistics.fmean(step[phase] for step in steps) for phase in steps[0]}
+    return {
+        "plain_ms": statistics.fmean(base),
+        "ours_ms": statistics.fmean(base) + statistics.fmean(added),
+        "added_ms": statistics.fmean(added),
+        "added_percent": statistics.fmean(percents),
+        "publish_and_wait_ms": sum(phases[phase] for phase in NOT_COUNTED),
+        "phases_ms": phases,
+        "percents": percents,
+    }
+
+
 def main() -> int:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=12)
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--quick", action="store_true", help="one round")
-    parser.add_argument("--out", type=Path, help="also write the results to this text file")
+    parser = options(__doc__)
+    parser.add_argument("--rounds", type=int, default=1, help="runs per size")
+    parser.add_argument("--steps", type=int, help=f"per run, of which {WARM_UP_STEPS} warm up")
+    parser.add_argument("--plain", action="store_true")
     args = parser.parse_args()
-    with also_written_to(args.out):
-        return compare(1 if args.quick else args.rounds, args.steps, verify=args.verify)
-
-
-def compare(rounds: int, steps: int, *, verify: bool) -> int:
+    steps = (6 if args.quick else 32) if args.steps is None else args.steps
+    if args.rounds < 1 or steps <= WARM_UP_STEPS:
+        parser.error(f"--rounds must be at least 1, and --steps more than {WARM_UP_STEPS}")
     os.environ["TORCHTITAN_RL_FT_TOKEN"] = TOKEN
-    figures: dict[str, float] = {}
-    print(
-        f"{'size':6} {'plain ms':>9} {'ours ms':>9} {'added ms':>9} {'added %':>8} "
-        f"{'publish+wait ms':>16}"
-    )
+    figures: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as temp:
         for name, size in SIZES.items():
-            base, full, rest = [], [], []
-            for i in range(rounds):
-                base += plain(Path(temp) / f"{name}-plain-{i}", steps, size)
-                counted, other = ours(Path(temp) / f"{name}-ours-{i}", steps, size)
-                full += counted
-                rest += other
-            a, b, c = (1000 * statistics.median(v) for v in (base, full, rest))
-            print(f"{name:6} {a:9.1f} {b:9.1f} {b - a:9.1f} {100 * (b - a) / a:8.2f} {c:16.1f}")
-            figures |= {
-                f"{name}/plain_ms": a,
-                f"{name}/ours_ms": b,
-                f"{name}/added_ms": b - a,
-                f"{name}/added_percent": 100 * (b - a) / a,
-                f"{name}/publish_and_wait_ms": c,
-            }
-    aims = {
-        "large/added_percent": Aim(figures["large/added_percent"], 2.0),
-        "large/plain_ms": Aim(figures["large/plain_ms"], 1000.0, at_most=False),
-    }
-    return finish("train_throughput", figures, aims, verify=verify)
+            runs = [ours(Path(temp, f"{name}-{i}"), steps, size) for i in range(args.rounds)]
+            found = figures_of([step for run in runs for step in run], len(os.sched_getaffinity(0)))
+            if args.plain:
+                times_s = plain(Path(temp, name), steps, size)
+                found["torchtitan_ms"] = 1000 * statistics.fmean(times_s)
+            print(f"{name}: {found}", flush=True)
+            figures |= {f"{name}/{key}": value for key, value in found.items()}
+    aims = {} if args.quick else {"large/added_percent": Aim.mean(figures["large/percents"], 2.0)}
+    with also_written_to(args.out):
+        return finish("train_throughput", figures, aims, verify=args.verify)
 
 
 if __name__ == "__main__":

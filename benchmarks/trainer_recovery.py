@@ -20,7 +20,7 @@ reads the checkpoint that it saves every other step. A restarted job is clocked 
 commits. Phases are read from the run's events and the group's log. Each kill counts as a first
 fault, so no back-off precedes the restart.
 
-By default, spare and forked get 11 kills each, and cold and job one. --quick: one each. Aims: the
+By default, spare and forked get 11 kills each, and cold and job 3. --quick: one each. Aims: the
 default within twice a spare's time; a spare at least 5 times faster than a restart of the whole
 job, and in less than half of the time of a cold start.
 """
@@ -268,16 +268,22 @@ def measure(arms: dict[str, int]) -> tuple[dict[str, Any], dict[str, Aim]]:
         "repeats": min(arms.values()),
         "transport": ", ".join(sorted(transports)),
     }
-    aims = {}
-    if {"spare", "forked"} <= medians.keys():
-        aims["forked_to_spare"] = Aim(medians["forked"] / medians["spare"], 2.0)
-    if {"spare", "job"} <= medians.keys():
-        aims["job_to_spare"] = Aim(medians["job"] / medians["spare"], 5.0, at_most=False)
-    if {"spare", "cold"} <= medians.keys():
-        aims["spare_to_cold"] = Aim(medians["spare"] / medians["cold"], 0.5)
     if {"from_rollout", "cold"} <= medians.keys():
         figures["from_rollout_to_cold"] = medians["from_rollout"] / medians["cold"]
-    return figures, aims
+    return figures, aims_of(seconds)
+
+
+def aims_of(seconds: dict[str, list[float]]) -> dict[str, Aim]:
+    wanted = (
+        ("forked", "spare", 2.0, True),
+        ("job", "spare", 5.0, False),
+        ("spare", "cold", 0.5, True),
+    )
+    return {
+        f"{a}_to_{b}": Aim.ratio(seconds[a], seconds[b], aim, at_most=at_most)
+        for a, b, aim, at_most in wanted
+        if {a, b} <= seconds.keys()
+    }
 
 
 def median_phases(of: list[Figures]) -> Figures:
@@ -294,7 +300,7 @@ def show_phases(phases: dict[str, list[Figures]]) -> None:
 
 
 ARMS = ("spare", "from_rollout", "inprocess", "forked", "cold", "job_kept", "job")
-DEFAULT_KILLS = {"spare": 11, "forked": 11, "cold": 1, "job": 1}
+DEFAULT_KILLS = {"spare": 11, "forked": 11, "cold": 3, "job": 3}
 
 
 def main() -> int:

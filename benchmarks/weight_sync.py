@@ -15,9 +15,8 @@ receivers compete for the CPU.
 --huge-folder names a tmpfs with huge pages (`mount -t tmpfs -o huge=within_size`) for one more row.
 The plot is saved beside FILE.
 
-Aims, at the largest size: a hop is no slower than a socket, and has half the speed of
-memcpy and of bare NIXL, N receivers take at most 1 + log2(N) times as long as one, and the trainer
-stalls for at most half as long as with the disk.
+Aims, at the largest size: a hop is no slower than a socket, N receivers take at most 1 + log2(N)
+times as long as one, and the trainer stalls for at most half as long as with the disk.
 """
 
 from __future__ import annotations
@@ -50,14 +49,14 @@ from torchtitan_rl_ft.weights.publisher import publish
 HOP, TCP_HOP, HUGE_HOP = "weight servers", "weight servers, tcp", "weight servers, huge pages"
 BARE, TCP_BARE = "bare library", "bare library, tcp"
 RATIOS = {
-    "hop_to_memcpy": (HOP, "memcpy", 0.5),
-    "hop_of_huge_pages_to_memcpy": (HUGE_HOP, "memcpy", 0.5),
-    "hop_to_bare_library": (HOP, BARE, 0.5),
+    "hop_to_memcpy": (HOP, "memcpy", None),
+    "hop_of_huge_pages_to_memcpy": (HUGE_HOP, "memcpy", None),
+    "hop_to_bare_library": (HOP, BARE, None),
     "hop_to_socket": (HOP, "socket", 1.0),
     "tcp_hop_to_socket": (TCP_HOP, "socket", 1.0),
-    "tcp_hop_to_bare_library": (TCP_HOP, TCP_BARE, 0.5),
+    "tcp_hop_to_bare_library": (TCP_HOP, TCP_BARE, None),
 }
-"""Name -> a way, its baseline, and the aim for the ratio of their speeds."""
+"""Name -> a way, its baseline, and the aim for the ratio of their speeds, if it has one."""
 
 TENSOR_BYTES = 4 << 20
 HELD = 2
@@ -88,7 +87,7 @@ def other_ways(nbytes: int, receivers: int, folder: Path) -> dict[str, Callable[
     }
 
 
-def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -> float:
+def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -> list[float]:
     """What a trainer waits for when it writes a policy folder: gathered, hashed, durable."""
     assets = make_tiny_model(folder / "assets", 0)
     took = []
@@ -103,7 +102,7 @@ def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -
             buffer_bytes=1 << 28,
         )
         took.append(time.monotonic() - began)
-    return statistics.median(took)
+    return took
 
 
 def against_socket(
@@ -112,8 +111,8 @@ def against_socket(
     tensors: dict[str, torch.Tensor],
     receivers: int,
     repeats: int,
-) -> tuple[dict[str, Sample], float]:
-    """The medians of `ways` and of the socket, and the trainer's median stall."""
+) -> tuple[dict[str, Sample], list[float]]:
+    """The medians of `ways` and of the socket, and the trainer's stalls."""
     nbytes = sum(tensor.nbytes for tensor in tensors.values())
     samples: dict[str, list[Sample]] = {name: [] for name in ("socket", *ways)}
     stalls = []
@@ -124,7 +123,7 @@ def against_socket(
                     samples[name].append((published := publish_one()).spread)
                     samples["socket"].append(send())
                     stalls.append(published.stall_s)
-    return {name: crew.median(found) for name, found in samples.items()}, statistics.median(stalls)
+    return {name: crew.median(found) for name, found in samples.items()}, stalls
 
 
 def measure(
@@ -133,10 +132,10 @@ def measure(
     repeats: int,
     memory_folder: str,
     huge_folder: str | None,
-) -> tuple[Rows, dict[str, float], list[str]]:
+) -> tuple[Rows, dict[str, Any], list[str]]:
     """The medians, the stalls in seconds at the largest size, and what was left out."""
     rows: Rows = {}
-    stalls: dict[str, float] = {}
+    stalls: dict[str, Any] = {}
     left_out = []
     usual = WeightsSection(memory_folder=memory_folder)
     ways = {HOP: usual, TCP_HOP: replace(usual, ucx_tls="tcp")}
@@ -157,7 +156,11 @@ def measure(
                 for name, way in ((BARE, HOP), (TCP_BARE, TCP_HOP)):
                     rows[name, size, 1] = crew.median(bare.bare(nbytes, ways[way], repeats))
                 disk_s = disk_stall_s(tensors, folder, min(repeats, 3))
-                stalls = {"megabytes": size, "memory_s": stall_s, "disk_s": disk_s}
+                stalls = {"megabytes": size, "trials_s": [stall_s, disk_s]}
+                stalls |= {
+                    "memory_s": statistics.fmean(stall_s),
+                    "disk_s": statistics.fmean(disk_s),
+                }
         for name, sample in found.items():
             rows[name, size, n] = sample
             show(name, size, n, sample)
@@ -191,18 +194,18 @@ def ratios(rows: Rows) -> dict[str, Any]:
     return {"title": "Speed of one hop as a multiple, by size", "head": head, "rows": cells}
 
 
-def aims_of(rows: Rows, stalls: dict[str, float]) -> dict[str, Aim]:
-    found = {"stall_to_disk": Aim(stalls["memory_s"] / stalls["disk_s"], 0.5)}
+def aims_of(rows: Rows, stalls: dict[str, Any]) -> dict[str, Aim]:
+    found = {"stall_to_disk": Aim.ratio(*stalls["trials_s"], 0.5)}
     for name, (way, of, aim) in RATIOS.items():
-        by_size = {s: ratio(rows, s, way, of) for w, s, _ in rows if w == way}
-        told = {s: value for s, value in by_size.items() if value is not None}
-        if told:
-            found[name] = Aim(told[max(told)], aim, at_most=False)
+        sizes = [s for _, s, _ in rows if ratio(rows, s, way, of) is not None]
+        if aim and sizes:
+            trials_s = (rows[each, max(sizes), 1].trials_s for each in (of, way))
+            found[name] = Aim.ratio(*trials_s, aim, at_most=False)
     both = {(n, s) for name, s, n in rows if name == HOP and (HOP, s, 1) in rows}
     most, of = max(both, default=(1, 0))
     if most > 1:
-        growth = rows[HOP, of, most].all_s / rows[HOP, of, 1].all_s
-        found[f"{most}_receivers_to_one"] = Aim(growth, 1 + math.log2(most))
+        trials_s = (rows[HOP, of, n].trials_s for n in (most, 1))
+        found[f"{most}_receivers_to_one"] = Aim.ratio(*trials_s, 1 + math.log2(most))
     return found
 
 

@@ -20,8 +20,6 @@ learning: the example, while a trainer group, an engine, a worker and rollout ge
     The seed draws their order and moments. The example's score.py plays the held-out rows with
     transformers alone. Aims for every seed: 85 %, and 40 points above the untrained model.
 
-An aim is undecided if single kills, or pairs of steps, fall on both sides of it.
-
 We chose TRL's settings from single CPU times of one rank, on two busy AMD EPYC cores:
 
     generating 24 first replies    generate() 32.0 s; continuous batching of 256 tokens 29.5 s, of

@@ -94,6 +94,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="host_loss_") as temporary:
         folder = Path(tempfile.mkdtemp(dir=args.keep or temporary))
         recovery = measure(trace, keys, folder / "recovery")
+        print(f"recovery: {recovery}", flush=True)
         restart = measure(trace, keys, folder / "restart", detection_s)
     pairs = zip(recovery["losses"], restart["losses"], strict=True)
     ratios = [round(ours["stall_s"] / theirs["stall_s"], 3) for ours, theirs in pairs]
@@ -101,6 +102,7 @@ def main() -> int:
     found |= {"recovery": recovery, "restart": restart}
     aims = {
         "stall_ratio": Aim(max(ratios), 0.2),
+        "mean_stall_ratio": Aim.mean(ratios, 0.2),
         "lost_samples": Aim(recovery["samples"]["lost"] + restart["samples"]["lost"], 0),
     }
     return finish("host_loss", found, aims, verify=args.verify, out=args.out)

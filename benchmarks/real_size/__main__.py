@@ -1,6 +1,6 @@
 """The head's roles at the size of a real job: stalls, false deaths, CPU time and memory.
 
-    python -m benchmarks.real_size [--quick] [--out FILE] [--verify]
+    python -m benchmarks.real_size [--rounds 1] [--quick] [--out FILE] [--verify]
 
 A job with 32 engines and 128 ranks resumes a journal of 100,000 finished steps. It generates,
 seals and commits a batch of 512 x 8k tokens. A second job does so with 2,048 x 32k. All samples
@@ -18,6 +18,7 @@ import contextlib
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -90,17 +91,27 @@ def measure(load: Load, folder: Path) -> dict[str, Any]:
 
 
 def aims_of(rows: list[dict[str, Any]]) -> dict[str, Aim]:
+    """A timed aim is judged at the size where it is worst, with one trial per round."""
+    sizes = sorted({row["samples"] for row in rows})
+    loads = [[row for row in rows if row["samples"] == size] for size in sizes]
+
+    def worst(figure: Callable[[dict[str, Any]], float], aim: float) -> Aim:
+        return Aim.mean(max((list(map(figure, load)) for load in loads), key=sum), aim)
+
+    def totals(key: str) -> list[list[float]]:
+        return [[sum(row[key].values()) for row in load] for load in reversed(loads)]
+
     aims = {
-        "stall_s": Aim(max(max(row["stall_s"].values()) for row in rows), 1.0),
+        "stall_s": worst(lambda row: max(row["stall_s"].values()), 1.0),
         "false_deaths": Aim(sum(len(row["false_deaths"]) for row in rows), 0),
-        "serving_us_per_token": Aim(max(row["cpu_us"]["serving"] for row in rows), 2.0),
-        "bytes_per_token": Aim(max(sum(row["bytes"].values()) for row in rows), 40),
+        "serving_us_per_token": worst(lambda row: row["cpu_us"]["serving"], 2.0),
+        "bytes_per_token": Aim(max(map(max, totals("bytes"))), 40),
         "ledger_problems": Aim(sum(len(row["ledger_problems"]) for row in rows), 0),
     }
-    if len(rows) > 1:
-        for name, key in (("time", "cpu_us"), ("memory", "bytes")):
-            small, large = (sum(row[key].values()) for row in rows)
-            aims[f"growth_of_{name}_per_token"] = Aim(large / small, LINEAR)
+    if len(loads) > 1:
+        large, small = map(max, totals("bytes"))
+        aims["growth_of_time_per_token"] = Aim.ratio(*totals("cpu_us"), LINEAR)
+        aims["growth_of_memory_per_token"] = Aim(large / small, LINEAR)
     return aims
 
 
@@ -109,9 +120,12 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="only 512 x 8k tokens")
     parser.add_argument("--out", type=Path)
     parser.add_argument("--verify", action="store_true")
+    parser.add_argument("--rounds", type=int, default=1, help="runs per size; intervals need two")
     args = parser.parse_args()
+    if args.rounds < 1:
+        parser.error("--rounds must be at least 1")
     rows = []
-    for load in LOADS[:1] if args.quick else LOADS:
+    for load in args.rounds * (LOADS[:1] if args.quick else LOADS):
         with tempfile.TemporaryDirectory(prefix="real_size_") as folder:
             rows.append(row := measure(load, Path(folder)))
         print(f"{load.samples:,} x {load.length:,} tokens in {row['took_s']} s")

@@ -56,7 +56,6 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         training.train_throughput,
         overhead.overhead,
         weights.weight_sync,
-        weights.weight_handover,
         training.packed_rows,
         training.semi_sync,
         training.loss_memory,
@@ -64,9 +63,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         weights.publish_latency,
         weights.heal_speed,
         scale.real_size,
-        scale.partials,
         scale.data_loading,
-        scale.run_trace,
         scale.simulator,
     )
 }

@@ -2,57 +2,51 @@
 
 from __future__ import annotations
 
-import statistics
-from typing import Any
+from statistics import fmean
 
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table
+from benchmarks.sections.text import markdown_table, mean_of
+
+COLUMNS = {
+    "step": "step, ms",
+    "seal": "seal, ms",
+    "report": "report, ms",
+    "monitoring": "monitoring, CPU ms",
+    "rollout": "rollout, CPU ms",
+}
 
 
 def overhead_headline(r: Result) -> str:
-    text = f"""the journal and all monitoring add {r.value("added_percent"):.1f} % to a step
-        ({r.verdict("added_percent", " %")})"""
-    if "pretrained" not in r.figures:
-        return f"{text}."
-    return f"""{text} of a toy model, and {r.value("pretrained_added_percent"):.1f} % to a step of
-        SmolLM2-135M ({r.verdict("pretrained_added_percent", " %")})."""
+    if "steps_s" not in r.figures:  # a result from two jobs
+        return "no measurable difference between jobs with and without the journal and monitoring."
+    real = r.figures["pretrained"]
+    return f"""waits for the journal and all monitoring take {mean_of(real["percents"], ".1f")} % of
+        a step of SmolLM2-135M. {r.judged("pretrained_added_percent", " %")} With all of rollout's
+        CPU time, which includes the journal's other writes, they take
+        {mean_of(real["percents_with_rollout"], ".1f")} %."""
 
 
 def overhead(r: Result) -> list[str]:
-    loads = {"toy model, 1,024 samples per step": r.figures}
-    if "pretrained" in r.figures:
-        loads["SmolLM2-135M"] = r.figures["pretrained"]
-    head = ["load", "steps per job", "step, ms", "added, %", "standard error", "added CPU time, %"]
+    if "steps_s" not in r.figures:  # a result from two jobs
+        return [f"There is {overhead_headline(r)}"]
+    loads = {"SmolLM2-135M": r.figures["pretrained"], "toy model, 1,024 samples": r.figures}
+    head = ["load", "steps", *COLUMNS.values(), "% of a step", "with rollout"]
     rows = [
         [
-            name,
-            f["steps_per_life"],
-            f"{statistics.fmean(f['off_ms']):,.0f}",
-            f"{f['added_percent']:.1f}",
-            _error_percent(f),
-            f"{f['cpu_added_percent']:.1f}",
+            *(name, len(f["steps_s"])),
+            *(f"{1000 * fmean(step[part] for step in f['steps_s']):,.0f}" for part in COLUMNS),
+            *(mean_of(f[key], ".1f") for key in ("percents", "percents_with_rollout")),
         ]
         for name, f in loads.items()
     ]
-    paragraphs = [
-        f"""Jobs alternate for {count(r.figures["rounds"], "round")} with and without the journal,
-        sample traces, numeric guards, inspector, OpenTelemetry, TensorBoard and a scrape every
-        second. A difference of less than two standard errors may be noise.""",
+    return [
+        f"""Sync jobs run with the journal, sample traces, inspector, OpenTelemetry, TensorBoard and
+        a scrape every second. A step waits for the journal twice: to seal its batch, and to report
+        its commit. It is charged these waits and all CPU time of the supervisor and the inspector,
+        divided among the {r.figures["cores"]} cores.""",
         "\n".join(markdown_table(head, rows)),
+        """The waits include work that a job without a journal does too, such as building the batch.
+        No timer separates the journal's writes during generation from rollout's other work, so the
+        last column adds all of rollout's CPU time. Neither figure includes the disk's latency for
+        those writes, the events and traces that other roles write, or effects on CPU caches.""",
     ]
-    if roles := sorted({role for f in loads.values() for role in f.get("cpu_by_role_ms", ())}):
-        rows = [[name, *(_added_cpu(f, role) for role in roles)] for name, f in loads.items()]
-        paragraphs.append("Added CPU time by role, in ms per step:")
-        paragraphs.append("\n".join(markdown_table(["load", *roles], rows)))
-    return paragraphs
-
-
-def _error_percent(figures: dict[str, Any]) -> str:
-    if (error_ms := figures["added_error_ms"]) is None:
-        return "unknown"
-    return f"{100 * error_ms / statistics.fmean(figures['off_ms']):.1f}"
-
-
-def _added_cpu(figures: dict[str, Any], role: str) -> str:
-    ms = figures["cpu_by_role_ms"].get(role)
-    return "" if ms is None else f"{ms['on'] - ms['off']:z,.0f}"

@@ -34,25 +34,6 @@ def real_size(r: Result) -> list[str]:
     ]
 
 
-def partials(r: Result) -> list[str]:
-    steps = r.data["steps"]
-    rows = [row for row in steps if row["work"] == steps[-1]["work"]]
-    costs = ", ".join(
-        f"{row['rollout_us_per_token'] + row['serving_us_per_token']:.0f} µs "
-        + (
-            "without"
-            if row["interval_tokens"] == "off"
-            else f"every {row['interval_tokens']} tokens"
-        )
-        for row in rows
-    )
-    engines = span((row["engines_us_per_token"] for row in rows), ".0f")
-    return [
-        f"""CPU time per token in rollout and serving when partial samples are journaled
-        ({rows[0]["work"]} tokens a step): {costs}. The engines use {engines} µs."""
-    ]
-
-
 def data_loading(r: Result) -> list[str]:
     most = max(file["rows"] for file in r.figures["files"])
     files = [file for file in r.figures["files"] if file["rows"] == most]
@@ -61,15 +42,6 @@ def data_loading(r: Result) -> list[str]:
         {span((file["first_s"] for file in files), ".0f")} s of CPU time and at most
         {max(file["private_mb"] for file in files)} MB of private memory. Reopening takes at most
         {max(file["again_s"] for file in files):.1f} s."""
-    ]
-
-
-def run_trace(r: Result) -> list[str]:
-    whole = r.figures["trace"]["whole"]
-    return [
-        f"""Tracing adds {r.value("us more per prompt group"):.0f} µs to a prompt group of 16
-        samples. `torchtitan report --trace` converts {r.figures["samples"]:,} generated samples in
-        {whole["took_s"]:.1f} s and {whole["peak_mib"]:.0f} MiB."""
     ]
 
 

@@ -3,21 +3,41 @@
 from __future__ import annotations
 
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, span
+from benchmarks.sections.text import count, markdown_table, mean_of, span
 
 
 def train_throughput_headline(r: Result) -> str:
-    return f"""a training step takes {r.value("large/added_percent"):.1f} % longer than in plain
-        TorchTitan ({r.verdict("large/added_percent", " %")})."""
+    f = r.figures
+    if "large/percents" not in f:  # a result from two jobs
+        return f"a step took {f['large/added_percent']:.1f} % longer than in plain TorchTitan."
+    return f"""torchft and the ledger add {mean_of(f["large/percents"], ".1f")} % to a training
+        step of {f["large/plain_ms"] / 1000:.1f} s, with one replica group.
+        {r.judged("large/added_percent", " %")}"""
 
 
 def train_throughput(r: Result) -> list[str]:
     f = r.figures
+    if "large/percents" not in f:  # a result from two jobs
+        return [f"In separate runs, {train_throughput_headline(r)}"]
+    phases = "quorum", "reduce", "commit", "report", "lighthouse"
+    head = "passes and optimizer", "quorum", "coverage sum", "clip and vote", "report"
+    rows = [
+        (
+            f"{f[f'{size}/plain_ms']:,.0f}",
+            *(f"{f[f'{size}/phases_ms'][phase]:.1f}" for phase in phases),
+            mean_of(f[f"{size}/percents"], ".1f"),
+        )
+        for size in ("small", "large")
+    ]
     return [
-        f"""One replica group, with torchft, ledger and guards, alternates with TorchTitan's base
-        trainer on the same model, rows and loss. It adds {f["small/added_ms"]:.0f} ms to a step of
-        {f["small/plain_ms"]:.0f} ms, and {f["large/added_ms"]:.0f} ms to one of
-        {f["large/plain_ms"]:,.0f} ms. Publishing and waiting for batches are excluded."""
+        f"""One replica group trains on a small and on a large batch. The table has its phase timers
+        in ms, as means of {len(f["large/percents"])} steps. Plain TorchTitan does the work of the
+        first column too. The others are the cost, with the lighthouse's CPU time divided among the
+        cores. Publishing and waiting for batches are excluded.""",
+        "\n".join(markdown_table((*head, "lighthouse, CPU", "added, %"), rows)),
+        """The cost includes clipping, which TorchTitan does too. It omits what runs inside the
+        passes' timer: one norm of the gradients for the numeric guard, and the heartbeat threads.
+        One group exchanges no gradients; `python -m benchmarks.fault_cost` times that.""",
     ]
 
 

@@ -26,16 +26,6 @@ def weight_sync(r: Result) -> list[str]:
     ]
 
 
-def weight_handover(r: Result) -> list[str]:
-    large = r.figures["large"]
-    return [
-        f"""An engine loads {large["megabytes"]:.0f} MB from a file in shared memory, as jobs do, in
-        {large["median_ms"]["from_file"]:.0f} ms. From another process's tensors it takes
-        {large["median_ms"]["from_tensors"]:.0f} ms. This holds for a CPU only: on GPUs, tensors
-        would be passed as CUDA IPC handles, without a copy through host memory."""
-    ]
-
-
 def publish_latency(r: Result) -> list[str]:
     aim, found = "bfloat16: ours / bare", r.figures["bfloat16"]
     return [

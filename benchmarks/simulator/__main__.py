@@ -1,6 +1,6 @@
 """Simulates the cost of faults at large scale, using this project's own recovery logic.
 
-    python -m benchmarks.simulator [--verify] [--out DIR] [--seeds 12] [--live FILE]
+    python -m benchmarks.simulator [--quick] [--verify] [--out DIR] [--seeds 12] [--live FILE]
 
 Prints three tables: simulated against published figures, ETTR of four strategies from 128 to
 100,000 GPUs, and simulated against saved live runs. Writes simulator.json and simulator.png to DIR
@@ -25,6 +25,7 @@ from typing import Any
 
 from rich.console import Console
 
+from benchmarks import ROOT
 from benchmarks.simulator import parameters as p
 from benchmarks.simulator import report, validation
 from benchmarks.simulator.estimate import Estimate
@@ -40,10 +41,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.simulator", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--verify", action="store_true", help="exit 1 when a target is missed")
-    parser.add_argument("--out", type=Path, default=RESULTS)
-    parser.add_argument("--seeds", type=int, default=12, help="repeats of each run, at least 2")
+    parser.add_argument("--out", type=Path)
+    parser.add_argument("--quick", action="store_true", help="2 seeds; writes to outputs/")
+    parser.add_argument("--seeds", type=int, help="repeats of each run, at least 2")
     parser.add_argument("--live", type=Path, default=RESULTS / "ettr_live.json")
     args = parser.parse_args()
+    args.out = args.out or (ROOT / "outputs" if args.quick else RESULTS)
+    if args.seeds is None:
+        args.seeds = 2 if args.quick else 12
     if args.seeds < 2:
         parser.error("--seeds: a confidence interval needs at least 2 repeats")
     args.out.mkdir(parents=True, exist_ok=True)

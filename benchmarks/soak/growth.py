@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.live.driver import SUPERVISOR, Job
+from benchmarks.report import margin
 from benchmarks.soak import usage
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Watch
@@ -75,6 +76,7 @@ def mark(step: int, samples: list[dict[str, Any]], commits: dict[int, float]) ->
     found: dict[str, Any] = {
         "step": step,
         "step_ms": {"median": round(1e3 * statistics.median(times), 1)},
+        "step_error_ms": round(1e3 * margin(times), 1),
     }
     for measure in MEASURES:
         found[measure] = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from typing import Any
 
@@ -67,9 +68,11 @@ def _growth_aims(early: dict[str, Any], late: dict[str, Any]) -> dict[str, Aim]:
     def both(measure: str) -> list[tuple[float, float]]:
         return [(value, late[measure].get(name, 0)) for name, value in early[measure].items()]
 
+    ((before, after),) = both("step_ms")
+    error = math.hypot(*(mark.get("step_error_ms", math.inf) for mark in (early, late)))
     span = f"step {early['step']} to {late['step']}"
     return {
-        f"step time ratio, {span}": Aim(max(b / a for a, b in both("step_ms")), 1.1),
+        f"step time ratio, {span}": Aim(after / before, 1.1, error=error / before),
         f"largest memory ratio of a role, {span}": Aim(
             max(b / a for a, b in both("memory_mb")), 1.1
         ),

@@ -5,9 +5,9 @@ from __future__ import annotations
 import multiprocessing
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from typing import Any, Protocol
 
@@ -20,12 +20,12 @@ class Sample:
 
     first_s: float
     all_s: float
+    trials_s: Sequence[float] = field(default=(), compare=False)  # those behind a median
 
 
 def median(samples: list[Sample]) -> Sample:
-    return Sample(
-        statistics.median(s.first_s for s in samples), statistics.median(s.all_s for s in samples)
-    )
+    all_s = [s.all_s for s in samples]
+    return Sample(statistics.median(s.first_s for s in samples), statistics.median(all_s), all_s)
 
 
 class Way(Protocol):

@@ -1,0 +1,1 @@
+"""The costs of single features, run by `python -m benchmarks.overhead --part NAME`."""
