@@ -18,13 +18,13 @@ import re
 import subprocess
 import sys
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from benchmarks.sections.contents import HEADLINES, SECTIONS
+from benchmarks.sections.contents import HEADLINES, IN_README, SECTIONS
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import number
+from benchmarks.sections.text import number, span
 
 T = TypeVar("T")
 
@@ -42,13 +42,16 @@ train a tiny model unless their section names another, so ratios say more than s
 """
 
 USAGE = """\
-Each script's docstring has its full method, and `--verify` fails on a missed aim. To record a
-result, pass its file as `--out` (the simulator needs none). Then run `python -m benchmarks.pages`,
-which generates this page. A section names the commit that was measured or that stored the result.
+Every benchmark takes `--quick`, `--verify` and `--out`, and its docstring has the full method. To
+record a result, pass its file as `--out` (the simulator needs none). Then run
+`python -m benchmarks.pages`, which generates this page. A section ends with the commit that was
+measured or that stored the result, and that commit's date.
 
-An aim is undecided if it lies within the 95 % confidence interval of the repeated trials (Student's
-t). `--verify` judges the value alone. Steps of one job share the machine's state, so an interval
-over them leaves out the variation between runs.
+Intervals and ± are 95 % confidence intervals over repeated trials (Student's t). A timed aim is met
+or missed if its whole interval is on one side. Otherwise it is undecided, as it is after a single
+trial. Counts, sizes and the worst of several trials are judged as observed. `--verify` fails if a
+value is on the wrong side, even an undecided one. Steps of one job share the machine's state, so an
+interval over them leaves out the variation between runs.
 """
 
 
@@ -59,20 +62,20 @@ def page(results: Path = RESULTS) -> str:
     others = [_link(path.name, path) for name, path in files.items() if name not in SECTIONS]
     if others:
         sections.append(f"## Other results\n\n{', '.join(others)}\n")
-    return "\n".join([HEAD, headlines(results, ""), USAGE, *sections])
+    return "\n".join([HEAD, headlines(results, "", HEADLINES), USAGE, *sections])
 
 
 def readme(results: Path = RESULTS) -> str:
     """README.md with the current headline figures."""
-    return README_BLOCK.sub(lambda _: headlines(results, PAGE.name), README.read_text())
+    return README_BLOCK.sub(lambda _: headlines(results, PAGE.name, IN_README), README.read_text())
 
 
-def headlines(results: Path, page_name: str) -> str:
+def headlines(results: Path, page_name: str, names: Iterable[str]) -> str:
     """A list whose items link to their sections in `page_name`."""
     files = _files(results)
     items = [
-        f"* [{title}]({page_name}#{name}): {_filled(text, files[name])}"
-        for name, (title, text) in HEADLINES.items()
+        f"* [{HEADLINES[name][0]}]({page_name}#{name}): {_filled(HEADLINES[name][1], files[name])}"
+        for name in names
         if name in files
     ]
     return "".join(_wrap(item, "  ") + "\n" for item in items)
@@ -82,15 +85,18 @@ def _section(path: Path, origin: dict[str, str] | None) -> str:
     result = _read(path)
     blocks = [b if b.startswith("|") else _wrap(b) for b in _filled(SECTIONS[path.stem], path)]
     decided = {name: aim for name, aim in result.aims.items() if "undecided" not in aim}
-    if missed := [_miss(name, aim) for name, aim in decided.items() if not aim["met"]]:
+    if missed := [_against_aim(name, aim) for name, aim in decided.items() if not aim["met"]]:
         blocks.append(_wrap(f"**Missed:** {'; '.join(missed)}."))
-    if close := [f"`{name}`" for name, aim in result.aims.items() if "undecided" in aim]:
-        blocks.append(_wrap(f"**Undecided:** {', '.join(close)}."))
+    if close := [
+        _against_aim(name, aim) for name, aim in result.aims.items() if "undecided" in aim
+    ]:
+        blocks.append(_wrap(f"**Undecided:** {'; '.join(close)}."))
     notes = [f"`{_command(path.stem)}`"]
     if origin is None or origin["sha256"] != _digest(path):
         notes.append("commit and hardware not recorded")
     else:
-        notes += [f"commit {result.commits() or origin['commit']}", origin["hardware"]]
+        commits = result.commits() or origin["commit"]
+        notes += [f"commit {commits} ({origin['date']})", origin["hardware"]]
     if used := result.transports():
         notes.append(f"weights by {used}")
     notes.append(_link("results", path))
@@ -106,10 +112,13 @@ def _filled(text: Callable[[Result], T], path: Path) -> T:
         raise ValueError(f"{path} lacks a figure that the page shows: {e!r}") from e
 
 
-def _miss(name: str, aim: dict[str, Any]) -> str:
-    bound = "≤" if aim["value"] > aim["aim"] else "≥"
+def _against_aim(name: str, aim: dict[str, Any]) -> str:
+    bound = "≤" if (aim["value"] > aim["aim"]) != aim["met"] else "≥"
     wanted = aim.get("wanted") or f"{bound}{number(aim['aim'])}"
-    return f"`{name}` {aim['value']:.3g} (aim {wanted})"
+    spread = "no interval; " if "undecided" in aim else ""
+    if "interval" in aim:
+        spread = "{:.3g} to {:.3g}; ".format(*aim["interval"])
+    return f"`{name}` {aim['value']:.3g} ({spread}aim {wanted})"
 
 
 def _command(name: str) -> str:
@@ -173,12 +182,19 @@ def record_provenance(results: Path, commit: str, hardware: str) -> None:
         new = {"sha256": _digest(path), "commit": commit, "hardware": hardware}
         old = known.get(path.name, new)
         current[path.name] = old if old["sha256"] == new["sha256"] else new
+        if "date" not in (origin := current[path.name]):
+            named = path.stem in SECTIONS and _read(path).commits()
+            origin["date"] = _dates(named or origin["commit"])
     (results / PROVENANCE).write_text(json.dumps(current, indent=1) + "\n")
 
 
-def _this_commit() -> str:
-    command = ["git", "rev-parse", "--short", "HEAD"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+def _dates(commits: str) -> str:
+    names = (commit.removesuffix("-dirty") for commit in commits.split(", "))
+    return span((_git("log", "-1", "--format=%cs", name, "--") for name in names), "s")
+
+
+def _git(*words: str) -> str:
+    done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True)
     return done.stdout.strip() or "unknown"
 
 
@@ -192,7 +208,7 @@ def main() -> int:
     parser.add_argument("--check", action="store_true")
     args = parser.parse_args()
     if not args.check:
-        record_provenance(RESULTS, _this_commit(), _this_hardware())
+        record_provenance(RESULTS, _git("rev-parse", "--short", "HEAD"), _this_hardware())
     for path, text in {PAGE: page(), README: readme()}.items():
         if not args.check:
             path.write_text(text)

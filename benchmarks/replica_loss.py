@@ -110,7 +110,12 @@ def kill_once(target: Target, point: str, rank: int) -> Kill:
         )
         pids = {r.rank: r.pid for r in records(target.folder.phases) if r.name == VICTIM}
         hit = strike(target.folder.events, VICTIM, point, pid=pids[str(rank)])
-        target.run.wait_for(lambda: trained_by(target.groups - 1, 2), "the survivors to train")
+
+        def went_on() -> bool:
+            """Under the supervisor, the group can be back before the survivors' second commit."""
+            return trained_by(target.groups - 1, 2) or commits[-4]["mono_s"] > hit.mono_s
+
+        target.run.wait_for(went_on, "the survivors to train")
     longest_s = max(
         b["mono_s"] - a["mono_s"] for a, b in pairwise(commits) if b["mono_s"] > hit.mono_s
     )

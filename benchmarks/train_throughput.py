@@ -53,12 +53,20 @@ def keys(size: tuple[int, int, int]) -> dict[str, object]:
     }
 
 
+def only_rank() -> dict[str, str]:
+    rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
+    return rank | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+
+
 def ours(folder: Path, steps: int, size: tuple[int, int, int]) -> list[dict[str, float]]:
     """The milliseconds of each step by phase, and the lighthouse's CPU time in it."""
     groups, samples, longest = (str(v) for v in size)
     shape = ("--groups", groups, "--samples", samples, "--longest", longest)
     with TrainerRun(folder, steps=steps, groups=1, **keys(size)) as run:
-        run.start_all(host_args=shape)
+        run.start("host", "lighthouse", host_args=shape)
+        # Not the tests' trainer, whose probe hashes the weights at every commit.
+        place = only_rank() | {"TORCHTITAN_RL_FT_REPLICA_ID": "0"}
+        run._spawn("trainer-0", [(["-m", "torchtitan_rl_ft.trainer.entry"], place)])
         run.wait_for(run.metrics, "the first commit")
         lighthouse = run.processes["lighthouse"][0].pid
         began_s, used_s = time.monotonic(), tree_cpu_s(lighthouse)
@@ -77,8 +85,7 @@ def ours(folder: Path, steps: int, size: tuple[int, int, int]) -> list[dict[str,
 def plain(folder: Path, steps: int, size: tuple[int, int, int]) -> list[float]:
     run = TrainerRun(folder, steps=steps, groups=1, **keys(size))
     out = folder / "seconds.json"
-    rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
-    env = {**os.environ, **run.env, **rank, "MASTER_PORT": str(free_port())}
+    env = {**os.environ, **run.env, **only_rank()}
     env.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as in the RL trainer
     command = [sys.executable, str(ROOT / "benchmarks" / "plain_torchtitan.py"), str(folder)]
     command += [str(steps), str(out), *(str(v) for v in size)]

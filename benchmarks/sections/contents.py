@@ -24,7 +24,7 @@ from benchmarks.sections.result import Result
 HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     "versus_trl": ("Speed against TRL", versus_trl.versus_trl_headline),
     "accuracy_under_faults": (
-        "Accuracy under faults",
+        "Faults leave no trace",
         accuracy_under_faults.accuracy_under_faults_headline,
     ),
     "episodes": ("Episodes with tools", episodes.episodes_headline),
@@ -36,6 +36,8 @@ HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
     "overhead": ("Cost of recording", overhead.overhead_headline),
 }
 """By result file: the title and the text of a headline figure."""
+
+IN_README = "versus_trl", "accuracy_under_faults", "ettr_live", "host_loss"
 
 SECTIONS: dict[str, Callable[[Result], list[str]]] = {
     section.__name__: section

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, span
+from benchmarks.sections.text import count, markdown_table, mean_of, span
 
 
 def _added_s(r: Result) -> list[float]:
@@ -13,7 +13,8 @@ def _added_s(r: Result) -> list[float]:
 
 
 def replica_loss_headline(r: Result) -> str:
-    return f"the other groups lose at most {max(_added_s(r)):.2f} s."
+    return f"""on the tiny model, the other groups lose {mean_of(_added_s(r), ".2f")} s per kill,
+        and at most {max(_added_s(r)):.2f} s in {count(len(_added_s(r)), "kill")}."""
 
 
 def replica_loss(r: Result) -> list[str]:
@@ -30,8 +31,7 @@ def host_loss_headline(r: Result) -> str:
     f = r.figures
     ours, theirs = ((x["stall_s"] for x in f[arm]["losses"]) for arm in ("recovery", "restart"))
     return f"""training stalls for {span(ours, ".0f")} s, against {span(theirs, ".0f")} s with a
-        job restart: at most {r.value("stall_ratio"):.2f} times as long
-        ({r.verdict("stall_ratio")})."""
+        job restart ({len(f["ratios"])} losses)."""
 
 
 def host_loss(r: Result) -> list[str]:
@@ -50,19 +50,20 @@ def host_loss(r: Result) -> list[str]:
         (`cluster.node_timeout_s`), and nothing for a queue or for starting Ray. The stall is the
         longest gap between commits, less the usual step of {recovery["step_s"]:.1f} s.""",
         "\n".join(markdown_table(head, rows)),
-        f"""Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
+        f"""The mean ratio is {r.value("mean_stall_ratio"):.2f} ({r.verdict("mean_stall_ratio")}).
+        Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
         accepted samples. The restarts keep the journal, and lost {restart["samples"]["lost"]:,}.
         All hosts share the machine's cores, which slows down a restart, and the survivors while a
-        replacement starts. A result with two losses comes from `--quick`.""",
+        replacement starts. {"This is a quick run, with two host losses." * (len(rows) == 2)}""",
     ]
 
 
 def engine_recovery(r: Result) -> list[str]:
     f = r.figures
     return [
-        f"""An engine is killed under load. Its slot serves the current version again after
-        {statistics.median(f["promoted_s"]):.1f} s with a standby engine and
-        {statistics.median(f["replaced_s"]):.1f} s without (medians of
+        f"""An engine is killed under load. Its replacement serves the current weights after
+        {mean_of(f["promoted_s"], ".1f")} s with a standby engine and
+        {mean_of(f["replaced_s"], ".1f")} s without (means of
         {len(f["replaced_s"])} kills)."""
     ]
 
@@ -95,8 +96,8 @@ def soak(r: Result) -> list[str]:
     if jobs:
         blocks.append(
             f"""Seeded faults hit every role of {count(len(jobs), "job")} in sync, async and
-            semi-sync mode; {sum(job["overlapping"] for job in jobs)} faults began before the first
-            commit after an earlier one.
+            semi-sync mode; {sum(job["overlapping"] for job in jobs)} faults struck while the job
+            was still recovering from an earlier one.
             A job whose supervisor is killed is resubmitted. Jobs that ended
             early: {r.value("jobs that ended early")}. Hangs: {r.value("hangs")}. Leftover
             processes, ports and shared memory: {r.value("processes, ports")}. The longest stall was

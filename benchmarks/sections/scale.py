@@ -20,15 +20,15 @@ def real_size(r: Result) -> list[str]:
         {load["ranks_per_group"]} ranks resumes a journal of {load["finished_steps"]:,} steps of 8
         prompt groups, and trains one batch. The engines offer {load["tokens_per_s"]:,.0f} tokens
         per second. All samples are in flight together, and rollout is killed after three quarters
-        of the tokens. Each size runs once.""",
+        of the tokens. """,
         "\n".join(markdown_table(head, rows)),
         f"""A stall is the slowest answer to a request that is sent ten times a second. Bytes are
         the peak memory above that of the idle role, and their aim applies to the sum of the roles.
         Roles falsely declared dead: {r.value("false_deaths")}. Problems in the ledger:
         {r.value("ledger_problems")}.""",
         """The head's roles are real. Engines, weight servers and ranks are scripted and share its
-        cores. CPU times differ between runs by a tenth or more, which exceeds the margin of
-        serving's aim. Ray is replaced by calls over a socket, so its CPU time is not included.
+        cores. CPU times differ between runs by a tenth or more, so the timed aims need `--rounds 3`
+        or more. Ray is replaced by calls over a socket, so its CPU time is not included.
         `python -m benchmarks.control_plane` runs the same job with short samples, and compares the
         CPU time of a step at 8, 64 and 256 engines.""",
     ]
@@ -56,8 +56,8 @@ def simulator(r: Result) -> list[str]:
     met = sum(target["verdict"] == "met" for target in f["targets"])
     return [
         f"""[Simulated](docs/simulator.md), with {f["seeds"]} seeds: at {gpus:,} GPUs and 3.8
-        failures per 1,000 machine-days, paper ETTR is {ettr["full_restart"]} with job restarts,
+        failures per 1,000 machine-days, [paper ETTR](docs/ettr.md#two-definitions) is {ettr["full_restart"]} with job restarts,
         {ettr["role_isolated"]} with role restarts and {ettr["role_isolated, groups"]} with replica
         groups too. The simulator matches {met} of {len(f["targets"])} published figures, partly by
-        fitting, and `ettr_live` within {r.value("live runs"):.1f} points."""
+        fitting, and predicts the ETTR of `ettr_live` within {r.value("live runs"):.1f} points."""
     ]

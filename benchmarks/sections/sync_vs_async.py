@@ -40,8 +40,8 @@ def sync_vs_async(r: Result) -> list[str]:
         "policy age",
         "`ratio/clipped`",
         "final reward by seed",
-        "% of sync's gain",
-        "the same over all steps",
+        "final reward gain, % of sync",
+        "mean reward gain, % of sync",
     )
     start = mean(run.steps[0].reward for run in every.values() if run.steps)
     return [

@@ -37,6 +37,6 @@ def count(n: int, noun: str) -> str:
     return f"{n:,} {noun}{'' if n == 1 else 's'}"
 
 
-def span(values: Iterable[float], form: str) -> str:
+def span(values: Iterable[Any], form: str) -> str:
     ordered = sorted(values)
     return " to ".join(dict.fromkeys(format(v, form) for v in (ordered[0], ordered[-1])))

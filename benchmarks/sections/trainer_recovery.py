@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count
+from benchmarks.sections.text import markdown_table, mean_of
 
 REPLACEMENTS = {
     "spare": "with a warm standby",
@@ -17,13 +17,13 @@ REPLACEMENTS = {
 
 
 def trainer_recovery(r: Result) -> list[str]:
-    medians, seconds = r.figures["medians_s"], r.figures["seconds"]
-    times = "; ".join(
-        f"{medians[a]:.1f} s {how} ({count(len(seconds[a]), 'fault')})"
-        for a, how in REPLACEMENTS.items()
-        if a in medians
-    )
+    rows = [
+        (how, len(seconds), mean_of(seconds, ".2f"))
+        for arm, how in REPLACEMENTS.items()
+        if (seconds := r.figures["seconds"].get(arm))
+    ]
     return [
-        f"""Median time from killing one of two groups to its replacement's first commit, without
-        restart back-off: {times}. A restarted job is timed until any group commits."""
+        """One of two groups is killed. The time runs until its replacement's first commit, without
+        restart back-off. A restarted job is timed until any group commits.""",
+        "\n".join(markdown_table(("recovery", "faults", "seconds"), rows)),
     ]

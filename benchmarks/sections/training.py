@@ -47,7 +47,8 @@ def packed_rows(r: Result) -> list[str]:
         f"""Forward and backward of a random model of SmolLM2-135M's width, on one thread, with 8
         short answers per prompt. Packed rows take {packed["cpu_s"]:.1f} s and
         {packed["peak_mb"]:,.0f} MB; one sample per row takes {padded["cpu_s"]:.1f} s and
-        {padded["peak_mb"]:,.0f} MB. The gradients' relative difference is
+        {padded["peak_mb"]:,.0f} MB. The speed ratio is {r.value("speedup"):.1f}
+        ({r.verdict("speedup")}). The gradients' relative difference is
         {r.value("gradient_difference"):.0e}."""
     ]
 
@@ -61,7 +62,8 @@ def loss_memory(r: Result) -> list[str]:
         row, or {r.value("bytes_per_answer_logit"):.1f} per logit of its 8,192 answer tokens. This
         excludes the head's gradient and the layers' activations. On 512 samples of log-normal
         lengths, 16 ranks in lockstep compute at most {r.value("computed_per_real_token"):.2f}
-        tokens per real token; one sample per row would take up to {padded:.1f}."""
+        times the batch's tokens, padding included. With one sample per row, that would be up to
+        {padded:.1f} times."""
     ]
 
 

@@ -1,6 +1,5 @@
 """BENCHMARKS.md and the README's figures say what the saved results say."""
 
-import json
 import os
 import shutil
 import subprocess
@@ -8,8 +7,8 @@ import sys
 
 import pytest
 
-from benchmarks import pages
-from benchmarks.report import Aim, transport_of
+from benchmarks import overhead, pages
+from benchmarks.report import Aim, finish, transport_of
 from benchmarks.sections.contents import SECTIONS
 from benchmarks.sections.text import markdown_table
 from torchtitan_rl_ft.events.log import Event, Kind
@@ -23,10 +22,10 @@ def results(tmp_path):
 
 
 def rerun_overhead(results, percent):
-    found = json.loads((results / "overhead.json").read_text())
-    found["figures"]["transport"] = "nixl"
-    found["aims"]["added_percent"] = {"value": percent, "aim": 2.0, "met": percent <= 2}
-    (results / "overhead.json").write_text(json.dumps(found))
+    step = {"step": 100, "seal": percent, "report": 0, "monitoring": 0, "rollout": 0}
+    found = overhead.figures([step, step], cores=2) | {"transport": "nixl"}
+    both = found | {"pretrained": found}
+    finish("overhead", both, overhead.aims_of(both), out=results / "overhead.json")
 
 
 def words(text):
@@ -36,18 +35,20 @@ def words(text):
 def test_the_pages_are_up_to_date():
     assert pages.PAGE.read_text() == pages.page(), "python -m benchmarks.pages"
     assert pages.README.read_text() == pages.readme(), "python -m benchmarks.pages"
-    assert "not recorded" not in pages.page()
+    assert "not recorded" not in pages.page() and "(unknown)" not in pages.page()
+    assert pages.README_BLOCK.search(pages.readme())[0].count("* [") == 4
 
 
 def test_figures_and_verdicts_follow_the_results(results):
     rerun_overhead(results, 12.34)
-    for text in (pages.page(results), pages.readme(results)):
-        assert "12.3 % to a step (aim: 2 %, **missed**)" in words(text)
-    assert "**Missed:** `added_percent` 12.3 (aim ≤2)." in pages.page(results)
+    assert "12.3 ± 0.0 % of a step of SmolLM2-135M. The aim of 2 % is **missed**" in words(
+        pages.page(results)
+    )
+    assert "**Missed:** `added_percent` 12.3 (aim ≤2)" in pages.page(results)
     assert "weights by nixl" in pages.page(results)
 
     rerun_overhead(results, 1.5)
-    assert "1.5 % to a step (aim: 2 %, met)" in words(pages.readme(results))
+    assert "The aim of 2 % is met" in words(pages.page(results))
     assert "`added_percent`" not in pages.page(results)
 
 
@@ -57,8 +58,8 @@ def test_only_a_changed_result_gets_the_new_commit(results):
     assert "overhead`, commit and hardware not recorded" in pages.page(results)
 
     pages.record_provenance(results, "new", "8 cores")
-    assert "overhead`, commit new, 8 cores" in pages.page(results)
-    assert "packed_rows`, commit old, 2 cores" in pages.page(results)
+    assert "overhead`, commit new (unknown), 8 cores" in pages.page(results)
+    assert "packed_rows`, commit old (unknown), 2 cores" in pages.page(results)
 
 
 def test_a_result_without_a_section_is_linked(results):
@@ -70,14 +71,14 @@ def test_a_result_without_a_section_is_linked(results):
     ("text", "problem"), [('{"figures": {', "is not valid JSON"), ("{}", "lacks a figure")]
 )
 def test_a_damaged_file_is_named(tmp_path, text, problem):
-    (tmp_path / "overhead.json").write_text(text)
-    with pytest.raises(ValueError, match=rf"overhead\.json {problem}"):
+    (tmp_path / "host_loss.json").write_text(text)
+    with pytest.raises(ValueError, match=rf"host_loss\.json {problem}"):
         pages.page(tmp_path)
 
 
 def test_every_benchmark_with_results_has_a_section_with_its_command():
     commands = [line.split("`")[1] for line in pages.page().splitlines() if "[results]" in line]
-    assert "python -m benchmarks.partials" in commands
+    assert "python -m benchmarks.overhead" in commands
     for path in pages.RESULTS.iterdir():
         scripts = (f"{path.stem}.py", f"{path.stem}/__main__.py")
         if any((pages.ROOT / "benchmarks" / script).exists() for script in scripts):

@@ -89,10 +89,22 @@ def test_throughput_leaves_out_the_start_and_the_warm_up_step():
     assert figures.throughput(learned(9)) is None
 
 
+def test_start_time_and_stock_kernels_are_reported(tmp_path):
+    runs = {"long/ours": stepped(4.0), "long/trl": stepped(8.0), "long_stock/ours": stepped(5.0)}
+    found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
+    text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
+    assert "1.60 ± 0.00 times without our CPU kernels" in text and "starts in 60 s" in text
+    assert "| start time | 1.00 (aim: 1, undecided) |" in text and "seconds to" not in text
+
+
 def test_the_long_load_must_be_long_and_kills_must_precede_the_target():
     runs = {"long/ours": stepped(4.0), "long/trl": stepped(8.0, answer_tokens=20)}
     runs["kills/ours"] = learned(70, killed=2)
-    assert missed(figures.aims(runs, 0.6)) == {"long_answer_to_prompt_tokens", "kills_that_missed"}
+    assert missed(figures.aims(runs, 0.6)) == {
+        "long_answer_to_prompt_tokens",
+        "loads_with_unequal_work",
+        "kills_that_missed",
+    }
 
 
 def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_path):
@@ -100,7 +112,7 @@ def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_pa
     runs |= {"kills/ours": learned(9, 70, 90, killed=2), "kills/trl": learned(9, 40, killed=2)}
     found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
     text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
-    assert "1.50 times on short answers (aim: 2, **missed**)" in text
+    assert "1.50 ± 0.00 times as fast on short answers. The aim of 2 is **missed**" in text
     assert "| this project | 2 | 70 | 3 | 70 % |" in text
     assert "| TRL | 2 | not reached in 70 | 3 | 40 % |" in text
 
@@ -113,6 +125,7 @@ def test_trl_gets_the_batch_and_the_optimizer_of_the_job(tmp_path, load, quick):
     batch = 2 * config["per_device_train_batch_size"] * config["gradient_accumulation_steps"]
     assert batch == job.get("rl.groups_per_step") * config["num_generations"]
     assert config["learning_rate"] == job.get("optimizer.lr")
+    assert ("generation_kwargs" in config) == (load != "learn")
     file, name = job.get("rl.reward").rsplit(":", 1)
     assert runpy.run_path(file)[name]("", "Oslo", "Oslo", {})["score"] > 0
 

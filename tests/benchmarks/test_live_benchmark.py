@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import ettr_live
-from benchmarks.live import plots, tables
+from benchmarks import ettr_live, pages
+from benchmarks.live import kill_series, plots, tables
 from benchmarks.live.accounts import key_of
 from benchmarks.live.arms import LOADS, Arm, config_hash, plan
 from benchmarks.live.driver import Disturbed, Exits, Job, _first_exit
@@ -332,10 +332,37 @@ def test_throughput_is_a_share_of_the_same_seed_per_held_slot(tmp_path):
     kept = tables.aims(rows)["throughput_kept_percent"]
     assert kept.value == pytest.approx(90.0) and not kept.met
     headline = " ".join(ettr_live_headline(Result({"arms": arms})).split())
-    assert "keeps 90.0 %" in headline and "undecided" in headline and "keeps 50.0 %" in headline
+    assert "keeps 90.0 ±" in headline and "undecided" in headline and "keeps 50.0 %" in headline
     assert all(len(tables.cells(row)) == len(tables.HEAD) for row in rows)
     plots.save(rows, tmp_path / "live.png")
     assert (tmp_path / "live.png").stat().st_size > 10_000
+
+
+def test_a_series_covers_the_step_and_both_groups():
+    victims, shares = zip(*kill_series.draw(16), strict=True)
+    assert sorted(int(16 * share) for share in shares) == list(range(16))
+    assert Counter(victims) == {"trainer-0": 8, "trainer-1": 8}
+
+
+def test_each_kill_is_one_trial_whatever_the_drift(tmp_path, monkeypatch):
+    def run(folder, kills, save):
+        for i in range(kills):  # each step is slower than the one before
+            steps_s = [(1 + i) * s for s in (8.5, 9.5 + (2, 3)[i % 2], 10.5, 11.5)]
+            save({"share": i / kills, "recovery_s": 9.0, "steps_s": steps_s})
+        return []
+
+    def run_one(arm, trace, keep):
+        return saved(arm, recovery_s={"trainer": 9.0})
+
+    out = tmp_path / "ettr_live.json"
+    monkeypatch.setattr(kill_series, "run", run)
+    monkeypatch.setattr(ettr_live, "run_one", run_one)
+    monkeypatch.setattr(ettr_live.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(sys, "argv", ["ettr_live", "--verify", "--out", str(out)])
+    assert ettr_live.main() == 0 and len(json.loads(out.read_text())["arms"]) == 3
+    text = " ".join(pages.page(tmp_path).split())
+    assert "keeps 97.6 ± 0.3 %" in text and "16 kills. The aim of 95 % is met" in text
+    assert "| any | 16 | 0.25 ± 0.03 |" in text
 
 
 def test_the_aims_of_a_spare_compare_with_the_better_restart():

@@ -9,7 +9,7 @@ from benchmarks.weight_sync import BARE, HOP, TCP_BARE, TCP_HOP, aims_of, ratios
 
 
 def sample(all_s):
-    return Sample(all_s / 2, all_s)
+    return Sample(all_s / 2, all_s, [0.99 * all_s, 1.01 * all_s])
 
 
 ROWS = {
@@ -25,21 +25,18 @@ ROWS = {
     (BARE, 2048, 1): sample(0.4),
     (TCP_BARE, 2048, 1): sample(0.6),
 }
-STALLS = {"memory_s": 0.1, "disk_s": 1.0}
+STALLS = {"trials_s": [[0.09, 0.11], [0.9, 1.1]]}
 
 
 def test_aims_are_ratios_of_one_run():
     aims = aims_of(ROWS, STALLS)
     assert {n: pytest.approx(a.value) for n, a in aims.items()} == {
         "stall_to_disk": 0.1,
-        "hop_to_memcpy": 0.6,  # of the largest size
         "hop_to_socket": 2.0,
         "tcp_hop_to_socket": 1.25,
-        "hop_to_bare_library": 0.8,
-        "tcp_hop_to_bare_library": 0.75,
         "8_receivers_to_one": 3.0,  # of the largest size that went to so many
     }
-    assert all(a.met for a in aims.values())
+    assert all(a.met and a.interval for a in aims.values())
     assert aims["8_receivers_to_one"].aim == 4.0
 
 
