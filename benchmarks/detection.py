@@ -31,7 +31,7 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks import detection_roles
+from benchmarks import ROOT, detection_roles
 from benchmarks.detection_cases import (
     FAKE_FAULTS,
     FAKE_INNOCENTS,
@@ -39,7 +39,6 @@ from benchmarks.detection_cases import (
     REAL_FAULTS,
     REAL_INNOCENTS,
     REQUEST_TIMEOUT_S,
-    ROOT,
     TIMEOUT_S,
     Bench,
     Fault,

@@ -139,7 +139,9 @@ def _link(text: str, path: Path) -> str:
 def _wrap(text: str, indent: str = "") -> str:
     """Fill lines. A number stays with its unit, and no line starts like a list item."""
     glued = re.sub(
-        r" (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b)", "\0", " ".join(text.split())
+        r" (?=±)|(?<=±) | (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b)",
+        "\0",
+        " ".join(text.split()),
     )
     lines = textwrap.fill(
         glued, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False

@@ -13,7 +13,7 @@ from typing import Any
 
 from benchmarks.learning import equal_steps
 from benchmarks.live.arms import GROUPS, PRETRAINED, Arm
-from benchmarks.live.driver import Job, TimedJob
+from benchmarks.live.driver import SUPERVISOR, Job, TimedJob
 from benchmarks.live.trace import WINDOW_STEPS
 from benchmarks.soak.verdicts import judged
 from benchmarks.soak.watch import Watch
@@ -51,25 +51,27 @@ def run(folder: Path, kills: int, save: Callable[[dict[str, Any]], None]) -> lis
             for victim, share in draw(kills):
                 save(killer.kill(victim, share))
             job.interrupt()
-            job.end()
+            killer.watch.until(
+                lambda: job.processes[SUPERVISOR].poll() is not None, "the job's end"
+            )
 
         return [problem for found in judged(job, drive)["problems"].values() for problem in found]
 
 
 class _Killer:
     def __init__(self, job: Job) -> None:
-        self._watch = Watch(job)
-        self._watch.listeners.append(self._see)
+        self.watch = Watch(job)
+        self.watch.listeners.append(self._see)
         self._updates: dict[str, dict[str, Any]] = {}  # each group's last optimizer phase
 
     def warm_up(self) -> None:
-        self._watch.until(lambda: self._watch.participants == GROUPS, "all groups to train")
-        self._watch.until_step(self._watch.step + WARM_UP_STEPS)
+        self.watch.until(lambda: self.watch.participants == GROUPS, "all groups to train")
+        self.watch.until_step(self.watch.step + WARM_UP_STEPS)
 
     def kill(self, victim: str, share: float) -> dict[str, Any]:
         """`steps_s` begins and ends with an undisturbed step. Those between them last from the kill
         to one step after the replacement's first commit."""
-        watch, commits_s = self._watch, self._watch.commits_mono_s
+        watch, commits_s = self.watch, self.watch.commits_mono_s
         first, pid = watch.step, self._updates[victim]["pid"]
         due_s = commits_s[first] + share * (commits_s[first] - commits_s[first - 1])
         time.sleep(max(0.0, due_s - time.monotonic()))

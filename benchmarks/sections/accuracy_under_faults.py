@@ -40,7 +40,7 @@ def accuracy_under_faults(r: Result) -> list[str]:
         f"""`smollm2_135m.toml` runs with `{" ".join(f["arguments"])}`, twice for each seed. In the
         second run, a trainer group, an engine, rollout, serving, the lighthouse, the weight server
         and the supervisor get one SIGKILL each, in random order. The job is resumed at once after
-        its supervisor's. Trainers start without the fork server,
+        its supervisor is killed. Trainers start without the fork server,
         so that a survivor has to train alone. The weight
         difference is the distance between the two exports, over the distance that training moved
         the weights. Accuracy is that of the last step, on {f["prompts"]} held-out prompts.""",

@@ -17,7 +17,8 @@ def weight_sync(r: Result) -> list[str]:
     return [
         f"""Versions move between weight servers on one host (`--receivers {receivers}`). Receivers
         verify every byte; the baselines verify nothing. A hop is the transfer to one receiver.
-        Its speed, relative to a plain socket, is {speeds}. At small sizes, its two HTTP requests and its thread switches dominate. Forced
+        Its speed, relative to a plain socket, is {speeds}.
+        At small sizes, its two HTTP requests and its thread switches dominate. Forced
         onto TCP, a hop has
         {_speeds(r, "tcp hop to socket")} times a socket's speed. Publishing
         {stall["megabytes"]:,} MB stalls the trainer for
@@ -40,7 +41,8 @@ def publish_latency(r: Result) -> list[str]:
 def heal_speed(r: Result) -> list[str]:
     ours, torchft = r.figures["ours"], r.figures["torchft"]
     return [
-        f"""A healing rank fetches a state of {ours["gb"]:.1f} GB over loopback at {ours["gb_per_s"]:.2f}
+        f"""A healing rank fetches a state of {ours["gb"]:.1f} GB over loopback at
+        {ours["gb_per_s"]:.2f}
         GB/s, and at {torchft["gb_per_s"]:.2f} GB/s with torchft's HTTP transport. Besides the
         state, the joiner needs {ours["joiner_extra"]:.0%} of its size in host memory, and
         {torchft["joiner_extra"]:.0%} with torchft's. The speed ratio is
