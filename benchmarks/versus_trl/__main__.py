@@ -40,7 +40,7 @@ single timings on two busy AMD EPYC cores:
 
 The larger micro-batches spent 4 s in the kernel, so glibc is told to keep the memory it frees.
 bfloat16 and gradient checkpointing, which TRL turns on, are off. We did not try vLLM or
-torch.compile, and did not tune the long loads separately.
+torch.compile, and did not tune the long loads separately. TRL gets huge pages because we do.
 """
 
 from __future__ import annotations

@@ -49,6 +49,7 @@ TUNED = {
 ENVIRONMENT = {
     "MALLOC_MMAP_MAX_": "0",  # glibc reuses large blocks, instead of faulting them in again
     "MALLOC_TRIM_THRESHOLD_": str(2**34),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",  # huge pages, as our trainers have
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "MASTER_ADDR": "127.0.0.1",
