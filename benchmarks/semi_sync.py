@@ -1,7 +1,19 @@
-"""Bytes sent between replica groups and held-out reward, with and without the semi-sync options.
+"""What semi-synchronous training saves on a slow link.
 
-    python -m benchmarks.semi_sync [--arms ...] [--seeds 1] [--quick] [--verify] [--out FILE]
+    python -m benchmarks.semi_sync [--pairs N] [--quick] [--verify] [--out FILE] [--folder DIR]
 
+Needs root. SmolLM2-135M trains in sync mode, without learning, on two hosts that are namespaces of
+this machine. Each has a replica group and an engine, and the head is on the first one's side of
+the link. The kernel counts every byte on that link. Shared storage does not use it.
+
+A job of quantized DiLoCo with four inner steps runs pairs of windows, one at 200 Mbit/s in each
+direction and one without a limit, in alternating order. A plain job runs one step per pair at
+200 Mbit/s. Neither is limited or measured before its first commit.
+
+Aims: DiLoCo keeps 85 % of its throughput, and has twice that of plain training. No published
+weights cross the link. --quick runs one pair with the tiny model, and does not judge speed.
+
+--arms or --seeds compares the traffic and reward of the variants instead, on one host without root.
 Each arm is a whole job of rl_ft_semi_sync.toml with one engine. The streamed arms use two
 fragments, a delay of 1 and an alpha of 0.5. Bytes are the kernel's counters (`ss` from iproute2) of
 the TCP connections between the two trainers: the median per window and group. Aims: quantization
@@ -15,6 +27,7 @@ import argparse
 import json
 import re
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -22,11 +35,15 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.slow_link import jobs
+from benchmarks.slow_link.figures import INNER_STEPS, MBIT_PER_S, soundness, speed, summary
 
 from job_run import COMMAND, SUPERVISOR, Job
+from namespace_host import why_impossible
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host import process
 
+PAIRS = 4
 QUANTIZED = ["--fault_tolerance.should_quantize"]
 STREAMED = [
     "--fault_tolerance.num_fragments=2",
@@ -97,16 +114,7 @@ def aims_of(figures: dict[str, dict[str, float]], *, quick: bool) -> dict[str, A
     return aims
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--arms", nargs="+", default=list(ARMS), choices=ARMS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1])
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
-    args = parser.parse_args()
-    if shutil.which("ss") is None:
-        parser.error("`ss` is needed to count bytes: install iproute2")
+def compare_variants(args: argparse.Namespace) -> int:
     figures = {}
     for name in ("plain", *args.arms):
         runs = [measure(ARMS.get(name, []), seed, 6 if args.quick else 25) for seed in args.seeds]
@@ -120,6 +128,54 @@ def main() -> int:
                 f"{arm['held_out_reward']:9.3f}"
             )
         return finish("semi_sync", figures, aims_of(figures, quick=args.quick), verify=args.verify)
+
+
+def compare_links(args: argparse.Namespace) -> int:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # hosts are removed
+    pairs = args.pairs or (1 if args.quick else PAIRS)
+    order = [i % 4 in (0, 3) for i in range(2 * pairs)]
+    with tempfile.TemporaryDirectory() as temp:
+        folder = Path(args.folder or temp).resolve()
+        diloco = jobs.run(folder / "diloco", "diloco", order, tiny=args.quick)
+        plain = jobs.run(folder / "plain", "plain", [True] * pairs, tiny=args.quick)
+    fast, slow = [w for w in diloco if not w.slow], [w for w in diloco if w.slow]
+    arms = {"DiLoCo, unlimited": fast, "DiLoCo, slow link": slow, "plain, slow link": plain}
+    found = {
+        "model": "The tiny model" if args.quick else "SmolLM2-135M",
+        "mbit_per_s": MBIT_PER_S,
+        "inner_steps": INNER_STEPS,
+        "arms": {name: summary(windows) for name, windows in arms.items()},
+    }
+    aims = soundness(diloco + plain) | ({} if args.quick else speed(fast, slow, plain))
+    return finish("semi_sync", found, aims, verify=args.verify, out=args.out)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--pairs", type=int, help=f"of windows (default: {PAIRS})")
+    parser.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
+    parser.add_argument("--arms", nargs="+", choices=ARMS)
+    parser.add_argument("--seeds", nargs="+", type=int)
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--verify", action="store_true")
+    parser.add_argument("--out", type=Path)
+    args = parser.parse_args()
+    if args.arms or args.seeds:
+        if args.pairs is not None or args.folder:
+            parser.error("--pairs and --folder have no effect with --arms or --seeds")
+        if shutil.which("ss") is None:
+            parser.error("`ss` is needed to count bytes: install iproute2")
+        args.arms, args.seeds = args.arms or list(ARMS), args.seeds or [1]
+        return compare_variants(args)
+    if args.pairs is not None and args.pairs < 1:
+        parser.error("--pairs must be at least 1")
+    if args.folder and args.folder.exists():
+        parser.error(f"--folder {args.folder} exists: name a new folder")
+    if reason := why_impossible():
+        parser.error(f"{reason}; --seeds 1 compares the variants on one host")
+    return compare_links(args)
 
 
 if __name__ == "__main__":

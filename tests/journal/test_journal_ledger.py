@@ -15,7 +15,7 @@ from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.members import Members, process_gone
 from torchtitan_rl_ft.journal.messages import NextBatch, Offer, Stop
-from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, BeginAnswer
+from torchtitan_rl_ft.journal.protocol import COPY, PUBLISH, SAVE, BeginAnswer
 from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal
@@ -458,3 +458,16 @@ def test_a_view_does_not_copy_the_plan(tmp_path: Path) -> None:
         assert run.ledger.view().plan is run.journal.plan
         seal(run.journal)
         assert list(run.ledger.view().plan) == [1]
+
+
+def test_no_batch_begins_while_a_group_writes_its_local_copy(tmp_path: Path) -> None:
+    run = Run(tmp_path, {"copies": True})
+    seal(run.journal)
+    seal(run.journal)
+    done = run.commit()
+    assert run.ledger.committed(B, done, {}).duties == (COPY,)
+    assert run.ledger.next_now(1, A.uuid) is None
+    assert isinstance(run.ledger.next_now(1, B.uuid), NextBatch)
+    run.commit()
+    assert run.ledger.committed(C, done, {}).duties == (), "that version is outdated"
+    run.journal.close()

@@ -1,0 +1,34 @@
+"""The section on semi-synchronous training over a slow link."""
+
+from __future__ import annotations
+
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import markdown_table
+
+
+def semi_sync(r: Result) -> list[str]:
+    f, arms = r.figures, r.figures["arms"].values()
+    rows = [
+        ("commits measured", *(len(arm["windows"]) for arm in arms)),
+        ("samples per commit", *(arm["windows"][0]["samples"] for arm in arms)),
+        ("samples per second", *(f"{arm['samples_per_s']:.2f}" for arm in arms)),
+        ("MB per commit, both directions", *(f"{arm['link_bytes'] / 1e6:,.0f}" for arm in arms)),
+        *(
+            (f"{part}, s", *(f"{arm['parts_s'][part]:.1f}" for arm in arms))
+            for part in next(iter(arms))["parts_s"]
+        ),
+    ]
+    return [
+        f"""{f["model"]} trains on two hosts, each with a replica group and an engine. At
+        {f["mbit_per_s"]} Mbit/s, quantized DiLoCo with {f["inner_steps"]} inner steps keeps
+        {r.value("kept"):.2f} of its throughput on an unlimited link ({r.verdict("kept")}). It has
+        {r.value("versus_plain"):.2f} times the throughput of plain training on the slow link
+        ({r.verdict("versus_plain")}).""",
+        "\n".join(markdown_table(("", *f["arms"]), rows)),
+        f"""The windows of a pair have different samples. If both are charged the same time for
+        generating and training, DiLoCo keeps {r.value("kept_at_equal_compute"):.2f}
+        ({r.verdict("kept_at_equal_compute")}). The bytes are all that crossed the link after the
+        first commit; {r.value("weight_bytes_on_link") / 1e6:,.0f} MB were published weights. The
+        hosts are namespaces that share the cores and the run folder, and the link adds no latency.
+        Faster devices need a faster link, or longer windows, for the same ratios.""",
+    ]

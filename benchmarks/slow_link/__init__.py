@@ -1,0 +1,1 @@
+"""The jobs and figures of `benchmarks.semi_sync`."""

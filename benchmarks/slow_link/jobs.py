@@ -1,0 +1,66 @@
+"""Runs a job on two hosts, and changes the rate of their link from one commit to the next."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from benchmarks.learning.example_job import resolved
+from benchmarks.live.arms import PRETRAINED, TOY
+from benchmarks.slow_link.figures import INNER_STEPS, MBIT_PER_S, Window, window
+
+from cluster_job import ON_RAY, ClusterJob
+from job_run import COMMAND, SUPERVISOR
+from ray_hosts import RayHosts
+from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.models.hub import HubModel
+
+COMMON = """--training.steps 1000 --checkpoint.interval 1000 --recovery.disable_last_saving
+    --optimizer.lr 1e-9 --rl.eval_prompts 0 --export.final false --rl.seed 0
+    --fault_tolerance.min_replica_size 2 --rollout.min_engines 2"""
+METHODS = {
+    "diloco": f"""--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize
+        --fault_tolerance.sync_steps {INNER_STEPS}
+        --fault_tolerance.outer_lr 1 --fault_tolerance.outer_momentum 0""",
+    "plain": "",
+}
+COMMIT_LIMIT_S = 600.0
+
+
+def run(folder: Path, method: str, slow: Sequence[bool], *, tiny: bool) -> list[Window]:
+    """After the first commit, measure one window for each entry of `slow`. `folder` gets the run
+    and the counts so far. Raises AssertionError if the job fails."""
+    folder.mkdir(parents=True)
+    keys = [TOY] if tiny else [PRETRAINED, "--model.hf_assets_path", _download(folder / "model")]
+    keys += [*ON_RAY, *COMMON.split(), *METHODS[method].split()]
+    counted = []
+    with RayHosts(folder, workers=2) as hosts, ClusterJob(hosts) as job:
+        network, far = hosts.network, hosts["node2"]
+        job.spawn(SUPERVISOR, *COMMAND, "run", *keys, "--job.dump_folder", str(job.folder.path))
+        job.wait_step(1, COMMIT_LIMIT_S)
+        for role in ("trainer", "engine"):
+            placed = {job.host_of(f"{role}-{n}") for n in range(2)}
+            assert placed == set(hosts.workers), f"each host needs one {role}, not only {placed}"
+        for step, limited in enumerate(slow, start=job.step() + 1):
+            before = network.traffic(far)
+            network.limit(far, MBIT_PER_S if limited else None)
+            job.wait_step(step, COMMIT_LIMIT_S)
+            nbytes, samples = network.traffic(far) - before, job.metrics()[step - 1]["samples"]
+            counted.append((step, limited, samples, nbytes))
+            (folder / "link.json").write_text(json.dumps(counted))
+            print(f"{method}, commit {step}: {nbytes / 1e6:.1f} MB on the link", flush=True)
+        job.wait_for(lambda: _all_reported(job, counted[-1][0]), "the nodes' last events")
+        events = job.events()
+    return [window(events, *row) for row in counted]
+
+
+def _all_reported(job: ClusterJob, step: int) -> bool:
+    return len({e.name for e in job.events(Kind.PHASE) if (e.step or 0) > step}) >= 2
+
+
+def _download(folder: Path) -> str:
+    """The hosts cannot reach the hub."""
+    model = HubModel(resolved([]).sections.model.hf_assets_path, "main")
+    model.install(model.fetch_metadata(), folder)
+    return str(folder)

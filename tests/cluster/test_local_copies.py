@@ -1,0 +1,38 @@
+"""A real semi-sync job on two hosts, each with a replica group and an engine."""
+
+import signal
+
+from cluster_job import ClusterJob
+from ray_hosts import RayHosts
+
+from torchtitan_rl_ft.events.log import Kind
+
+KEYS = """--training.steps 100000 --rollout.min_engines 2 --fault_tolerance.semi_sync_method diloco
+    --fault_tolerance.sync_steps 2 --fault_tolerance.should_quantize"""
+
+
+def test_weights_cross_the_link_only_while_a_group_is_down(tmp_path):
+    with RayHosts(tmp_path, workers=2) as hosts, ClusterJob(hosts) as job:
+
+        def sources(step):
+            fetches = (e for e in job.events(Kind.FETCH) if e.step == step)
+            return sorted(source for e in fetches for source in e.data["bytes_from"])
+
+        def assert_local_once_both_train():
+            known = len(job.events(Kind.COMMIT, participants=2))
+            job.wait_event(Kind.COMMIT, known + 3, 240, participants=2)
+            job.wait_step((first := job.step()) + 5)
+            for step in range(first, first + 4):
+                assert sources(step) == ["trainer-0", "trainer-1"]
+
+        job.start(*KEYS.split())
+        assert_local_once_both_train()
+        step, alone = job.step(), len(job.events(Kind.COMMIT, participants=1))
+        rank = next(e.pid for e in job.events(Kind.PHASE) if e.name == "trainer-1")
+        job.host_of("trainer-1").signal(rank, signal.SIGKILL)
+        job.wait_event(Kind.COMMIT, alone + 1, participants=1)
+        assert_local_once_both_train()
+        assert any("relay" in name for s in range(step, job.step()) for name in sources(s))
+        assert job.attempts("engine-0") == job.attempts("engine-1") == 1
+        job.stop()
+        assert not job.audit().problems
