@@ -1,0 +1,46 @@
+"""The figures of benchmarks/semi_sync.py."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from benchmarks.report import aims_json
+from benchmarks.sections.result import Result
+from benchmarks.sections.semi_sync import semi_sync
+from benchmarks.slow_link import figures
+from torchtitan_rl_ft.events.log import Kind
+
+
+def window(generate_s, exchange_s, samples=4, source="trainer-1"):
+    sealed_s = 1 + generate_s
+    rows = [
+        (0, Kind.COMMIT, None),
+        (0.5, Kind.FETCH, None),
+        (1, Kind.INSTALL, None),
+        (sealed_s, Kind.SEAL, None),
+        (sealed_s + 3, Kind.PHASE, "reduce"),
+        (sealed_s + 2, Kind.PHASE, "reduce"),  # the faster group's event arrives later
+        (sealed_s + 3 + exchange_s, Kind.PHASE, "commit"),
+        (sealed_s + 4 + exchange_s, Kind.COMMIT, None),
+    ]
+    data = {"bytes_from": {source: 70}}
+    events = [
+        SimpleNamespace(mono_s=at_s, kind=kind, phase=phase, step=2 if at_s else 1, data=data)
+        for at_s, kind, phase in rows
+    ]
+    return figures.window(events, 2, exchange_s > 1, samples, 100)
+
+
+def test_a_window_is_split_where_its_last_process_finishes():
+    assert list(window(9, 6).parts_s.values()) == [1, 9, 3, 6, 1]
+    assert (window(9, 6).weight_bytes, window(9, 6, source="relay-0").weight_bytes) == (0, 70)
+
+
+def test_the_aims_compare_time_per_sample():
+    fast, slow, plain = [window(10, 1)] * 2, [window(9, 6)] * 2, [window(2, 8, samples=1)] * 2
+    aims = figures.soundness(slow) | figures.speed(fast, slow, plain)
+    assert [aim.value for aim in aims.values()] == pytest.approx([0, 0, 0.8, 0.75, 3])
+    found = {"model": "M", "mbit_per_s": 1, "inner_steps": 4, "arms": {"a": figures.summary(slow)}}
+    assert (
+        "| exchange, s | 6.0 |" in semi_sync(Result({"figures": found, "aims": aims_json(aims)}))[1]
+    )
