@@ -34,7 +34,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.report import Aim, also_written_to, finish
+from benchmarks.report import Aim, also_written_to, finish, options
 from benchmarks.slow_link import jobs
 from benchmarks.slow_link.figures import INNER_STEPS, MBIT_PER_S, soundness, speed, summary
 
@@ -151,16 +151,11 @@ def compare_links(args: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = options(__doc__)
     parser.add_argument("--pairs", type=int, help=f"of windows (default: {PAIRS})")
     parser.add_argument("--folder", type=Path, help="a new folder in which run folders are kept")
     parser.add_argument("--arms", nargs="+", choices=ARMS)
     parser.add_argument("--seeds", nargs="+", type=int)
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--verify", action="store_true")
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     if args.arms or args.seeds:
         if args.pairs is not None or args.folder:

@@ -67,17 +67,6 @@ def loss_memory(r: Result) -> list[str]:
     ]
 
 
-def semi_sync(r: Result) -> list[str]:
-    arms = "; ".join(
-        f"{name} {arm['bytes_per_window'] / 1000:.0f} kB, {arm['held_out_reward']:.3f}"
-        for name, arm in r.figures.items()
-    )
-    return [
-        f"""TCP bytes per window and group, and reward on 20 held-out prompts, in jobs of
-        `rl_ft_semi_sync.toml`: {arms}. The streamed jobs use two fragments."""
-    ]
-
-
 def memory_estimate(r: Result) -> list[str]:
     rows = r.figures["rows"]
     ratios = span((row["estimated"] / row["measured"] for row in rows), ".2f")
