@@ -8,7 +8,7 @@ the link. The kernel counts every byte on that link. Shared storage does not use
 
 A job of quantized DiLoCo with four inner steps runs pairs of windows, one at 200 Mbit/s in each
 direction and one without a limit, in alternating order. A plain job runs one step per pair at
-200 Mbit/s. Neither is limited or measured before its first commit.
+200 Mbit/s. Neither is limited or measured before its first commit with both engines.
 
 Aims: DiLoCo keeps 85 % of its throughput, and has twice that of plain training. No published
 weights cross the link. --quick runs one pair with the tiny model, and does not judge speed.

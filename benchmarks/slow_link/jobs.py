@@ -18,7 +18,7 @@ from torchtitan_rl_ft.models.hub import HubModel
 
 COMMON = """--training.steps 1000 --checkpoint.interval 1000 --recovery.disable_last_saving
     --optimizer.lr 1e-9 --rl.eval_prompts 0 --export.final false --rl.seed 0
-    --fault_tolerance.min_replica_size 2 --rollout.min_engines 2"""
+    --fault_tolerance.min_replica_size 2"""
 METHODS = {
     "diloco": f"""--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize
         --fault_tolerance.sync_steps {INNER_STEPS}
@@ -29,7 +29,7 @@ COMMIT_LIMIT_S = 600.0
 
 
 def run(folder: Path, method: str, slow: Sequence[bool], *, tiny: bool) -> list[Window]:
-    """After the first commit, measure one window for each entry of `slow`. `folder` gets the run
+    """Once all roles work, measure one window for each entry of `slow`. `folder` gets the run
     and the counts so far. Raises AssertionError if the job fails."""
     folder.mkdir(parents=True)
     keys = [TOY] if tiny else [PRETRAINED, "--model.hf_assets_path", _download(folder / "model")]
@@ -38,7 +38,9 @@ def run(folder: Path, method: str, slow: Sequence[bool], *, tiny: bool) -> list[
     with RayHosts(folder, workers=2) as hosts, ClusterJob(hosts) as job:
         network, far = hosts.network, hosts["node2"]
         job.spawn(SUPERVISOR, *COMMAND, "run", *keys, "--job.dump_folder", str(job.folder.path))
-        job.wait_step(1, COMMIT_LIMIT_S)
+        for engine in ("engine-0", "engine-1"):
+            job.wait_event(Kind.INSTALL, 1, COMMIT_LIMIT_S, subject=engine)
+        job.wait_step(job.step() + 1, COMMIT_LIMIT_S)
         for role in ("trainer", "engine"):
             placed = {job.host_of(f"{role}-{n}") for n in range(2)}
             assert placed == set(hosts.workers), f"each host needs one {role}, not only {placed}"

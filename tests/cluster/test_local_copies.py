@@ -7,7 +7,7 @@ from ray_hosts import RayHosts
 
 from torchtitan_rl_ft.events.log import Kind
 
-KEYS = """--training.steps 100000 --rollout.min_engines 2 --fault_tolerance.semi_sync_method diloco
+KEYS = """--training.steps 100000 --fault_tolerance.semi_sync_method diloco
     --fault_tolerance.sync_steps 2 --fault_tolerance.should_quantize"""
 
 
@@ -25,7 +25,7 @@ def test_weights_cross_the_link_only_while_a_group_is_down(tmp_path):
             for step in range(first, first + 4):
                 assert sources(step) == ["trainer-0", "trainer-1"]
 
-        job.start(*KEYS.split())
+        job.start(*KEYS.split()).wait_for_both_engines()
         assert_local_once_both_train()
         step, alone = job.step(), len(job.events(Kind.COMMIT, participants=1))
         rank = next(e.pid for e in job.events(Kind.PHASE) if e.name == "trainer-1")
