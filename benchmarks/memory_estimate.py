@@ -58,7 +58,8 @@ def anonymous_bytes(process: psutil.Process, *, forked: bool) -> int:
 
 
 def role_of(process: psutil.Process) -> str:
-    if any("sglang_cpu" in " ".join(p.cmdline()) for p in (process, *process.parents()[:2])):
+    lineage = process, *process.parents()[:2]
+    if any("platform.sglang_" in " ".join(p.cmdline()) for p in lineage):
         return "engine-0"
     group = process.environ().get(REPLICA_ENV)
     return "other roles" if group is None else f"trainer-{group}"

@@ -21,7 +21,7 @@ from benchmarks.soak.watch import Watch
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events.log import Kind
 
-ANSWER_TOKENS, WARM_UP_STEPS, STEPS_PER_KILL = 16, 2, 4
+ANSWER_TOKENS, WARM_UP_STEPS, STEPS_PER_KILL = 12, 2, 4
 
 RESTART_WINDOW_S = RecoverySection().role_restart_window_s * STEPS_PER_KILL / WINDOW_STEPS
 """Gives about the restart back-off that the default gives with one kill in ten steps."""

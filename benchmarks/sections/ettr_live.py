@@ -42,7 +42,7 @@ def ettr_live_headline(r: Result) -> str:
 def _memory(r: Result, load: str) -> str:
     sizes = [a.get("fork_server_bytes") for a in r.data["arms"] if a["load"] == load]
     most = max(filter(None, sizes), default=None)
-    return f", only a fork server of at most {most / 1e6:.0f} MB (PSS)" if most else ""
+    return f"; the trainers' fork server takes {most / 1e6:.0f} MB (PSS)" if most else ""
 
 
 def _cells(row: live.Row) -> tuple[str, ...]:

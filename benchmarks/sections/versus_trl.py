@@ -113,7 +113,8 @@ def versus_trl(r: Result) -> list[str]:
         """These ratios do not predict a GPU's. On a CPU, TRL applies the output layer to prompt
         positions too, which its Triton path on GPUs avoids. It keeps torch's default kernels, while
         our engines have their own for attention, sampling and matrix products, and prefill a shared
-        prompt once. `long_stock` runs without these changes to SGLang.""",
+        prompt once. `long_stock` runs without these changes to SGLang, and starts each engine
+        as a new process.""",
     ]
     if any(name.startswith(LEARNING) for name in runs):
         blocks += [

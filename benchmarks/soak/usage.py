@@ -32,6 +32,8 @@ def by_role(
                 if upkeep.__name__ in process.cmdline():  # it lives for seconds
                     continue
                 role = "fork-server"  # its size would hide the supervisor's growth
+            elif role == "serving" and "sglang_fork_server" in " ".join(process.cmdline()):
+                role = "fork-server"
             memory, cpu = process.memory_info(), process.cpu_times()
             # Without mapped files, whose resident size depends on the page cache.
             found["memory_mb"][role] += (memory.rss - memory.shared) / MB

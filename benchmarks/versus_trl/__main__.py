@@ -45,12 +45,13 @@ torch.compile, and did not tune the long loads separately. TRL gets huge pages b
 
 from __future__ import annotations
 
+import compileall
 import sys
 import tempfile
 from functools import partial
 from pathlib import Path
 
-from benchmarks import report
+from benchmarks import ROOT, report
 from benchmarks.learning import example_job, series
 from benchmarks.live.trace import TraceFault
 from benchmarks.sections import versus_trl as section
@@ -73,6 +74,7 @@ def main() -> int:
     setup = trl_side.setup_of(parser, args, needed=TRL in args.sides)
     trainers = {OURS: example_job.run, TRL: partial(trl_side.run, setup)}
 
+    compileall.compile_dir(ROOT / "torchtitan_rl_ft", quiet=1)  # as pip has done for TRL
     arms = series.Series(args, overrides)
     with tempfile.TemporaryDirectory() as scratch:
         for part in (p for p in PARTS if p in args.parts):
