@@ -26,6 +26,7 @@ Line = dict[str, Any]
 PHASES = tuple(phase for phase in POINTS if phase != "checkpoint")
 ARM = Arm("role_isolated", "trainers", "pretrained", 1000, seed=0, checkpoint_every_steps=1000)
 WARM_UP_STEPS, RESTART_STEP = 2, 4
+NO_BACK_OFF = ("--recovery.role_restart_window_s", "10")  # every kill is a first one
 POLL_S = 0.002
 """The shortest phases last a few milliseconds."""
 
@@ -35,7 +36,7 @@ def run(folder: Path, targets: Sequence[str] = (), steps: int = WARM_UP_STEPS + 
     folder.mkdir(parents=True)
     with driver.TimedJob(folder / "run", PRETRAINED) as job:
         killer = _Killer(job)
-        job.start(*ARM.keys, *DUMPS, "--recovery.disable_last_saving")
+        job.start(*ARM.keys, *DUMPS, *NO_BACK_OFF, "--recovery.disable_last_saving")
         try:
             killer.train_to(steps)
             kills = [killer.kill(target) for target in targets]

@@ -22,7 +22,8 @@ def fault_cost(r: Result) -> list[str]:
         One restart of the whole job, 1.5 steps after a checkpoint, costs {f["restart_steps"]:.1f}.
         The ratio is {r.value("share_of_restart"):.3f} ({r.verdict("share_of_restart")}).""",
         "\n".join(markdown_table(head, rows)),
-        f"""Each row is one kill, so it includes the noise of three or more steps. The last column
+        f"""Each row is one kill, without restart back-off, and includes the noise of three or
+        more steps. The last column
         is the replacement's CPU time until it is ready, divided among the cores. Sharing them
         can cost twice that, because a step waits for its slowest engine.
         The rows add up to {sum(k["steps"] for k in f["kills"]):.1f}
