@@ -30,6 +30,15 @@ def launcher(tmp_path: Path, on_cpu: bool = True, **rollout: object) -> SGLangCo
     return SGLangCommands(section, tmp_path / "model", RunFolder(tmp_path), on_cpu=on_cpu)
 
 
+@pytest.mark.parametrize(
+    ("forked", "on_cpu", "python"), [(False, True, ""), (True, False, ""), (True, True, "python3")]
+)
+def test_engines_that_start_cold(tmp_path_factory, forked, on_cpu, python) -> None:
+    folder, section = tmp_path_factory.mktemp("r"), RolloutSection(engine_python=python)
+    made = SGLangCommands(section, folder, RunFolder(folder), on_cpu=on_cpu, forked=forked)
+    assert prepared(made, 0).preload is None
+
+
 def test_an_engine_on_a_cpu(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -> None:
     tmp_path = tmp_path_factory.mktemp("r")  # short enough for sockets
     monkeypatch.setenv(TOKEN_ENV, "secret")

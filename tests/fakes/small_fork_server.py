@@ -20,4 +20,4 @@ if sys.argv[1] == "run":
     exec(sys.argv[2])
 else:
     control = socket.socket(fileno=int(sys.argv[1]))
-    server.run(control, preload, lambda env: {"THREADS": env.get("THREADS", "")}, lambda: None)
+    server.run(control, preload, lambda env: {"THREADS": env.get("THREADS", "")})

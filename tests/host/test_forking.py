@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,8 +14,15 @@ import pytest
 
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking import client, safety
-from torchtitan_rl_ft.supervisor.launchers.base import ProcessSpec
+from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.supervisor.launchers.base import Preload, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher, LocalPlace
+from torchtitan_rl_ft.supervisor.launchers.place_actor import (
+    Identity,
+    PlaceActor,
+    PlaceSetup,
+    Start,
+)
 
 COMMAND = (sys.executable, "-m", "small_fork_server")
 FAKES = str(Path(__file__).parents[1] / "fakes")
@@ -22,13 +30,6 @@ ENV = {**os.environ, "PYTHONPATH": os.pathsep.join([FAKES, *sys.path])}
 FORKED, COLD = 10, 11
 HOW_STARTED = f"sys.exit({FORKED} if hasattr(sys, 'preloaded') else {COLD})"
 WAIT = "print('up', flush=True); import time; time.sleep(60)"
-
-
-@pytest.fixture(autouse=True)
-def no_adoption_afterwards():
-    """Other tests expect init to reap their orphans."""
-    yield
-    safety.ctypes.CDLL(None).prctl(process._PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 @contextlib.asynccontextmanager
@@ -106,6 +107,83 @@ async def test_a_server_with_threads_is_turned_off(tmp_path):
         assert await s.how_started() == COLD
         (warning,) = s.warnings
         assert warning.startswith("is off") and "other threads are running" in warning
+
+
+STARTER = """
+import asyncio, os, pathlib, sys
+from torchtitan_rl_ft.host.forking.client import ForkServer
+
+async def main(log, *command):
+    log = pathlib.Path(log)
+    forks = ForkServer(command, os.environ, lambda: log, print)
+    running = asyncio.create_task(forks.run())
+    for held in (False, True):
+        argv = [*command, "run", os.environ["CODE"]]
+        child = await forks.fork(argv, log=log, env=os.environ, outlives_parent=True, held=held)
+        print(child.pid, flush=True)
+    sys.stdin.read()
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+async def test_a_fork_outlives_its_parent_unless_it_is_still_held(tmp_path):
+    log, pipe = tmp_path / "log", subprocess.PIPE
+    command = [sys.executable, "-c", STARTER, log, *COMMAND]
+    with subprocess.Popen(command, env={**ENV, "CODE": WAIT}, stdin=pipe, stdout=pipe) as parent:
+        resumed, held = (ProcessId.of(int(parent.stdout.readline())) for _ in range(2))
+        try:
+            (server,) = {*process.descendants(ProcessId.of(parent.pid))} - {resumed, held}
+            await until(log.read_text)
+            parent.kill()
+            await until(lambda: not (held.alive() or server.alive()))
+            assert resumed.alive() and log.read_text() == "up\n"
+        finally:
+            process.kill(resumed)
+
+
+@contextlib.asynccontextmanager
+async def on_a_node(folder, preload=""):
+    """Yields `start(key)`, and checks that the place leaves no process behind."""
+    before, log = set(process.descendants()), folder / "trainer-0" / "1.log"
+    log.parent.mkdir()
+    actor = PlaceActor(PlaceSetup(Identity("", "a", "a", "127.0.0.1"), None, {}), lambda: None)
+    argv, env = [*COMMAND, "run", f"sys.preloaded; {WAIT}"], {**ENV, "PRELOAD": preload}
+
+    def start(key, **more):
+        spec = ProcessSpec(argv, env | more, log, preload=Preload(COMMAND, dict))
+        return asyncio.create_task(actor.start(Start.of(key, spec), None))
+
+    try:
+        yield start
+    finally:
+        await actor.close()
+    await asyncio.sleep(0.01)
+    assert set(process.descendants()) <= before
+
+
+async def test_a_place_imports_once_and_starts_a_repeated_request_once(tmp_path):
+    async with on_a_node(tmp_path, "print('imported')") as start:
+        first, repeated, second = await asyncio.gather(start("1"), start("1"), start("2"))
+        assert first == repeated != second
+        await until(lambda: (tmp_path / "trainer-0/1.log").read_text().count("up") == 2)
+    assert (tmp_path / "fork-server/trainer-0.log").read_text() == "imported\n"
+
+
+async def test_other_settings_replace_the_server_of_a_place(tmp_path):
+    before = set(process.descendants())
+    async with on_a_node(tmp_path) as start:
+        first = await start("1")
+        (server,) = set(process.descendants()) - before - {first}
+        await start("2", THREADS="4")
+        assert first.alive() and not server.alive()
+
+
+async def test_a_place_that_ends_during_the_imports_starts_nothing(tmp_path):
+    async with on_a_node(tmp_path, WAIT) as start:
+        starting = start("1")
+        await until((tmp_path / "fork-server/trainer-0.log").exists)
+    assert starting.cancelled()
 
 
 @pytest.mark.parametrize(("result", "initialized"), [(0, True), (3, False)])

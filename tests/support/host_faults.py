@@ -190,8 +190,10 @@ def _lives(process: psutil.Process) -> bool:
 
 
 def _has_children(process: HostProcess) -> bool:
+    """Apart from a fork server."""
     with contextlib.suppress(psutil.NoSuchProcess):
-        return bool(psutil.Process(process.outer_pid).children())
+        children = psutil.Process(process.outer_pid).children()
+        return any("fork_server" not in " ".join(child.cmdline()) for child in children)
     return False
 
 

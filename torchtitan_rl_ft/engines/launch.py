@@ -19,9 +19,15 @@ from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_prob
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
-from torchtitan_rl_ft.platform import sglang_cpu, sglang_nixl, sglang_server, sglang_stages
+from torchtitan_rl_ft.platform import (
+    sglang_cpu,
+    sglang_fork_server,
+    sglang_nixl,
+    sglang_server,
+    sglang_stages,
+)
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
-from torchtitan_rl_ft.supervisor.launchers.base import Place
+from torchtitan_rl_ft.supervisor.launchers.base import Place, Preload
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
 from torchtitan_rl_ft.weights.proof import EngineLayout
@@ -38,6 +44,7 @@ class EngineCommand:
     url: str
     scratch: dict[str, Path]
     bootstrap_port: int | None = None
+    preload: Preload | None = None
 
 
 class EngineCommands(Protocol):
@@ -71,10 +78,18 @@ class SGLangCommands:
     """SGLang servers that listen at the address of their first place."""
 
     def __init__(
-        self, rollout: RolloutSection, model_path: Path, folder: RunFolder, *, on_cpu: bool
+        self,
+        rollout: RolloutSection,
+        model_path: Path,
+        folder: RunFolder,
+        *,
+        on_cpu: bool,
+        forked: bool = False,
     ) -> None:
+        """`forked` starts engines from a fork server where that is possible."""
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
         self.on_cpu = on_cpu
+        self._forked = forked and on_cpu and not rollout.engine_python
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
@@ -133,7 +148,13 @@ class SGLangCommands:
             envs.append(env | variables)
         url = f"http://{first.address}:{ports[0]}"
         scratch = {node: host.scratch for node, host in hosts.items()}
-        return EngineCommand(tuple(nodes), tuple(envs), url, scratch, bootstrap_port)
+        preload = self._preload(model) if self._forked else None
+        return EngineCommand(tuple(nodes), tuple(envs), url, scratch, bootstrap_port, preload)
+
+    def _preload(self, model: Path) -> Preload:
+        module, scratch = sglang_fork_server.__name__, self._folder.path / "serving"
+        argv = (sys.executable, "-m", module, str(model), str(scratch))
+        return Preload(argv, sglang_fork_server.shared_env)
 
     def fingerprint(self, slot: int) -> str:
         """That of the command line on this host, wherever the engine runs."""

@@ -84,11 +84,13 @@ class EngineProcess:
                     outlives_parent=True,
                     held=True,
                     leaves=[command.scratch[place.node]],
+                    preload=command.preload,
                 )
                 started.append(await launcher.start(place, spec))
-        except OSError:
+        except (OSError, asyncio.CancelledError):
             for server in started:
                 server.signal(signal.SIGKILL)
+            remove_files(command.scratch.get(HERE), ())
             raise
         return cls(
             tuple(started),

@@ -58,6 +58,7 @@ class Slot(SupervisedProcess):
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
+        self._forking = False  # the start waits for a fork server
         self._refused = False  # the last engine rejected its command line
         self._excused = False  # the last engine has left a draining node, or met a suspect prompt
         self._charged: list[tuple[float, Incident]] = []  # deaths that counted as restarts
@@ -153,7 +154,7 @@ class Slot(SupervisedProcess):
             shown = {
                 "slot": self.index,
                 "group": self.plan.group.name,
-                "state": str(EngineState.RETIRED),
+                "state": str(EngineState.STARTING if self._forking else EngineState.RETIRED),
                 "version": None,
                 "digest": None,
                 "pid": None,
@@ -236,9 +237,13 @@ class Slot(SupervisedProcess):
         else:
             raise OSError("all free ports are still registered for retired engines")
         fingerprint = shared.commands.fingerprint(self.index)
-        process = await EngineProcess.start(
-            self.launcher, self.places, command, fingerprint, log, shared.records.api_key
-        )
+        self._forking = command.preload is not None
+        try:
+            process = await EngineProcess.start(
+                self.launcher, self.places, command, fingerprint, log, shared.records.api_key
+            )
+        finally:
+            self._forking = False
         if not self.wanted:  # the start may have waited for a fork server
             await process.end(shared.rollout.cleanup_timeout)
             raise OSError("the slot was lent or removed meanwhile")

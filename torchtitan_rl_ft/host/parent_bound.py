@@ -15,11 +15,16 @@ import sys
 PR_SET_PDEATHSIG = 1
 
 
+def set_death_signal(signum: int) -> None:
+    """The signal that this process gets when its parent dies. 0 means none."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.prctl(PR_SET_PDEATHSIG, signum, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
+
+
 def die_with(parent: int) -> None:
     """Have the kernel kill this process when `parent` dies. Exits if that is not its parent."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
+    set_death_signal(signal.SIGKILL)
     if os.getppid() != parent:  # it died before the line above
         os._exit(128 + signal.SIGKILL)
 

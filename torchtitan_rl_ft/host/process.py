@@ -15,15 +15,18 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound
 from torchtitan_rl_ft.run_folder import ProcessId
 
-_PR_SET_CHILD_SUBREAPER = 36
+_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _POLL_S = 0.05
+
+_adopted_before: list[int] = []
+"""The subreaper flag at the start of each open `adopting_orphans`."""
 
 
 def describe(returncode: int | None) -> str:
@@ -138,9 +141,26 @@ def spawn(
 def adopt_orphans() -> None:
     """Become the parent of orphaned descendants, so that `descendants` finds them. Raises
     OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+@contextlib.contextmanager
+def adopting_orphans() -> Generator[None]:
+    """`adopt_orphans` for a moment, in a process that does not call `reap_adopted`. Uses in several
+    tasks may overlap: the last to end restores what the first found."""
+    before = ctypes.c_int()
+    _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before))
+    adopt_orphans()
+    _adopted_before.append(before.value)
+    try:
+        yield
+    finally:
+        _prctl(_PR_SET_CHILD_SUBREAPER, _adopted_before.pop())
+
+
+def _prctl(option: int, argument: object) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(option, argument, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "cannot adopt orphans: prctl failed")
 
 
 def reap_adopted(awaited: Collection[int]) -> None:

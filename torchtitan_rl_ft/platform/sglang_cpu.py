@@ -23,6 +23,7 @@ Importing this module changes nothing and needs no torch; `main` does the work.
 from __future__ import annotations
 
 import gc
+import importlib
 import json
 import multiprocessing
 import os
@@ -69,6 +70,14 @@ DECODE_ARGUMENTS = ("--disaggregation-decode-retraction-backup=cpu_tensor",)
 
 MODEL_MODULES = "sglang/srt/models"
 
+SERVER_MODULES = (
+    "sglang.srt.entrypoints.http_server",
+    "sglang.srt.managers.detokenizer_manager",
+    "sglang.srt.managers.scheduler",
+    "sglang.srt.models.registry",
+)
+"""What the server's children need, imported before they are forked."""
+
 SHARED_PREFIX_TOKENS = 8
 """A shorter uncached common prefix is not worth another forward pass."""
 
@@ -78,6 +87,17 @@ _libraries: list[Any] = []
 
 def main(argv: Sequence[str]) -> None:
     """Run one SGLang server until it is stopped."""
+    if SERVER_MODULES[0] not in sys.modules:  # a fork of sglang_fork_server.py has them
+        import_libraries(argv)
+    if kernels := _model_kernels(argv):
+        argv = [*kernels.ARGUMENTS, *argv]
+    _release_weights(keep="--enable-weights-cpu-backup" in argv)
+    sglang_nixl.adapt_to_cpu()
+    serve(argv)
+
+
+def import_libraries(argv: Sequence[str], *more: str) -> None:
+    """Import and adapt SGLang, and import the modules `more`. Only the model in `argv` matters."""
     gc.disable()  # imports create no garbage, yet the collector would take a sixth of their time
     _load_only_needed_model(argv)
     _stub_kernel_loader()
@@ -86,22 +106,15 @@ def main(argv: Sequence[str]) -> None:
     _allow_deterministic_sampling()
     _keep_out_of_shared_memory()
     _install_kernels()
-    if any(name.startswith("Qwen3_5For") for name in _architectures(argv)):
-        argv = [*_install_qwen3_5(), *argv]
+    if kernels := _model_kernels(argv):
+        kernels.install()
     _prefill_shared_prefixes_once()
-    _release_weights(keep="--enable-weights-cpu-backup" in argv)
-    sglang_nixl.adapt_to_cpu()
-    # Everything that the children need, before they are forked.
-    import sglang.srt.entrypoints.http_server
-    import sglang.srt.managers.detokenizer_manager
-    import sglang.srt.managers.scheduler
-    import sglang.srt.models.registry  # noqa: F401
-
+    for name in (*SERVER_MODULES, *more):
+        importlib.import_module(name)
     # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported
     # modules would add half a second to each weight update.
     gc.freeze()
     gc.enable()
-    serve(argv)
 
 
 def _install_kernels() -> None:
@@ -112,14 +125,15 @@ def _install_kernels() -> None:
     install()
 
 
-def _install_qwen3_5() -> Sequence[str]:
-    """Returns the arguments that its kernels need."""
+def _model_kernels(argv: Sequence[str]) -> types.ModuleType | None:
+    """The module with further kernels that the model needs, if any."""
+    if not any(name.startswith("Qwen3_5For") for name in _architectures(argv)):
+        return None
     if __package__:
-        from torchtitan_rl_ft.platform.sglang_cpu_qwen3_5 import ARGUMENTS, install
+        from torchtitan_rl_ft.platform import sglang_cpu_qwen3_5
     else:
-        from sglang_cpu_qwen3_5 import ARGUMENTS, install  # type: ignore[import-not-found]
-    install()
-    return ARGUMENTS
+        import sglang_cpu_qwen3_5  # type: ignore[import-not-found]
+    return sglang_cpu_qwen3_5
 
 
 def _stub_kernel_loader() -> None:

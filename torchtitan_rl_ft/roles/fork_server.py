@@ -2,6 +2,7 @@
 
 The supervisor starts trainer roles as forks of it. A role with one rank becomes that rank, and a
 larger group forks its ranks in turn. The server is not a role: nothing waits for it to recover.
+On Ray, each place has its own server.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.roles import library_env
 from torchtitan_rl_ft.run_folder import RUN_ENV
+from torchtitan_rl_ft.supervisor.launchers.base import Preload
 
-NAME = "fork-server"
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft.roles.fork_server")
+ON_NODES = Preload(COMMAND, library_env.of_fork_server)
 
 LATE_IMPORTS = (
     "torchtitan_rl_ft.cli",
@@ -81,15 +83,6 @@ def _model_imports() -> tuple[str, ...]:
     return ()
 
 
-def reseed() -> None:
-    """Python's own generator is reseeded by the fork."""
-    import numpy
-    import torch
-
-    numpy.random.seed()
-    torch.default_generator.seed()
-
-
 if __name__ == "__main__":
     control = socket.socket(fileno=int(sys.argv[1]))
-    server.run(control, preload, library_env.read_at_import, reseed)
+    server.run(control, preload, library_env.read_at_import)

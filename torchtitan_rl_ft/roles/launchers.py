@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventLog
+from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
+from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessLauncher
@@ -36,14 +37,17 @@ def trainer_cluster(
     ranks = sections.fault_tolerance.ranks_per_group
     launcher = _ray_launcher(resolved, job_id, mirror=RunMirror(folder, events))
     engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
-    return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes), engines)
+    preload = fork_server.ON_NODES if sections.recovery.fork_server else None
+    return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes), engines, preload)
 
 
-def serving_launcher(resolved: Resolved, session_id: str) -> ProcessLauncher:
+def serving_launcher(resolved: Resolved, session_id: str, events: EventLog) -> ProcessLauncher:
     """For engines and weight servers. Their places outlive the serving role."""
     sections = resolved.sections
     if not sections.cluster.on_ray:
-        return LocalLauncher()
+        return LocalLauncher(
+            warn=lambda problem: events.emit(Kind.WARN, cause=f"the engines' fork server {problem}")
+        )
     keep_s = max(SERVING_RESTART_S, sections.rollout.retain_ttl)
     return _ray_launcher(resolved, session_id, keep_s=keep_s)
 

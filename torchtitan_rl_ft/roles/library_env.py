@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV
+from torchtitan_rl_ft.run_folder import RUN_ENV
+
 TORCHFT_DIAGNOSTICS = ("TORCHFT_USE_OTEL", "TORCHFT_OTEL_", "TORCHFT_TRIGGER_FR_ON_ABORT")
 """Prefixes of the only TORCHFT_* variables that reach the ranks of a supervised job."""
 
@@ -54,3 +57,9 @@ def read_at_import(env: Mapping[str, str]) -> dict[str, str]:
         for key, value in supervised(env).items()
         if key not in PER_PROCESS and not key.startswith("TORCHTITAN_RL_FT_")
     }
+
+
+def of_fork_server(env: Mapping[str, str]) -> dict[str, str]:
+    """The part of a trainer's `env` that stays the same for all starts in one place."""
+    kept = (RUN_ENV, ON_GPUS_ENV, "CUDA_VISIBLE_DEVICES")
+    return read_at_import(env) | {key: env[key] for key in kept if key in env}

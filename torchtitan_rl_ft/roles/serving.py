@@ -87,7 +87,13 @@ def main(resolved: Resolved) -> int:
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
     on_gpus = sections.job.use_gpus if sections.cluster.on_ray else has_accelerator()
-    commands = SGLangCommands(sections.rollout, model_path, folder, on_cpu=not on_gpus)
+    commands = SGLangCommands(
+        sections.rollout,
+        model_path,
+        folder,
+        on_cpu=not on_gpus,
+        forked=sections.recovery.fork_server,
+    )
     problem = _problem(sections, commands)
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
@@ -150,7 +156,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         http = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
         scaled = with_scaled_limits(resolved)
         setup = server_setup(scaled, session)
-        launcher = serving_launcher(resolved, session.places_owner)
+        launcher = serving_launcher(resolved, session.places_owner, events)
         service = ServingService(
             scaled.sections.rollout,
             folder,

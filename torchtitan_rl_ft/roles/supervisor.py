@@ -52,7 +52,7 @@ from torchtitan_rl_ft.supervisor import exits
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
-from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
+from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER, LocalLauncher
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 from torchtitan_rl_ft.supervisor.outcome import Outcome
@@ -202,7 +202,7 @@ def _fork_server(
     resolved: Resolved, specs: Sequence[RoleSpec], env: Mapping[str, str], events: EventLog
 ) -> ForkServer | None:
     """Returns None if it is turned off, or if no trainer could use it."""
-    folder, name = resolved.run_folder, fork_server.NAME
+    folder, name = resolved.run_folder, FORK_SERVER
     trainers = [s for s in specs if s.kind is RoleKind.WORKER and runs_module(s.argv)]
     if not (trainers and resolved.sections.recovery.fork_server):
         return None

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.supervisor.exits import GracefulExit
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,
     Place,
+    Preload,
     Process,
     ProcessLauncher,
     ProcessSpec,
@@ -55,6 +56,8 @@ class Cluster:
     needs: Needs
     engine_devices: EngineDevices | None = None
     """Set if a replica group without room takes the devices of engines."""
+
+    preload: Preload | None = None
 
 
 @dataclass(kw_only=True)
@@ -112,6 +115,7 @@ class Role(SupervisedProcess):
         launcher, needs = job.launcher, None
         trains = spec.kind in (RoleKind.WORKER, RoleKind.STANDBY)
         self._forks = job.forks if trains else None
+        self._preload = job.cluster.preload if trains and job.cluster else None
         if trains and job.cluster is not None:
             launcher, needs = job.cluster.launcher, replace(job.cluster.needs, role=spec.name)
         elif self._forks is not None:
@@ -193,7 +197,9 @@ class Role(SupervisedProcess):
     async def launch(self, log: Path) -> Process:
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
         env[ATTEMPT_ENV] = str(self.attempt)
-        spec = ProcessSpec(self.spec.argv, env, log, self.spec.outlives_parent)
+        spec = ProcessSpec(
+            self.spec.argv, env, log, self.spec.outlives_parent, preload=self._preload
+        )
         return await SpanningProcess.start(self.launcher, self.places, spec, COMPLETE)
 
     async def wait_for_room(self) -> None:

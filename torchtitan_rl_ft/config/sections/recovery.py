@@ -59,9 +59,8 @@ class RecoverySection:
     default is 1/32 of rollout.max_response_tokens, within 16 to 256."""
 
     fork_server: bool = True
-    """Import torch and TorchTitan once, and start every trainer as a fork of that process. False:
-    each rank imports them itself, as it always does on Ray and in a role that is started by hand
-    (docs/faults.md)."""
+    """Start trainers, and engines on a CPU, as forks of a process that has imported their
+    libraries. False: each imports them itself (docs/faults.md)."""
 
     # Standby trainers -------------------------------------------------------------------
     standby: Literal["none", "spare", "from_rollout"] = "none"

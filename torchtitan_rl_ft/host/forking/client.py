@@ -71,7 +71,13 @@ class ForkServer:
         await self._not_importing.wait()
 
     async def fork(
-        self, argv: Sequence[str], *, log: Path, env: Mapping[str, str]
+        self,
+        argv: Sequence[str],
+        *,
+        log: Path,
+        env: Mapping[str, str],
+        outlives_parent: bool = False,
+        held: bool = False,
     ) -> process.Child | None:
         """Like `process.spawn`, but returns None if the server is unavailable. Raises OSError if
         the log cannot be opened."""
@@ -79,12 +85,16 @@ class ForkServer:
         if (ready := self._ready) is None:
             return None
         server, control = ready
+        program = json.dumps([list(argv), dict(env), outlives_parent])
         log.parent.mkdir(parents=True, exist_ok=True)
         with open(log, "ab") as out:
             try:
                 async with asyncio.timeout(FORK_TIMEOUT_S):
-                    pid = await _request(control, out.fileno(), argv, env)
-                return process.Child(_Forked(pid), log)
+                    forked = await _request(control, out.fileno(), program)
+                child = process.Child(forked, log)
+                if not held:
+                    child.resume()
+                return child
             except OSError as e:
                 if self._ready is ready:
                     self._ready = None
@@ -107,7 +117,6 @@ class ForkServer:
             self._not_importing.set()
 
     def _start(self) -> tuple[process.Child, socket.socket]:
-        process.adopt_orphans()
         log = self._next_log()
         if self._inherited is not None:
             (pid, ours), self._inherited = self._inherited, None
@@ -138,19 +147,17 @@ class ForkServer:
         return f"has ended: {process.describe(await server.wait())}; log: {server.log}"
 
 
-async def _request(
-    control: socket.socket, log_fd: int, argv: Sequence[str], env: Mapping[str, str]
-) -> int:
-    """Returns the pid of the fork. Raises OSError."""
+async def _request(control: socket.socket, log_fd: int, program: str) -> _Forked:
+    """Returns a fork that is held. Raises OSError."""
     ours, theirs = socket.socketpair()
-    with ours:
+    with ours, process.adopting_orphans():
         with theirs:
             socket.send_fds(control, [b"f"], [theirs.fileno(), log_fd])
         ours.setblocking(False)
         pid = int(await _read_line(ours))
-        program = json.dumps([list(argv), dict(env)]).encode()
-        await asyncio.get_running_loop().sock_sendall(ours, program)
-    return pid
+        await asyncio.get_running_loop().sock_sendall(ours, f"{program}\n".encode())
+        ours.setblocking(True)
+        return _Forked(pid, os.fdopen(ours.detach(), "wb", buffering=0))
 
 
 async def _read_line(peer: socket.socket) -> str:
@@ -165,9 +172,8 @@ async def _read_line(peer: socket.socket) -> str:
 class _Forked:
     """A `process.Handle` for a child that `subprocess` did not start."""
 
-    def __init__(self, pid: int) -> None:
-        self.pid = pid
-        self.stdin: IO[bytes] | None = None
+    def __init__(self, pid: int, stdin: IO[bytes] | None = None) -> None:
+        self.pid, self.stdin = pid, stdin
         self._returncode: int | None = None
 
     def poll(self) -> int | None:

@@ -3,7 +3,8 @@
     server -> client   one line: empty once it is ready, or else why it cannot fork
     client -> server   one byte with two descriptors: a new channel, and the program's log
     fork -> client     its pid, on that channel
-    client -> fork     [argv, env] as JSON; without it, the fork exits
+    client -> fork     one line: [argv, env, outlives_parent] as JSON
+    client -> fork     one byte, when the program may run; without it, the fork exits
 
 Both are unnamed socket pairs, so no other process can connect.
 """
@@ -22,7 +23,7 @@ from typing import NamedTuple, NoReturn
 
 from torchtitan_rl_ft.host.forking.proc_files import show_as
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
-from torchtitan_rl_ft.host.parent_bound import die_with
+from torchtitan_rl_ft.host.parent_bound import die_with, set_death_signal
 
 Environment = Mapping[str, str]
 
@@ -45,7 +46,6 @@ def run(
     control: socket.socket,
     preload: Callable[[], None],
     read_at_import: Callable[[Environment], Environment],
-    reseed: Callable[[], None],
 ) -> None:
     """The main function of a server. In a fork it returns when the program does.
 
@@ -68,7 +68,7 @@ def run(
         os.environ.clear()
         os.environ.update(env)
         show_as(argv, env)
-        reseed()
+        _reseed()
         sys.argv = list(argv[2:])
         program = _until_execute(_run_module)
 
@@ -107,6 +107,14 @@ def _until_execute(function: Callable[[], None]) -> _Execute | None:
     return None
 
 
+def _reseed() -> None:
+    """Python's own generator is reseeded by the fork."""
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.seed()
+
+
 def _run_module() -> None:
     importlib.invalidate_caches()  # users' modules may be newer than the server
     sys.modules.pop(sys.argv[0], None)  # runpy warns about a module that is already imported
@@ -123,7 +131,7 @@ def _serve(control: socket.socket) -> NoReturn:
     client, hazard = os.getppid(), fork_hazard()
     control.sendall(f"{hazard or ''}\n".encode())
     while not hazard and (fds := socket.recv_fds(control, 1, 2)[1]):
-        # Fork twice. The orphan is adopted by the client, which is a subreaper.
+        # Fork twice. The orphan is adopted by the client, which is a subreaper meanwhile.
         if (middle := _fork()) == 0:
             control.close()
             middle = os.getpid()
@@ -144,7 +152,11 @@ def _start(client: int, channel_fd: int, log_fd: int) -> NoReturn:
     try:
         with socket.socket(fileno=channel_fd) as channel, channel.makefile("rb") as reader:
             channel.sendall(b"%d\n" % os.getpid())
-            argv, env = json.load(reader)
+            argv, env, outlives_parent = json.loads(reader.readline())
+            if outlives_parent:
+                set_death_signal(0)
+            if not reader.read(1):
+                os._exit(1)
     except (OSError, ValueError):  # the client has stopped waiting
         os._exit(1)
     os.dup2(log_fd, 1)

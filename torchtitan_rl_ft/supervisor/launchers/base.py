@@ -39,6 +39,16 @@ class Needs:
 
 
 @dataclass(frozen=True)
+class Preload:
+    """A fork server (host/forking) that the launcher starts for the first process that names it.
+    Processes share a server if its command and environment are equal."""
+
+    argv: Sequence[str]
+    env: Callable[[Mapping[str, str]], Mapping[str, str]]
+    """A module-level function that derives the server's environment from a process's."""
+
+
+@dataclass(frozen=True)
 class ProcessSpec:
     """How to start one process."""
 
@@ -56,6 +66,9 @@ class ProcessSpec:
 
     leaves: Sequence[Path] = ()
     """Files and folders that a place on another node removes when it ends."""
+
+    preload: Preload | None = None
+    """Start as a fork of this server if it is available. The start waits for its imports."""
 
 
 @dataclass(frozen=True)

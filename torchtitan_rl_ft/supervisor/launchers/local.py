@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from pathlib import Path
 from signal import Signals
 from typing import Any
@@ -19,11 +20,15 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
     Inspection,
     Needs,
     Place,
+    Preload,
     Process,
     ProcessSpec,
 )
 
 RELEASE_TIMEOUT_S = 5.0
+
+FORK_SERVER = "fork-server"
+"""The folder for the logs of fork servers, beside those of the roles."""
 
 
 class LocalProcess:
@@ -119,9 +124,14 @@ class LocalPlace:
 class LocalLauncher:
     """Use it from the main thread: the kernel ties a child to the thread that started it."""
 
-    def __init__(self, forks: ForkServer | None = None) -> None:
-        """With `forks`, processes are forked by that server whenever it is available."""
-        self._forks = forks
+    def __init__(
+        self, forks: ForkServer | None = None, warn: Callable[[str], object] | None = None
+    ) -> None:
+        """`forks` is the server for processes without a `preload`. `warn` is told when the server
+        of a `preload` fails."""
+        self._forks, self._warn = forks, warn
+        self._servers: dict[Hashable, tuple[ForkServer, asyncio.Task[None]]] = {}
+        self._server_of_role: dict[str, Hashable] = {}
 
     async def reserve(self, needs: Needs) -> list[Place]:
         return [LocalPlace(needs.role) for _ in range(needs.nodes)]
@@ -136,8 +146,14 @@ class LocalLauncher:
     async def start(self, place: Place, spec: ProcessSpec) -> Process:
         own = _local(place)
         child = None
-        if self._forks is not None and not (spec.outlives_parent or spec.held):
-            child = await self._forks.fork(spec.argv, log=spec.log, env=spec.env)
+        if forks := self._server(spec.preload, spec) if spec.preload else self._forks:
+            child = await forks.fork(
+                spec.argv,
+                log=spec.log,
+                env=spec.env,
+                outlives_parent=spec.outlives_parent,
+                held=spec.held,
+            )
         child = child or process.spawn(
             spec.argv,
             log=spec.log,
@@ -158,6 +174,31 @@ class LocalLauncher:
         place: Place | None = None,
     ) -> Process:
         return LocalProcess(place or LocalPlace(), target, log, members=members)
+
+    async def end_fork_servers(self) -> None:
+        """Without this call, they end with the event loop or the process."""
+        tasks = [task for _, task in self._servers.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _server(self, preload: Preload, spec: ProcessSpec) -> ForkServer:
+        env, logs = preload.env(spec.env), spec.log.parent
+        log = logs.parent / FORK_SERVER / f"{logs.name}.log"
+
+        def warn(problem: str) -> None:
+            with contextlib.suppress(OSError), log.open("a") as out:  # a full disk
+                print(f"torchtitan: warning: the fork server {problem}", file=out)
+                if self._warn is not None:
+                    self._warn(problem)
+
+        key = self._server_of_role[logs.name] = (*preload.argv, frozenset(env.items()))
+        for unused in self._servers.keys() - self._server_of_role.values():
+            self._servers.pop(unused)[1].cancel()  # a kept place may get another job's settings
+        if key not in self._servers:
+            server = ForkServer(preload.argv, env, lambda: log, warn)
+            self._servers[key] = server, asyncio.create_task(server.run())
+        return self._servers[key][0]
 
 
 def _local(place: Place) -> LocalPlace:

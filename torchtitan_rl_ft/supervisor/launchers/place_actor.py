@@ -11,7 +11,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from signal import Signals
 from typing import Any
@@ -59,6 +59,10 @@ class Start:
         unset = frozenset(os.environ.keys() - spec.env.keys())
         return cls(key, replace(spec, env=env), unset, sys.executable)
 
+    def here(self, argv: Sequence[str]) -> list[str]:
+        """`argv` with this host's interpreter in place of the caller's."""
+        return [sys.executable if argv[0] == self.python else argv[0], *argv[1:]]
+
 
 @dataclass(frozen=True)
 class Identity:
@@ -98,7 +102,7 @@ class PlaceActor:
         self._launcher, self._place = LocalLauncher(), LocalPlace()
         self._live = RunFolder(private_folder())
         self._leaves = {self._live.path}
-        self._started: dict[str, Process] = {}
+        self._started: dict[str, asyncio.Task[ProcessId]] = {}
         self._processes: dict[ProcessId, Process] = {}
         self._changes = Changes()
         self._expiry: asyncio.TimerHandle | None = None
@@ -127,10 +131,15 @@ class PlaceActor:
             if notice is not None:
                 mirror.receive_notice(self._live, notice)
             self._leaves.update(start.spec.leaves)
-            process = await self._launcher.start(self._place, self._localize(start))
-            self._started[start.key] = self._processes[process.id] = process
-            in_background(process.wait()).add_done_callback(lambda _: self._changes.notify())
-        return self._started[start.key].id
+            # The request may be repeated while this waits for a fork server.
+            self._started[start.key] = asyncio.create_task(self._start(self._localize(start)))
+        return await self._started[start.key]
+
+    async def _start(self, spec: ProcessSpec) -> ProcessId:
+        process = await self._launcher.start(self._place, spec)
+        self._processes[process.id] = process
+        in_background(process.wait()).add_done_callback(lambda _: self._changes.notify())
+        return process.id
 
     async def age_s(self, target: ProcessId) -> float | None:
         """How long a process has been running. None if it is not."""
@@ -163,6 +172,9 @@ class PlaceActor:
 
     async def close(self) -> None:
         """End all processes and remove their files."""
+        for starting in self._started.values():
+            starting.cancel()
+        await self._launcher.end_fork_servers()
         await asyncio.gather(*map(self.inspect, self._processes))
         await self._launcher.release([self._place])
         for path in self._leaves:
@@ -180,10 +192,11 @@ class PlaceActor:
         env = {"GLOO_SOCKET_IFNAME": interface}
         env |= {k: v for k, v in os.environ.items() if k not in start.unset}
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
-        argv = [sys.executable if a == start.python else a for a in spec.argv[:1]]
+        if spec.preload is not None:
+            spec = replace(spec, preload=replace(spec.preload, argv=start.here(spec.preload.argv)))
         with spec.log.open("a") as log:
             print(f"torchtitan: running on node {self._identity.node} ({address})", file=log)
-        return replace(spec, argv=[*argv, *spec.argv[1:]], env=env, outlives_parent=False)
+        return replace(spec, argv=start.here(spec.argv), env=env, outlives_parent=False)
 
     def _renew(self) -> None:
         if self._expiry is not None:

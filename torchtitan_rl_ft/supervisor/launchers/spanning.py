@@ -62,15 +62,17 @@ class SpanningProcess:
         if len(places) == 1:
             return await launcher.start(places[0], spec)
         span = Span(0, len(places), places[0].address, await places[0].free_ports(2))
-        parts: list[Process] = []
-        try:
-            for n, place in enumerate(places):
-                env = {**spec.env, SPAN_ENV: json.dumps(asdict(replace(span, node_rank=n)))}
-                log = Path(f"{spec.log.parent}.node-{n}", spec.log.name) if n else spec.log
-                parts.append(await launcher.start(place, replace(spec, env=env, log=log)))
-        except OSError:
+        starts = []
+        for n, place in enumerate(places):
+            env = {**spec.env, SPAN_ENV: json.dumps(asdict(replace(span, node_rank=n)))}
+            log = Path(f"{spec.log.parent}.node-{n}", spec.log.name) if n else spec.log
+            starts.append(launcher.start(place, replace(spec, env=env, log=log)))
+        # All at once, because each may wait for the imports of its fork server.
+        results = await asyncio.gather(*starts, return_exceptions=True)
+        parts = [r for r in results if not isinstance(r, BaseException)]
+        if errors := [r for r in results if isinstance(r, BaseException)]:
             await asyncio.gather(*(part.end(END_TIMEOUT_S) for part in parts))
-            raise
+            raise errors[0]
         return cls(parts, successes)
 
     @property

@@ -1,0 +1,65 @@
+"""The fork server of CPU engines (`recovery.fork_server`): imports SGLang once for one model.
+
+    python -m torchtitan_rl_ft.platform.sglang_fork_server MODEL SCRATCH_FOLDER SOCKET_FD
+
+GPU engines have none. SGLang queries the device while it is imported, which initializes CUDA, and
+its schedulers are spawned, so they would import everything again.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import tempfile
+from collections.abc import Mapping
+
+from torchtitan_rl_ft.host.forking import server
+from torchtitan_rl_ft.host.forking.proc_files import show_as
+from torchtitan_rl_ft.platform import sglang_cpu
+
+PER_ENGINE = ("TMPDIR", "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE", "TORCHTITAN_RL_FT_")
+"""Prefixes of the variables that an engine reads only after the fork, such as its keys."""
+
+LATE_IMPORTS = (
+    "sglang.launch_server",
+    "sglang.srt.entrypoints.openai.serving_responses",
+    "sglang.srt.managers.tp_worker",
+    "sglang.srt.model_executor.model_runner",
+)
+"""What each engine would import after the fork."""
+
+
+def shared_env(env: Mapping[str, str]) -> dict[str, str]:
+    """The variables that must be equal for two engines to share their imports."""
+    return {key: value for key, value in env.items() if not key.startswith(PER_ENGINE)}
+
+
+def preload(model: str, scratch: str) -> None:
+    os.makedirs(scratch, exist_ok=True)
+    # GPU compilers create folders when they are imported. A CPU engine never uses them.
+    with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as folder:
+        tempfile.tempdir = folder
+        sglang_cpu.import_libraries([f"--model-path={model}"], *LATE_IMPORTS)
+    tempfile.tempdir = None  # each fork reads its own TMPDIR
+    _keep_titles_visible()
+
+
+def _keep_titles_visible() -> None:
+    """Serving finds SGLang's workers by their titles. setproctitle overwrites the original command
+    line, which the kernel no longer shows after `show_as`."""
+    import setproctitle
+
+    setproctitle.getproctitle()  # it can locate that line only in the original environment
+    set_title = setproctitle.setproctitle
+
+    def set_and_show(title: str) -> None:
+        set_title(title)
+        show_as([title], {})
+
+    setproctitle.setproctitle = set_and_show
+
+
+if __name__ == "__main__":
+    control = socket.socket(fileno=int(sys.argv[3]))
+    server.run(control, lambda: preload(sys.argv[1], sys.argv[2]), shared_env)
