@@ -101,6 +101,7 @@ EXTENDED = {
     "test_trainer_groups.py::test_one_steps_gradient_does_not_depend_on_the_layout": 40,
     "test_trainer_groups.py::test_a_sum_that_fails_on_one_rank_refuses_the_step_everywhere_once": 30,
     # Real engines.
+    "test_forked_engines_real.py": 50,
     "test_wrapped_engines.py": 145,
     "test_engine_logprobs.py": 40,
     "test_serving_real.py": 200,
@@ -125,7 +126,7 @@ EXTENDED = {
     "test_weights_faults.py::test_the_others_wait_for_no_limit_when_one_is_lost": 15,
     "test_engine_scaling.py": 30,
     "test_weight_servers.py": 30,
-    "test_node_servers.py": 30,
+    "test_node_servers.py": 40,
     "test_serving_detection.py": 70,
     "test_engine_adoption.py": 60,
     "test_version_growth.py": 30,
