@@ -18,7 +18,7 @@ from torchtitan_rl_ft.models.hub import HubModel
 
 COMMON = """--training.steps 1000 --checkpoint.interval 1000 --recovery.disable_last_saving
     --optimizer.lr 1e-9 --rl.eval_prompts 0 --export.final false --rl.seed 0
-    --fault_tolerance.min_replica_size 2"""
+    --fault_tolerance.min_replica_size 2 --fault_tolerance.process_group_timeout_ms 30000"""
 METHODS = {
     "diloco": f"""--fault_tolerance.semi_sync_method diloco --fault_tolerance.should_quantize
         --fault_tolerance.sync_steps {INNER_STEPS}

@@ -107,6 +107,19 @@ def test_a_whole_share_takes_sync_steps_inner_steps(participants, sync_steps):
         assert sorted(np.concatenate(batches)) == share.tolist()
 
 
+def test_the_samples_of_a_prompt_share_an_inner_step():
+    lengths = np.random.default_rng(0).integers(35, 66, 24 * 8)
+    made = plan(Status(np.zeros((2, len(lengths)), bool), np.zeros(2, bool)), lengths)
+    shares = (np.flatnonzero(made.owner == rank) for rank in range(2))
+    batches = [b for s in shares for b in inner_batches(s, lengths, participants=2, sync_steps=4)]
+    assert sum(len(set(batch // 8)) for batch in batches) < 24 + len(batches)
+
+
+def test_a_few_long_samples_are_dealt_by_length():
+    batches = inner_batches(np.arange(4), np.array([5, 900, 5, 5]), participants=1, sync_steps=4)
+    assert [len(batch) for batch in batches] == [1] * 4
+
+
 def test_a_part_of_a_share_takes_fewer_inner_steps_not_larger_ones():
     half = np.arange(N // 4)
     batches = inner_batches(half, LENGTHS, participants=2, sync_steps=4)

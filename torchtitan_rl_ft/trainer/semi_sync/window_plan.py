@@ -21,6 +21,9 @@ HEAD = RETRIES + 1
 """A status vector has the claim's slots, the number of groups that have already started this
 window, non-finite flags [P], and masks of trained samples [P, N]."""
 
+UNEVEN = 1.15
+"""How far a run of samples may exceed the mean number of tokens."""
+
 
 @dataclass(frozen=True)
 class Status:
@@ -96,7 +99,7 @@ def plan(status: Status, lengths: np.ndarray) -> Plan:
         workers = np.arange(participants)
     owner = np.full(n, -1, dtype=np.int64)
     left = np.flatnonzero(~taken)
-    owner[left] = workers[assignment(lengths[left], len(workers))]
+    owner[left] = workers[_split(lengths[left], len(workers))]
     return Plan(keeps, owner, status.retry)
 
 
@@ -113,5 +116,15 @@ def inner_batches(
     # ceil(samples x sync_steps / whole share)
     needed = -(-len(samples) * sync_steps * participants // len(lengths))
     steps = min(len(samples), sync_steps, needed)
-    of = assignment(lengths[samples], steps)
+    of = _split(lengths[samples], steps)
     return [samples[of == i] for i in range(steps)]
+
+
+def _split(lengths: np.ndarray, parts: int) -> np.ndarray:
+    """The part of each sample. Parts are consecutive runs unless those are too uneven, because a
+    prompt's samples are adjacent, and a pass computes their prompt only once."""
+    total = max(1, int(lengths.sum()))
+    runs = (2 * np.cumsum(lengths, dtype=np.int64) - lengths) * parts // (2 * total)
+    tokens = np.bincount(runs, weights=lengths, minlength=parts)
+    even = tokens.all() and tokens.max() <= UNEVEN * total / parts
+    return runs if even else assignment(lengths, parts)
