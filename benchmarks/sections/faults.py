@@ -64,7 +64,7 @@ def engine_recovery(r: Result) -> list[str]:
         f"""An engine is killed under load. Its replacement serves the current weights after
         {mean_of(f["promoted_s"], ".1f")} s with a standby engine and
         {mean_of(f["replaced_s"], ".1f")} s without (means of
-        {len(f["replaced_s"])} kills)."""
+        {len(f["replaced_s"])} kills). New engines start without a fork server, as on GPUs."""
     ]
 
 
