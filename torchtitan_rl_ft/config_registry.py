@@ -78,6 +78,7 @@ def finished(
         loss=dataclasses.replace(
             config.loss,
             kind=rl.loss,
+            function=rl.loss_function,
             clip_ratio_low=rl.clip_ratio_low,
             clip_ratio_high=rl.clip_ratio_high,
             ratio_cap=rl.ratio_cap,

@@ -9,9 +9,11 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
 import token_rewards
+import torch
 from job_run import COMMAND, FAKES, SUPERVISOR, Job
 from phase_strike import strike
 from reference_trainer import Reference, Reward, SemiSyncReference, UpdatesReference, served_steps
@@ -119,6 +121,22 @@ class IgnoresTheEngine(UpdatesReference):
         return 1.0
 
 
+class SoftClipOnRanks(Reference):
+    def advantages(self, rewards, groups):
+        peers = (groups[:, None] == groups) & rewards.isfinite()
+        wins, losses = rewards[:, None] > rewards, rewards[:, None] < rewards
+        return ((wins & peers).sum(1) - (losses & peers).sum(1)) / peers.sum(1).clamp(min=1)
+
+    def token_losses(self, logprobs, batch):
+        ratio, advantage = self.ratio(logprobs, batch).clamp(max=2), batch.advantages[:, None]
+        tau = torch.where(advantage > 0, 1.0, 5.0)
+        return -4 * advantage / tau / (1 + (tau - tau * ratio).exp())
+
+
+class HardClipOnRanks(SoftClipOnRanks):
+    token_losses = Reference.token_losses
+
+
 def kill_between_updates(job):
     """Each update ends in the phase "commit". A kill after the last one is repeated."""
     job.wait_step(1)
@@ -166,7 +184,18 @@ class Case:
     wrong_references: tuple[type[Reference], ...] = ()
 
 
+OWN = Path(__file__).parents[2] / "examples/own_loss/algorithm.py"
+
 CASES = {
+    "own_functions": Case(
+        {
+            **ASYNC,
+            "rl.loss_function": f"{OWN}:soft_clip?negative=5",
+            "rl.advantage_function": f"{OWN}:ranks",
+        },
+        reference=SoftClipOnRanks,
+        wrong_references=(HardClipOnRanks,),
+    ),
     # The defaults. One group trains alone until the other is back.
     "grpo_sync": Case(
         {"training.steps": 8},

@@ -31,6 +31,7 @@ from torchtitan_rl_ft.plugins.protocols import (
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
+from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.judging import Judge, open_environment
@@ -68,6 +69,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         found = asyncio.run(_episode(inputs, [response], warn)) if plays else _facts(inputs, warn)
         _require_usable_prompts(resolved, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
+        own_advantages(resolved.sections.rl)
         if not plays:
             found |= asyncio.run(_reward(inputs, inputs.codec.as_sampled(response), warn))
     reset = f" ({len(found['prompt_ids'])} tokens; tools: {_tools(found)})" if plays else ""

@@ -56,12 +56,15 @@ def _trainer_config(resolved: Resolved, scratch: Path) -> tuple[Any, Path]:
 
 
 def _check_model(resolved: Resolved, config: Any, lora: Lora | None) -> str:
-    """Build the model on the meta device and check the optimizer against it. Raises ConfigError."""
+    """Build the model on the meta device; check the optimizer and loss. Raises ConfigError."""
     import torch
 
     from torchtitan_rl_ft.trainer.lora import Adapter
+    from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
     from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
 
+    if spec := resolved.sections.rl.loss_function:
+        load_loss(spec)
     model_config = config.model_spec.model
     pipeline = "parallelism.pipeline_parallel_degree"
     if resolved.get(pipeline) > 1 and config.model_spec.pipelining_fn is None:

@@ -25,6 +25,8 @@ _SET_FROM_KEYS = {
     "dump_folder": "job.dump_folder",
     "hf_assets_path": "model.hf_assets_path",
     "loss.kind": "rl.loss",
+    "loss.function": "rl.loss_function",
+    "loss.entropy_coef": "rl.entropy_coef",
     "loss.clip_ratio_low": "rl.clip_ratio_low",
     "loss.clip_ratio_high": "rl.clip_ratio_high",
     "loss.ratio_cap": "rl.ratio_cap",
@@ -35,6 +37,7 @@ _SET_FROM_KEYS = {
 _REFUSED = {
     "loss.temperature": "set rollout.temperature, which the loss must follow",
     "loss.on_policy": "it follows from rl.mode",
+    "loss.decoupled": "it follows from rl.updates_per_batch and [lora]",
     "loss.record": "set rollout.save_debug_train_data",
     "dataloader": "batches come from the journal; set data.path or rl.data_source",
     "tokenizer": "the model's own tokenizer.json is used",

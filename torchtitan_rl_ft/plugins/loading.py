@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
@@ -54,6 +54,11 @@ def load(key: str, spec: str, context: PluginContext) -> Any:
         return plugin_class(dataclasses.replace(context, options=options))
     except Exception as e:  # the user's code
         raise ConfigError(f"{key} = {spec!r}: {type(e).__name__}: {e}") from e
+
+
+def function(key: str, spec: str) -> Callable[..., Any]:
+    """Like `find`, with the options bound as keyword arguments. Raises ConfigError."""
+    return functools.partial(find(key, spec), **PluginSpec.parse(spec).keywords)
 
 
 def describe_error(error: BaseException) -> str:

@@ -34,7 +34,7 @@ class RewardWorker:
         event_loop()
         self._args = args
         self._function: Any = loading.find("rl.reward", spec)
-        self._options = {k: _typed(v) for k, v in PluginSpec.parse(spec).options.items()}
+        self._options = PluginSpec.parse(spec).keywords
         if inspect.isclass(self._function):
             context = _context(seed, model_path)
             self._function, self._options = loading.load("rl.reward", spec, context), {}
@@ -98,13 +98,6 @@ def failure(error: BaseException) -> dict[str, Any]:
         "error": f"raised {loading.describe_error(error)}"[:MAX_ERROR_CHARS],
         "traceback": "".join(traceback.format_exception(error))[-20 * MAX_ERROR_CHARS :],
     }
-
-
-def _typed(option: str) -> Any:
-    try:
-        return json.loads(option)
-    except ValueError:
-        return option
 
 
 def serve(key: str, timeout_s: float, args: dict[str, Any], **plugin: Any) -> None:

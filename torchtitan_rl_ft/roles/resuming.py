@@ -58,6 +58,7 @@ _IN_SAMPLES = (
     "environment.timeout_reward",
     "environment.tools",
     "fault_tolerance.sync_steps",
+    "rl.advantage_function",
     "rl.advantage_norm",
     "rl.dynamic_sampling",
     "rl.filter",

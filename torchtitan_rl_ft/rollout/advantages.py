@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Literal
 
 import numpy as np
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections import RLSection
+from torchtitan_rl_ft.plugins import loading
 
 STD_EPSILON = 1e-6
 
@@ -36,6 +41,43 @@ def group_advantages(rewards: np.ndarray, norm: AdvantageNorm) -> np.ndarray:
             centred = centred * len(values) / (len(values) - 1)
         advantages[known] = centred
     return advantages.astype(np.float32)
+
+
+class OwnAdvantages:
+    """`rl.advantage_function`, tried on made-up prompt groups. Raises ConfigError."""
+
+    KEY = "rl.advantage_function"
+
+    def __init__(self, spec: str, samples: int) -> None:
+        self._spec, self._function = spec, loading.function(self.KEY, spec)
+        for rewards in (np.arange(samples) % 2.0, np.zeros(samples)):
+            self(rewards, np.arange(samples) + 1, np.zeros(samples, bool))
+
+    def __call__(
+        self, rewards: np.ndarray, lengths: np.ndarray, truncated: np.ndarray
+    ) -> np.ndarray:
+        """The function sees only the samples that have a reward. The others get 0."""
+        known, advantages = np.isfinite(rewards), np.zeros(len(rewards), np.float32)
+        if not known.any():
+            return advantages
+        where = f"{self.KEY} = {self._spec!r} on the rewards {rewards[known].tolist()}"
+        offered = {"lengths": lengths[known], "truncated": truncated[known].astype(bool)}
+        try:
+            named = offered.keys() & inspect.signature(self._function).parameters
+            values = rewards[known].astype(np.float64)
+            found = np.asarray(self._function(values, **{k: offered[k] for k in named}), np.float32)
+        except Exception as e:  # the user's code
+            raise ConfigError(f"{where}: {loading.describe_error(e)}") from e
+        if found.shape != values.shape or not np.isfinite(found).all():
+            raise ConfigError(f"{where} gave {found.tolist()}: return one finite number for each")
+        advantages[known] = found
+        return advantages
+
+
+def own_advantages(rl: RLSection) -> OwnAdvantages | None:
+    """Raises ConfigError."""
+    spec = rl.advantage_function
+    return OwnAdvantages(spec, rl.samples_per_prompt) if spec else None
 
 
 def has_signal(rewards: np.ndarray) -> bool:

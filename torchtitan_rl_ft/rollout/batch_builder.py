@@ -14,6 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.drop_kinds import TOO_OLD
 from torchtitan_rl_ft.rollout import schedule
+from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
@@ -36,6 +37,7 @@ class BatchBuilder:
         self._context, self._journal = context, context.journal
         self._evaluations, self.dumps = evaluations, dumps
         self._warned_masked = False
+        self._advantages = own_advantages(rl) or rl.advantage_norm
         groups = groups_per_batch(rl, context.config.fault_tolerance)
         self.rules = schedule.Rules(
             rl.mode, rl.start_fraction, rl.max_policy_age, groups, total_steps
@@ -149,7 +151,7 @@ class BatchBuilder:
             groups,
             version=schedule.version_at(self._policy(), len(self._journal.plan)),
             age_of=ages.__getitem__,
-            advantage_norm=rl.advantage_norm,
+            advantage_norm=self._advantages,
             loss_norm=rl.loss_norm,
             newest_version_only=rl.mask_off_policy_prefix,
             mask_truncated=rl.mask_truncated,

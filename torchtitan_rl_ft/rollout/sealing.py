@@ -13,7 +13,12 @@ from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.journal.records import PER_TOKEN, StreamedBatch
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
-from torchtitan_rl_ft.rollout.advantages import AdvantageNorm, group_advantages, has_signal
+from torchtitan_rl_ft.rollout.advantages import (
+    AdvantageNorm,
+    OwnAdvantages,
+    group_advantages,
+    has_signal,
+)
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Sample
 
 # Arrays of an accepted group in the journal; S samples, T tokens over the group's samples.
@@ -111,6 +116,11 @@ class _MaskedGroup:
         self.age_sum, self.age_max = int(ages.sum()), int(ages.max(initial=0))
         self.bad_logprobs = int(np.count_nonzero(response & ~finite))
 
+    def advantages(self, how: AdvantageNorm | OwnAdvantages) -> np.ndarray:
+        if isinstance(how, OwnAdvantages):
+            return how(self.arrays["rewards"], np.array(self.sampled), self.arrays["truncated"])
+        return group_advantages(self.arrays["rewards"], how)
+
     def part(self, name: str, weights: np.ndarray) -> np.ndarray:
         """Its part of one of the batch's PER_TOKEN arrays. `weights` are its samples', [S]."""
         if name == "weights":
@@ -125,7 +135,7 @@ def seal(
     *,
     version: int,
     age_of: Callable[[int], int],
-    advantage_norm: AdvantageNorm,
+    advantage_norm: AdvantageNorm | OwnAdvantages,
     loss_norm: Literal["token", "sample"],
     newest_version_only: bool = False,
     mask_truncated: bool = False,
@@ -149,9 +159,7 @@ def seal(
         "sample_offsets": np.cumsum(np.concatenate([[0], *(m.lengths for m in masked)])),
         "prompt_lens": np.concatenate([g.arrays["prompt_lens"] for g in groups]),
         "rewards": np.concatenate([g.arrays["rewards"] for g in groups]),
-        "advantages": np.concatenate(
-            [group_advantages(g.arrays["rewards"], advantage_norm) for g in groups]
-        ),
+        "advantages": np.concatenate([m.advantages(advantage_norm) for m in masked]),
         "group_ids": np.repeat(
             [g.group_id for g in groups], [len(g.arrays["rewards"]) for g in groups]
         ),

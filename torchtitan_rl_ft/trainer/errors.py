@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.journal.checkpoints import CheckpointUnusable
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -60,6 +61,7 @@ class WrongResult(Exception):
 
 
 CONFIG_ERRORS = (
+    ConfigError,
     ModelConfigError,
     BackendUnavailable,
     CheckpointUnusable,

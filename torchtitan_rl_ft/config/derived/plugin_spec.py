@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
+from typing import Any
 from urllib.parse import parse_qsl
 
 FORMS = "module:name or file.py:name, optionally followed by ?option=value"
@@ -34,6 +36,18 @@ class PluginSpec:
     @property
     def is_file(self) -> bool:
         return self.location.endswith(".py")
+
+    @property
+    def keywords(self) -> dict[str, Any]:
+        """The options as a function gets them: decoded if they are JSON, and otherwise as text."""
+        return {name: _decoded(text) for name, text in self.options.items()}
+
+
+def _decoded(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
 
 
 def split_library(factory: str) -> tuple[str, str]:

@@ -16,6 +16,7 @@ MODEL_KEYS = (
     "checkpoint.initial_load_path",
     "lora.adapter_path",
 )
+_PLUGIN_KEYS = {"data_source", "filter", "loss_function", "advantage_function", "factory", "agent"}
 
 
 def folder_of(config_file: str) -> Path:
@@ -32,7 +33,7 @@ def anchor_paths(values: Values, folder: Path) -> None:
         if "path" in table:
             table["path"] = _anchored(table["path"], folder)
     for section in (rl, environment):
-        for key in section.keys() & {"data_source", "filter", "factory", "agent"}:
+        for key in section.keys() & _PLUGIN_KEYS:
             section[key] = _anchored_plugin(section[key], folder)
         for key in section.keys() & {"reward", "tools"}:
             specs = [_anchored_plugin(spec, folder) for spec in reward_specs(section[key])]

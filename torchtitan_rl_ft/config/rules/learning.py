@@ -24,13 +24,14 @@ def algorithm(job: Job) -> Iterator[str]:
             "rl.mode",
             "rl.max_policy_age",
         )
-    if rl.ratio_cap < 1 + rl.clip_ratio_high and rl.loss in ("grpo", "gspo"):
+    loss = rl.loss_function or rl.loss
+    if rl.ratio_cap < 1 + rl.clip_ratio_high and loss in ("grpo", "gspo"):
         yield job.broken(
             "ratio_cap must be at least 1 + clip_ratio_high, or it would replace the upper clip",
             "rl.ratio_cap",
             "rl.clip_ratio_high",
         )
-    if rl.clip_ratio_low == 1 and rl.loss != "cispo":
+    if rl.clip_ratio_low == 1 and loss in ("grpo", "gspo", "tis"):
         yield job.broken("only cispo allows clip_ratio_low = 1", "rl.clip_ratio_low", "rl.loss")
     if rl.updates_per_batch > 1 and job.resolved.sections.fault_tolerance.semi_sync_method:
         yield job.broken(
@@ -68,8 +69,9 @@ def plug_ins(job: Job) -> Iterator[str]:
     yield from _plug_in(job, "rl.data_source", rl.data_source)
     for reward in rewards:
         yield from _plug_in(job, "rl.reward", reward)
-    if rl.filter:
-        yield from _plug_in(job, "rl.filter", rl.filter)
+    for path in ("rl.filter", "rl.loss_function", "rl.advantage_function"):
+        if spec := job.resolved.get(path):
+            yield from _plug_in(job, path, spec)
     if len(rl.reward_weights) not in (0, len(rewards)):
         yield job.broken("give one weight for each reward", "rl.reward_weights", "rl.reward")
 

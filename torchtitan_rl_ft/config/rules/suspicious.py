@@ -44,7 +44,7 @@ def _learning(job: Job) -> Iterator[str]:
             "recovery.check_for_nan_in_loss_and_grad",
         )
     no_signal = "every advantage is 0 and the model does not learn"
-    if sections.rl.samples_per_prompt == 1:
+    if sections.rl.samples_per_prompt == 1 and not sections.rl.advantage_function:
         yield job.broken(f"with one sample per prompt, {no_signal}", "rl.samples_per_prompt")
     if sections.rollout.temperature == 0:
         yield job.broken(f"greedy samples are all equal, so {no_signal}", "rollout.temperature")

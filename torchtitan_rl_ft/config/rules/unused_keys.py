@@ -101,6 +101,10 @@ def _switched_off(job: Job) -> Iterator[Unused]:
         yield "rollout", ["save_debug_rollout_data"], "rollout.debug_mode"
     if debug_mode(rollout) is DebugMode.ROLLOUT_ONLY:
         yield "rollout", ["save_debug_train_data"], "rollout.debug_mode"
+    if sections.rl.loss_function and sections.rl.loss != "gspo":
+        yield "rl", ["loss"], "rl.loss_function"
+    if sections.rl.advantage_function:
+        yield "rl", ["advantage_norm"], "rl.advantage_function"
     if not sections.rl.overlong_buffer_tokens:
         yield "rl", ["overlong_penalty"], "rl.overlong_buffer_tokens"
     if sections.lora.enabled and sections.rl.updates_per_batch == 1:

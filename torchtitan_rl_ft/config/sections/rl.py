@@ -51,6 +51,10 @@ class RLSection:
     same with one ratio per response. tis, cispo: policy gradient with a truncated or a clipped
     importance weight."""
 
+    loss_function: str = ""
+    """Your own loss of a token, as file.py:name or module:name (docs/algorithms.md). It replaces
+    that of `loss`, but gets one ratio per response with gspo. Empty: use `loss`."""
+
     clip_ratio_low: Annotated[float, ZERO_TO_ONE] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
     allows 1, which is no bound."""
@@ -76,6 +80,10 @@ class RLSection:
     standard deviation (GRPO). none: leave it unscaled (Dr. GRPO). rloo: unscaled, and the mean
     leaves out the sample itself (RLOO)."""
 
+    advantage_function: str = ""
+    """Your own function from the rewards of a prompt group to its advantages, as file.py:name or
+    module:name (docs/algorithms.md). Empty: use advantage_norm."""
+
     loss_norm: Literal["token", "sample"] = "token"
     """How the loss is averaged. token: over all trained tokens of the batch. sample: over each
     sample's tokens, then over the samples."""
@@ -83,7 +91,7 @@ class RLSection:
     skip_zero_gradient: bool = True
     """Leave out the forward and backward pass of samples whose advantage is 0. The gradient is the
     same, but the ratio, entropy and log-prob metrics cover only the other samples. No effect with
-    kl_coef, entropy_coef or train dumps."""
+    kl_coef, entropy_coef, loss_function or train dumps."""
 
     data_source: str = "torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
     """Plug-in that supplies prompts, as module:name or file.py:name (docs/rollout.md). Ignored when

@@ -1,6 +1,6 @@
 """Policy losses, and the micro-batches that they run on.
 
-To add a loss:
+A user's loss needs no change here: see `rl.loss_function`. To add a built-in one:
 
 1. Write its per-token function in objectives.py, and add it to `OBJECTIVES` there.
 2. Add its name to the choices of `rl.loss` (`RLSection` in the config package).
@@ -8,6 +8,7 @@ To add a loss:
    the value in `config_registry.finished`, and pass it on in `TokenInputs`.
 
     objectives.py    the per-token losses
+    own_loss.py      loads and tries a user's
     policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
     entropy.py       the entropy with a gradient, for its bonus
     reference.py     the frozen reference policy of the KL term

@@ -10,6 +10,7 @@ import torch
 
 from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
+from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
     BEHAVIOUR_LOGPROB,
@@ -53,6 +54,9 @@ class PolicyLoss(BaseLoss):
         kind: str = "grpo"
         """The name of an objective in objectives.py."""
 
+        function: str = ""
+        """A user's function that replaces the objective's."""
+
         clip_ratio_low: float = 0.2
         """The ratio is kept above 1 - clip_ratio_low."""
 
@@ -86,6 +90,8 @@ class PolicyLoss(BaseLoss):
         if config.kind not in OBJECTIVES:
             raise ValueError(f"loss {config.kind!r} is not one of {', '.join(OBJECTIVES)}")
         self.config, self.objective = config, OBJECTIVES[config.kind]
+        if config.function:
+            self.objective = self.objective._replace(token_loss=load_loss(config.function))
         self.fn = self._token_losses  # type: ignore[assignment]  # typed for one loss tensor
         self._maybe_compile(compile_config)
         self._stats: torch.Tensor | None = None

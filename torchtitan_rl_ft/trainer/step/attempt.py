@@ -135,7 +135,7 @@ class Attempt:
         claim = Claim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
         config = self.loss.config
         skips = self.skip_zero_gradient and not (
-            config.kl_coef or config.entropy_coef or config.record
+            config.kl_coef or config.entropy_coef or config.function or config.record
         )
         skipped = without_gradient(batch) if skips else NO_SAMPLES
         if self._refused is not None:

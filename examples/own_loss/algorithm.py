@@ -1,0 +1,18 @@
+"""A loss and an advantage function. docs/algorithms.md describes their arguments."""
+
+from typing import Any
+
+import numpy as np
+
+
+def soft_clip(t: Any, positive: float = 1.0, negative: float = 1.0) -> Any:
+    """A sigmoid in place of PPO's clip, as in SAPO. Its temperature depends on the advantage's
+    sign. At a ratio of 1, this has the gradient of GRPO."""
+    tau = positive * (t.advantage > 0) + negative * (t.advantage <= 0)
+    return -(tau * (t.ratio - 1)).sigmoid() * 4 / tau * t.advantage
+
+
+def ranks(rewards: np.ndarray) -> np.ndarray:
+    """The share of the group that a sample beats, less the share that beats it. An outlier among
+    the rewards changes little."""
+    return np.sign(rewards[:, None] - rewards).mean(axis=1)
