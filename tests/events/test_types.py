@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections import defaultdict
 from pathlib import Path
+from typing import Any, get_type_hints
 
 import pytest
 from released_figures import unpack
@@ -36,20 +38,25 @@ OPTIONAL = {
 
 @pytest.fixture(scope="module")
 def emitters() -> dict[Kind, dict[str, set[str | None]]]:
-    """The keywords of each call that has `Kind.X` as an argument. None stands for `**fields`."""
+    """The keywords of each call with `ev.X` or `Kind.X`. None stands for `**fields`."""
     found = defaultdict(dict)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
-        nodes = ast.walk(ast.parse(source)) if "Kind." in source else ()
+        nodes = ast.walk(ast.parse(source)) if "ev." in source else ()
         for call in (node for node in nodes if isinstance(node, ast.Call)):
             keywords = {keyword.arg for keyword in call.keywords}
             if getattr(call.func, "attr", "") == "put_all":  # takes the fields as dictionaries
                 keywords.add(None)
             for owner, _, name in (ast.unparse(arg).partition(".") for arg in call.args):
-                if keywords and owner == "Kind" and name in Kind.__members__:
+                if keywords and owner in ("ev", "Kind") and name.upper() in Kind.__members__:
                     where = f"{path.relative_to(PACKAGE)}:{call.lineno}"
-                    found[Kind[name]][where] = keywords
+                    found[Kind[name.upper()]][where] = keywords
     return found
+
+
+def test_emitters_name_a_struct_for_the_type_checker():
+    untyped = [p for p in PACKAGE.rglob("*.py") if re.search(r"emit\(\s*Kind\.", p.read_text())]
+    assert untyped == [PACKAGE / "events/log.py"]  # its `warn`
 
 
 def test_every_kind_has_a_struct():
@@ -58,7 +65,8 @@ def test_every_kind_has_a_struct():
 
 @pytest.mark.parametrize("kind", Kind)
 def test_emitters_pass_the_fields_that_readers_expect(kind, emitters):
-    declared = set(TYPES[kind].__struct_fields__) - set(TypedEvent.__struct_fields__)
+    read = {name for name, hint in get_type_hints(TYPES[kind]).items() if hint is not Any}
+    declared = read - set(TypedEvent.__struct_fields__)
     for where, keywords in emitters[kind].items():
         missing = declared - keywords - OPTIONAL.get(kind, set())
         assert None in keywords or not missing, f"{where} does not pass {missing}"

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.plan import Fault, FaultKind
 from torchtitan_rl_ft.chaos.schedule import Due, Schedule
 from torchtitan_rl_ft.chaos.targets import Targets, Victim
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, Kind, read_event
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -115,8 +116,9 @@ class Injector:
             self._log.add(due.key, target=victim.name, pid=victim.id.pid)
         where: dict[str, Any] = {"nodes": [victim.node]} if victim.node else {}
         # Emit first: the fault may kill this process, and its effects must follow it in the log.
-        self._events.emit(
-            Kind.CHAOS,
+        ev.emit(
+            self._events,
+            ev.Chaos,
             phase="inject",
             cause=due.fault.line,
             fault=str(due.fault.kind),
@@ -131,12 +133,12 @@ class Injector:
         try:
             inject()
         except PlaceLost as e:
-            self._events.emit(Kind.WARN, cause=f"not injected: {due.fault.line}: {e}")
+            ev.emit(self._events, ev.Warn, cause=f"not injected: {due.fault.line}: {e}")
 
     def _skip(self, due: Due, why: str) -> None:
         with self._writing:
             self._log.add(due.key, missed=why)
-        self._events.emit(Kind.WARN, cause=f"not injected: {due.fault.line}: {why}")
+        ev.emit(self._events, ev.Warn, cause=f"not injected: {due.fault.line}: {why}")
 
     def _prepare(self, key: str, fault: Fault, victim: Victim) -> Callable[[], object]:
         """A function that injects the fault. Raises NotPossible."""
@@ -179,7 +181,7 @@ class Injector:
         self._holds.writable.wait()
         with self._writing:
             log.lifted(key)
-        self._events.emit(Kind.CHAOS, phase="lift", cause=line, subject=name)
+        ev.emit(self._events, ev.Chaos, phase="lift", cause=line, subject=name)
 
     def _note_held(self, key: str, name: str, **what: Any) -> None:
         with self._writing:

@@ -19,7 +19,8 @@ from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog, EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.host.stop_signal import stop_event
@@ -43,7 +44,7 @@ def main(resolved: Resolved) -> int:
         plan = JobPlan.of(chaos)
         schedule = plan.schedule(chaos, time.monotonic())
         with job_injector(resolved, schedule, InjectionLog(folder), events, chaos.seed) as injector:
-            events.emit(Kind.READY, faults=len(plan.faults))
+            ev.emit(events, ev.Ready, faults=len(plan.faults))
             injector.run(stop)
     except (OSError, ValueError) as e:
         print(f"torchtitan: error: chaos: {e}", file=sys.stderr)

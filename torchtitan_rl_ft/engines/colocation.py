@@ -17,7 +17,7 @@ from torchtitan_rl_ft.engines.memory import ReleaseFailed, release
 from torchtitan_rl_ft.engines.records import Memory
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.device_claims import claimants
 
 POLL_S = 0.02
@@ -59,7 +59,7 @@ class Colocation:
                 await shared.changes.wait_until(lambda: shared.memory_wanted, math.inf)
                 await self._wait_for_trainers()
                 shared.memory_lent = shared.memory_wanted = False
-                shared.events.emit(Kind.MEMORY, phase="take")
+                ev.emit(shared.events, ev.Memory, phase="take")
                 shared.changes.notify()
         finally:
             if self._releasing is not None:
@@ -81,7 +81,7 @@ class Colocation:
             if ranks and time.monotonic() > warn_s:
                 warn_s = math.inf
                 cause = f"engines have waited {limit_s:g} s for the memory of {', '.join(ranks)}"
-                shared.events.emit(Kind.WARN, cause=cause)
+                ev.emit(shared.events, ev.Warn, cause=cause)
             await asyncio.sleep(POLL_S)
 
     async def _release_all(self, limit_s: float) -> list[str]:
@@ -92,7 +92,7 @@ class Colocation:
         results = await asyncio.gather(*(self._release(e, limit_s) for e in holding))
         if holding:
             seconds = round(time.monotonic() - started_s, 3)
-            shared.events.emit(Kind.MEMORY, phase="release", seconds=seconds)
+            ev.emit(shared.events, ev.Memory, phase="release", seconds=seconds)
         return [failure for failure in results if failure is not None]
 
     async def _release(self, engine: Engine, limit_s: float) -> str | None:

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from torchtitan_rl_ft.engines.engine import Engine
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 
 DEADLINE_S = 2.0
 """How long an engine's retirement waits for a hook."""
@@ -66,7 +67,7 @@ class Deregistration:
         self._warn(engine, f"{engine.client.url} stays registered: {problem}")
 
     def _warn(self, engine: Engine, cause: str) -> None:
-        self._events.emit(Kind.WARN, cause=cause, subject=engine.name)
+        ev.emit(self._events, ev.Warn, cause=cause, subject=engine.name)
 
 
 async def _call(hook: Hook, engine: Engine) -> str | None:

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.restarts import Retry
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
@@ -133,8 +133,9 @@ class ExternalIncarnation(Incarnation):
         engine.client.fence()
         if not self.ending:
             again_s = shared.rollout.health_check_interval
-            shared.events.emit(
-                Kind.FAULT,
+            ev.emit(
+                shared.events,
+                ev.Fault,
                 cause=f"{engine.client.url} is out of routing: {reason}; polling it at least "
                 f"every {again_s:g} s (health_check_interval)",
                 subject=engine.name,

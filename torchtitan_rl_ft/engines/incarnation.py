@@ -17,7 +17,7 @@ from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, update
 from torchtitan_rl_ft.engines.workers import WorkerGone
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 
@@ -100,7 +100,7 @@ class Incarnation:
         """Return a reason when a worker process exits while the server process is up."""
         await self.engine.up.wait()
         gone = self._worker = await self.engine.process.worker_gone()
-        self._shared.events.emit(Kind.FAULT, cause=str(gone), subject=self.engine.name)
+        ev.emit(self._shared.events, ev.Fault, cause=str(gone), subject=self.engine.name)
         return str(gone)
 
     # Up and current -------------------------------------------------------------------------
@@ -178,7 +178,7 @@ class Incarnation:
         if not self._warned:
             self._warned = True
             cause = f"another process listens at its address, {engine.client.url}"
-            self._shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
+            ev.emit(self._shared.events, ev.Warn, cause=cause, subject=engine.name)
         await asyncio.sleep(OBSERVE_S)
         return False
 

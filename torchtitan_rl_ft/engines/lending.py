@@ -20,7 +20,7 @@ from torchtitan_rl_ft.engines.lent_slots import LentSlot, LentSlots
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S, RayLauncher
 from torchtitan_rl_ft.supervisor.process import ROOM_GRACE_S
@@ -172,7 +172,7 @@ class Lending:
 
     def _stop_engine(self, slot: Slot, lent: LentSlot, timeout_s: float) -> None:
         cause = f"the slot is lent to {lent}"
-        self._shared.events.emit(Kind.LEND, phase="lend", cause=cause, subject=slot.name)
+        ev.emit(self._shared.events, ev.Lend, phase="lend", cause=cause, subject=slot.name)
         slot.preempt(cause, timeout_s)
 
     def _lent_to(self, job_id: str, borrower: str) -> Slot | None:
@@ -218,7 +218,7 @@ class Lending:
         await asyncio.to_thread(self._lent_slots.remove, lent)
         if slot.lent is not lent:  # a concurrent call has returned it
             return
-        self._shared.events.emit(Kind.LEND, phase="return", cause=cause, subject=slot.name)
+        ev.emit(self._shared.events, ev.Lend, phase="return", cause=cause, subject=slot.name)
         slot.take_back()
 
     async def reclaim(self, job_id: str) -> None:

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import SUSPECT_DELAY_S, Health
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartPolicy
 
 DRAIN_LIMIT_S = 5.0
@@ -130,8 +130,12 @@ class EnginePool:
                 )
                 new.assign(EngineRole.ACTIVE)
                 cause = f"takes the place of {old.name}"
-                self._shared.events.emit(
-                    Kind.PROMOTE, cause=cause, subject=new.name, replaces=old.name
+                ev.emit(
+                    self._shared.events,
+                    ev.Promote,
+                    cause=cause,
+                    subject=new.name,
+                    replaces=old.name,
                 )
                 self._shared.changes.notify()
                 if new.engine is not None:

@@ -22,7 +22,8 @@ from torchtitan_rl_ft.engines.verdict import (
     conclude,
     judge,
 )
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.awake_clock import AwakeClock
 
 REFUSED_DELAY_S = 5.0
@@ -104,7 +105,7 @@ class Prober:
 
     def _mark_dead(self, engine: Engine, reason: str) -> None:
         if engine.mark_dead(reason):
-            self._events.emit(Kind.FAULT, cause=reason, subject=engine.name)
+            ev.emit(self._events, ev.Fault, cause=reason, subject=engine.name)
 
     def _observe(self, engine: Engine) -> Observation:
         now, history = time.monotonic(), engine.history

@@ -15,7 +15,8 @@ from pathlib import Path
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.roles import EngineRole
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 
 TRACES = "*.trace.json.gz"
 STOP_TIMEOUT_S = 120.0
@@ -68,7 +69,7 @@ class EngineProfiles:
             if trace_folder not in self._warned:  # asked again at each step
                 self._warned.add(trace_folder)
                 cause = f"{engine.name} is not profiled, but keeps serving: {e}"
-                self._events.emit(Kind.WARN, cause=cause, subject=engine.name)
+                ev.emit(self._events, ev.Warn, cause=cause, subject=engine.name)
             return False
         return True
 

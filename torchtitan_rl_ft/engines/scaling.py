@@ -24,7 +24,7 @@ from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
@@ -64,7 +64,7 @@ class Scaling:
             return
         except (ValueError, LookupError, TypeError) as e:
             cause = f"{self._file} cannot be read ({e!r}); using the configured number of engines"
-            self._shared.events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._shared.events, ev.Warn, cause=cause)
 
     def finish_removals(self, ended: Iterable[int]) -> None:
         """Report the leavers among `ended`, the slots of an earlier role's rejected engines."""
@@ -170,7 +170,7 @@ class Scaling:
             self._report("added", slot.name)
 
     def _report(self, phase: str, name: str) -> None:
-        self._shared.events.emit(Kind.SCALE, phase=phase, subject=name, count=self.count)
+        ev.emit(self._shared.events, ev.Scale, phase=phase, subject=name, count=self.count)
 
     def _write(self, slots: Sequence[int]) -> None:
         stored = {"attempt": self._job_id, "configured": self._configured, "slots": sorted(slots)}

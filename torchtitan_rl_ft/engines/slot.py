@@ -19,7 +19,7 @@ from torchtitan_rl_ft.engines.records import EngineRecord, Memory, remove_files
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate, SlotView
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
@@ -276,7 +276,7 @@ class Slot(SupervisedProcess):
     def park(self, cause: str, delay_s: float | None) -> None:
         reason = self.with_log(f"{self.name} {cause}", PARKED_LOG_LINES)
         if self.parked_reason is None:
-            self.emit(Kind.FAULT, cause=reason)
+            ev.emit(self, ev.Fault, cause=reason)
         self._park(reason, f"{cause}; log: {self.log}" if self.log else cause, delay_s)
 
     def _park(self, reason: str, cause: str, delay_s: float | None) -> None:

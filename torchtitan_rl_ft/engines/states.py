@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 
 
 class EngineState(StrEnum):
@@ -59,8 +60,9 @@ class StateMachine:
             raise IllegalTransition(f"{self._subject}: {self.state} -> {new} ({reason})")
         old, self.state, self.reason = self.state, new, reason
         self._left = old if new is EngineState.SUSPECT else None
-        self._events.emit(
-            Kind.TRANSITION,
+        ev.emit(
+            self._events,
+            ev.Transition,
             cause=reason,
             version=version,
             subject=self._subject,

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.records import Memory
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.weights.installer import Installed, Installer, InstallFailed
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.proof import Proof
@@ -72,7 +72,7 @@ def _report_damage(engine: Engine, target: Target, shared: Shared, error: Weight
         engine.damage_told = version
         lost = isinstance(error, WeightsLost)
         cause = f"version {version} is {'lost' if lost else 'damaged'}: {error}"
-        shared.events.emit(Kind.FAULT, cause=cause, version=version, subject=engine.name)
+        ev.emit(shared.events, ev.Fault, cause=cause, version=version, subject=engine.name)
     shared.damaged = version
     shared.changes.notify()
 
@@ -89,7 +89,7 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
         if isinstance(problem, EngineTimeout):  # an install would time out as well
             raise Retire(f"the adopted engine cannot report its weights: {problem}")
         cause = f"the adopted engine has to install version {release.version}: {problem}"
-        shared.events.emit(Kind.WARN, cause=cause, subject=engine.name)
+        ev.emit(shared.events, ev.Warn, cause=cause, subject=engine.name)
     while True:
         digest_before, engine.digest = engine.digest, None
         work = _install(installer, engine, release, proof, digest_before, shared)
@@ -102,8 +102,9 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
             return
         engine.install_failures += 1
         reason = f"version {release.version} not installed: {problem}"
-        shared.events.emit(
-            Kind.FAULT,
+        ev.emit(
+            shared.events,
+            ev.Fault,
             cause=reason,
             version=release.version,
             subject=engine.name,
@@ -201,8 +202,9 @@ def _mark_serving(engine: Engine, target: Target, took: Installed, shared: Share
         shared.damaged = None  # repaired in place
     engine.version, engine.digest = release.version, target.proof.model_digest
     engine.install_failures = 0
-    shared.events.emit(
-        Kind.INSTALL,
+    ev.emit(
+        shared.events,
+        ev.Install,
         version=release.version,
         step=release.weights.step,
         slot=engine.slot,

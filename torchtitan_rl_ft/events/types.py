@@ -1,22 +1,35 @@
-"""One struct per kind of event. `decode` validates an event once, for all of its readers.
+"""One struct per kind of event. The type checker compares each `emit` with it, and `decode`
+validates an event once, for all of its readers.
 
-A struct declares the keywords of `emit` that the run model or a view reads. Emitters may pass
-more. Fields have defaults because other versions wrote logs too; tests/events/test_types.py checks
-that every emitter passes them. `cause` is a sentence for people: never derive a figure from it.
+Fields have defaults because other versions wrote logs too; tests/events/test_types.py checks that
+every emitter passes them. An `Info` field is only for those who read the log, so `decode` accepts
+any value in it. `cause` is a sentence for people: never derive a figure from it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar
 
 import msgspec
 
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.events.log import Event, Kind, parse_event
+from torchtitan_rl_ft.events.log import Event, EventSink, Kind, parse_event
 from torchtitan_rl_ft.events.released_logs import upgrade
 from torchtitan_rl_ft.exit_codes import ExitCode
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+if TYPE_CHECKING:
+    Info: TypeAlias = T | None
+else:
+
+    class Info:
+        def __class_getitem__(cls, _: object) -> object:
+            return Any
+
 
 ProcessKey = tuple[str | None, int | None]
 """A node and a pid. Processes on different nodes can have the same pid."""
@@ -25,14 +38,14 @@ ProcessKey = tuple[str | None, int | None]
 class TypedEvent(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that all kinds share."""
 
-    kind: Kind
-    wall_s: float
-    mono_s: float
-    role: str
-    name: str  # the process that wrote the event
-    writer_pid: int
-    subject: str  # the process that the event is about; by default the writer
-    raw: Any  # the Event, for views that pass on all of its data
+    kind: Kind = Kind.WARN  # the log sets this and the next five
+    wall_s: float = 0.0
+    mono_s: float = 0.0
+    role: str = ""
+    name: str = ""  # the process that wrote the event
+    writer_pid: int = 0
+    subject: str = ""  # the process that the event is about; by default the writer
+    raw: Any = None  # the Event, for views that pass on all of its data
     phase: str | None = None
     cause: str | None = None
     step: int | None = None
@@ -52,9 +65,10 @@ class TypedEvent(msgspec.Struct, frozen=True, kw_only=True):
 class Run(TypedEvent, frozen=True):
     """The supervisor started or ended. Phase: start, resume, reattach, end."""
 
-    ranks: dict[str, float] = {}  # ranks per trainer group and per engine
+    ranks: Mapping[str, float] = {}  # ranks per trainer group and per engine
     standby_ranks: float = 0.0  # devices that spare groups and standby engines hold
     exit_code: int | None = None
+    roles: Info[list[str]] = None
 
     @property
     def starts_segment(self) -> bool:
@@ -70,10 +84,16 @@ class Spawn(TypedEvent, frozen=True):
     """A process was started. Phase: none, promoted, adopted."""
 
     pid: int | None = None
+    attempt: Info[int] = None
+    start_time: Info[float] = None
+    log: Info[str] = None
 
 
 class Ready(TypedEvent, frozen=True):
     """A process answers requests."""
+
+    url: Info[str] = None
+    faults: Info[int] = None
 
 
 class Exit(TypedEvent, frozen=True):
@@ -95,10 +115,14 @@ class Restart(TypedEvent, frozen=True):
     """A process will be restarted. The phase says how, for example "in_process"."""
 
     attempt: int | None = None
+    delay_s: Info[float] = None
+    fault: Info[str] = None
 
 
 class Escalate(TypedEvent, frozen=True):
     """Recovery moves on to the more drastic step that the phase names."""
+
+    fault: Info[str] = None
 
 
 class Park(TypedEvent, frozen=True):
@@ -119,24 +143,45 @@ class Promote(TypedEvent, frozen=True):
 
     standby: str | None = None  # the standby trainer that becomes the subject
     replaces: str | None = None  # the lost engine, if the subject is a standby engine
+    attempt: Info[int] = None
+    pid: Info[int] = None
+    place_s: Info[float] = None
+    promote_s: Info[float] = None
 
 
 class Fault(TypedEvent, frozen=True):
     """Something was found broken. The phase is "wedged" for a rank that hangs."""
 
     limit_s: float = 0.0  # how long a wedged rank had made no progress
+    duty: Info[str] = None
+    attempt: Info[int] = None
+    rank: Info[int | str] = None
+    pid: Info[int] = None
+    in_phase: Info[str] = None
+    limit_of: Info[str] = None
+    groups: Info[list[str]] = None
+    verdict: Info[str] = None
 
 
 class Warn(TypedEvent, frozen=True):
     """Something is suspicious, and the run continues. For the phase "gap", see jsonl.GAP."""
 
     shared: bool = False  # every process may report the same problem
+    uuid: Info[str] = None
+    group: Info[int] = None
+    receiver: Info[str] = None
+    ended: Info[list[int]] = None
 
 
 class Chaos(TypedEvent, frozen=True):
     """A fault was injected on purpose. Phase: inject, lift."""
 
     fault: str = ""  # kill, stop, slow, blackhole, fail or fill
+    pid: Info[int] = None
+    start_time: Info[float] = None
+    listed: Info[str] = None
+    planned_mono_s: Info[float] = None
+    late_s: Info[float] = None
 
 
 class Phase(TypedEvent, frozen=True):
@@ -154,6 +199,9 @@ class Stop(TypedEvent, frozen=True):
 class Session(TypedEvent, frozen=True):
     """The serving session changed owner. Phase: attach, detach, expire."""
 
+    session: Info[str] = None
+    retain_ttl_s: Info[float] = None
+
 
 # Prompt groups and batches ------------------------------------------------------------------
 
@@ -163,6 +211,7 @@ class Issue(TypedEvent, frozen=True):
 
     first: int = 0
     last: int = -1
+    groups: Info[int] = None
 
     @property
     def group_ids(self) -> range:
@@ -255,6 +304,8 @@ class Seal(TypedEvent, frozen=True):
     batch: int = 0
     samples: int = 0
     groups: list[int] = []
+    digest: Info[str] = None
+    tokens: Info[int] = None
 
 
 class Dump(TypedEvent, frozen=True):
@@ -302,6 +353,7 @@ class Quorum(TypedEvent, frozen=True):
     participants: int = 0
     members: list[str] = []
     left: list[str] = []  # groups that were lost since a refused commit
+    rank: Info[int] = None
 
     @property
     def trainers(self) -> list[str]:
@@ -318,10 +370,19 @@ class Heal(TypedEvent, frozen=True):
     transfer_s: float = 0.0
     load_s: float = 0.0
     restarted: bool = True  # False if the process had been in a quorum, and fell behind
+    from_step: Info[int] = None
+    source: Info[str] = None
 
 
 class Begin(TypedEvent, frozen=True):
     """The ledger answered a group that asked to begin a step."""
+
+    decision: Info[str] = None
+    replica_id: Info[int] = None
+    uuid: Info[str] = None
+    token: Info[str] = None
+    participants: Info[int] = None
+    quorum_id: Info[int] = None
 
 
 class Refuse(TypedEvent, frozen=True):
@@ -329,6 +390,7 @@ class Refuse(TypedEvent, frozen=True):
 
     batch: int | None = None
     failing: list[str] = []  # groups that are known to be dead
+    members: Info[list[str]] = None
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True):
@@ -344,10 +406,16 @@ class Commit(TypedEvent, frozen=True):
     batch: int | None = None
     participants: int | None = None
     shares: list[Share] = []
+    token: Info[str] = None
+    quorum_id: Info[int] = None
+    reporter: Info[str] = None
 
 
 class Confirm(TypedEvent, frozen=True):
     """Another trainer group reported the same commit."""
+
+    token: Info[str] = None
+    reporter: Info[str] = None
 
 
 class Supersede(TypedEvent, frozen=True):
@@ -360,13 +428,27 @@ class Supersede(TypedEvent, frozen=True):
 class Anomaly(TypedEvent, frozen=True):
     """A loss or gradient norm is far from those of earlier steps."""
 
+    what: Info[str] = None
+    value: Info[float] = None
+    place: Info[str] = None
+    parameter: Info[str] = None
+
 
 class Checkpoint(TypedEvent, frozen=True):
     """A checkpoint is durable."""
 
+    path: Info[str] = None
+    token: Info[str] = None
+    saved_by: Info[int] = None
+
 
 class Restore(TypedEvent, frozen=True):
     """A checkpoint was loaded."""
+
+    path: Info[str] = None
+    random_numbers: Info[str] = None
+    batch: Info[Mapping[str, Any]] = None
+    torchft: Info[dict[str, int]] = None
 
 
 # Engines and weights ------------------------------------------------------------------------
@@ -386,15 +468,26 @@ class Lend(TypedEvent, frozen=True):
 class Memory(TypedEvent, frozen=True):
     """A colocated group, or the engines, took or released device memory. Phase: take, release."""
 
+    seconds: Info[float] = None
+    bytes: Info[int] = None
+    reserved_bytes: Info[int] = None
+
 
 class Publish(TypedEvent, frozen=True):
     """A policy version was announced. Both the ledger and serving report it."""
 
     transport: str | None = None
+    token: Info[str] = None
+    path: Info[str] = None
+    proof: Info[str] = None
 
 
 class Fetch(TypedEvent, frozen=True):
     """A weight server received and verified a version."""
+
+    seconds: Info[float] = None
+    nbytes: Info[int] = None
+    bytes_from: Info[dict[str, int]] = None
 
 
 class Install(TypedEvent, frozen=True):
@@ -403,11 +496,23 @@ class Install(TypedEvent, frozen=True):
     load_ms: float = 0.0
     prove_ms: float = 0.0
     paused_ms: float = 0.0
+    slot: Info[int] = None
+    proof: Info[str] = None
+    transport: Info[str] = None
 
 
 TYPES: dict[Kind, type[TypedEvent]] = {
     Kind(cls.__name__.lower()): cls for cls in TypedEvent.__subclasses__()
 }
+
+
+def emit(
+    events: EventSink, struct: Callable[P, TypedEvent], /, *_: P.args, **fields: P.kwargs
+) -> None:
+    """Write an event with exactly these fields, which must be passed by name."""
+    assert not _
+    given: dict[str, Any] = fields
+    events.emit(Kind(struct.__name__.lower()), **given)
 
 
 def decode(event: Event) -> TypedEvent:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.by_step import ByStep, HistoryIds
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalStateError
@@ -162,14 +163,14 @@ class History(Registry):
                 )
                 self._outbox.put(
                     db,
-                    Kind.COMMIT,
+                    ev.Commit,
                     cause="recovered from a lost report" if adopted else None,
                     step=record.step,
                     batch=record.batch_id,
                     token=record.token,
                     participants=record.participants,
                     quorum_id=record.quorum_id,
-                    shares=record.shares,
+                    shares=cast(Any, record.shares),  # readers decode only the names
                     reporter=reporter,
                 )
             self._chain.append(record.token)
@@ -188,7 +189,9 @@ class History(Registry):
                 with self._db.write() as db:
                     text = json.dumps(dict(metrics))
                     db.execute("UPDATE commits SET metrics = ? WHERE id = ?", (text, row[0]))
-            self._events.emit(Kind.CONFIRM, step=record.step, token=record.token, reporter=reporter)
+            ev.emit(
+                self._events, ev.Confirm, step=record.step, token=record.token, reporter=reporter
+            )
 
     def rewind(self, to_step: int, *, reason: str, member: str) -> None:
         """Supersede the commits after `to_step`. Their rows and the plan stay."""
@@ -208,7 +211,7 @@ class History(Registry):
                 )
                 self._outbox.put(
                     db,
-                    Kind.SUPERSEDE,
+                    ev.Supersede,
                     cause=reason,
                     step=to_step,
                     from_step=from_step,

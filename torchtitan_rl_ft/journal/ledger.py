@@ -16,7 +16,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
@@ -185,7 +186,7 @@ class Ledger:
             return False
         if new:
             step = self.journal.tip.step
-            self._events.emit(Kind.STOP, cause=reason, step=step, replica_id=replica_id)
+            ev.emit(self._events, ev.Stop, cause=reason, step=step, replica_id=replica_id)
         return True
 
     def try_exit(self) -> None:
@@ -206,7 +207,7 @@ class Ledger:
     def _requeue(self, reason: str) -> None:
         step = self.journal.tip.step
         self._exits.settle(step, reason)
-        self._events.emit(Kind.STOP, cause=reason, step=step)
+        ev.emit(self._events, ev.Stop, cause=reason, step=step)
         self.set_outcome(REQUEUE, reason)
 
     def tip_saved(self) -> bool:
@@ -295,7 +296,7 @@ class Ledger:
     def unusable(self, member: Member, path: str, reason: str) -> None:
         """Stop offering a checkpoint that a trainer found damaged while loading it."""
         if self._checkpoints.unusable(path, reason):
-            self._events.emit(Kind.WARN, cause=f"checkpoint {path}: {reason}", uuid=member.uuid)
+            ev.emit(self._events, ev.Warn, cause=f"checkpoint {path}: {reason}", uuid=member.uuid)
 
     def next_now(self, step: int, uuid: str, history_id: str = "") -> NextResponse | None:
         """The answer to `next`, or None if the member must keep waiting."""
@@ -394,8 +395,9 @@ class Ledger:
             self._last_begin.pop(member.uuid, None)
         elif self._last_begin.get(member.uuid) != text:
             self._last_begin[member.uuid] = text
-            self._events.emit(
-                Kind.BEGIN,
+            ev.emit(
+                self._events,
+                ev.Begin,
                 cause=answer.reason,
                 step=state.step,
                 decision=str(answer.decision),
@@ -501,7 +503,7 @@ class Ledger:
         if action == "drop":
             self.journal.drop_batch(batch_id, f"{reason}: {cause}")
         elif action == "stop":
-            self._events.emit(Kind.FAULT, cause=f"{reason}: {cause}", subject=f"batch {batch_id}")
+            ev.emit(self._events, ev.Fault, cause=f"{reason}: {cause}", subject=f"batch {batch_id}")
             self.set_outcome("failed", f"{reason}: {cause}")
         return action
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind, read_event
+from torchtitan_rl_ft.events.types import P, TypedEvent
 from torchtitan_rl_ft.journal.database import Database
 
 
@@ -26,9 +27,16 @@ class Outbox:
         self._log = events if isinstance(events, EventLog) else None
         self._pending: list[Callable[[], None]] = []
 
-    def put(self, db: sqlite3.Connection, kind: Kind, **fields: Any) -> None:
+    def put(
+        self,
+        db: sqlite3.Connection,
+        struct: Callable[P, TypedEvent],
+        /,
+        *_: P.args,
+        **fields: P.kwargs,
+    ) -> None:
         """Store an event in the open transaction. `Tables._change` emits it after the commit."""
-        self.put_all(db, kind, [fields])
+        self.put_all(db, Kind(struct.__name__.lower()), [fields])
 
     def put_all(self, db: sqlite3.Connection, kind: Kind, events: Sequence[dict[str, Any]]) -> None:
         """Like `put`, for the fields of several events of one kind."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.records import Member
@@ -36,7 +37,7 @@ class Registry(Tables):
                 ).rowcount
                 if added:
                     self._outbox.put(
-                        db, Kind.CHECKPOINT, step=step, path=path, token=token, saved_by=saved_by
+                        db, ev.Checkpoint, step=step, path=path, token=token, saved_by=saved_by
                     )
             if added:
                 self._checkpoints = self._load_checkpoints()
@@ -62,7 +63,7 @@ class Registry(Tables):
             ).rowcount
             if added:
                 self._outbox.put(
-                    db, Kind.PUBLISH, step=state.step, version=version, token=state.history_id
+                    db, ev.Publish, step=state.step, version=version, token=state.history_id
                 )
 
     def published(self) -> tuple[int, Version] | None:

@@ -23,6 +23,7 @@ from typing import Any, Self, TypeVar
 import numpy as np
 from safetensors.numpy import load, save
 
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.audit import Audit, audit_rows, group_counts
@@ -295,7 +296,7 @@ class Journal(History, Partials, Turns):
         forget(db, group_id)
         drop_kinds.count(db, reason, 1)
         self._outbox.put(
-            db, Kind.DROP, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason), **data
+            db, ev.Drop, cause=reason, group=group_id, drop_kind=drop_kinds.kind(reason), **data
         )
 
     # Batches --------------------------------------------------------------------------------
@@ -417,7 +418,7 @@ class Journal(History, Partials, Turns):
     ) -> None:
         self._outbox.put(
             db,
-            Kind.SEAL,
+            ev.Seal,
             step=info.step,
             batch=info.batch_id,
             digest=info.digest,
@@ -458,7 +459,7 @@ class Journal(History, Partials, Turns):
                 drop_kinds.count(db, reason, len(ids))
                 self._outbox.put(
                     db,
-                    Kind.DROP,
+                    ev.Drop,
                     cause=reason,
                     step=step,
                     batch=batch_id,

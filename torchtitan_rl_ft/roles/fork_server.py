@@ -18,7 +18,8 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.forking import server
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
@@ -55,7 +56,7 @@ def client(
 
     def warn(problem: str) -> None:
         with contextlib.suppress(OSError):  # a full disk
-            events.emit(Kind.WARN, cause=f"the trainers' fork server {problem}")
+            ev.emit(events, ev.Warn, cause=f"the trainers' fork server {problem}")
 
     return ForkServer(COMMAND, library_env.supervised(env), next_log, warn, inherited)
 

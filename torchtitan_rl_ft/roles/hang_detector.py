@@ -22,7 +22,8 @@ import msgspec
 
 from torchtitan_rl_ft.config.loading.limit_order import SHARE
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.phase_limits import (
@@ -176,7 +177,7 @@ class HangDetector:
         """Poll once, `passed_s` after the last poll."""
         if self._seen and not self._folder.phases.is_dir():
             cause = f"{self._folder.phases} was removed: hangs go undetected until a role restarts"
-            self._events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._events, ev.Warn, cause=cause)
         seen: dict[tuple[str, ProcessId], Observed] = {}
         for record in (*records(self._folder.phases), *mirrored_records(self._folder.phases)):
             if self._only not in (None, record.name):
@@ -204,8 +205,9 @@ class HangDetector:
             self._learned.save(time.monotonic())
 
     async def _end(self, record: PhaseRecord, late: Overdue) -> None:
-        self._events.emit(
-            Kind.FAULT,
+        ev.emit(
+            self._events,
+            ev.Fault,
             phase="wedged",
             cause=f"{record.who}: {late.reason}",
             step=record.step,

@@ -19,8 +19,9 @@ from typing import Any
 from aiohttp import web
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
-from torchtitan_rl_ft.events.log import EventLog, Kind, parse_event
+from torchtitan_rl_ft.events.log import EventLog, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.rank_stacks import (
@@ -70,7 +71,7 @@ async def _run(resolved: Resolved, nodes: NodeCalls, events: EventLog) -> int:
     url, runner = await start(app, port=resolved.sections.recovery.workload_inspector_port)
     try:
         folder.register(NAME, url)
-        events.emit(Kind.READY, url=url)
+        ev.emit(events, ev.Ready, url=url)
         await stop.wait()
     finally:
         folder.unregister(NAME)

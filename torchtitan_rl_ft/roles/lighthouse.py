@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.awake_clock import AwakeClock
 from torchtitan_rl_ft.host.leases import Leases
@@ -128,7 +129,7 @@ def main(resolved: Resolved) -> int:
         print(f"torchtitan: error: {e}", file=sys.stderr)
         return ExitCode.CONFIG if isinstance(e, ModuleNotFoundError) else ExitCode.FAILED
     folder.register("lighthouse", url)
-    events.emit(Kind.READY, url=url)
+    ev.emit(events, ev.Ready, url=url)
     with contextlib.closing(PhaseFile(folder.phases, "lighthouse")) as phase:
         _send_heartbeats(url, LeaseWatch(Leases(folder), section), phase, stop)
     server.shutdown()

@@ -14,7 +14,8 @@ import time
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import phase_file, process, regroup
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.escalation import Rung, fault_of_exit, retry_at
@@ -80,8 +81,9 @@ class Regrouping:
             return True  # killed because of a failure that was already counted
         retry = retry_at(Rung.ROLE, fault_of_exit(returncode), self._policy, time.monotonic())
         if retry.parked:
-            self.events.emit(
-                Kind.ESCALATE,
+            ev.emit(
+                self.events,
+                ev.Escalate,
                 phase=Rung.GROUP,
                 cause=f"{retry.reason}: {process.describe(returncode)}",
                 subject=f"{self.name}.{rank}",
@@ -92,8 +94,9 @@ class Regrouping:
         return True
 
     def _report_restart(self, rank: int, cause: str) -> None:
-        self.events.emit(
-            Kind.RESTART,
+        ev.emit(
+            self.events,
+            ev.Restart,
             phase=Rung.ROLE,
             cause=cause,
             subject=f"{self.name}.{rank}",

@@ -18,7 +18,8 @@ from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.rules.evaluation import require_context
 from torchtitan_rl_ft.data.codec import Codec
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.network import own_address
@@ -96,7 +97,7 @@ def main(resolved: Resolved) -> int:
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
     except (JournalError, RolloutStalled, DumpWriteError, OSError) as e:
-        events.emit(Kind.FAULT, cause=str(e), subject=NAME)
+        ev.emit(events, ev.Fault, cause=str(e), subject=NAME)
         print(f"torchtitan: error: {NAME}: {e}", flush=True)
         return ExitCode.FAILED
     finally:
@@ -156,7 +157,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         stack.push_async_callback(runner.cleanup)
         folder.register(NAME, url)
         stack.callback(folder.unregister, NAME)
-        events.emit(Kind.READY, url=url)
+        ev.emit(events, ev.Ready, url=url)
         await stack.enter_async_context(beating(folder.phases, NAME))
         if mode is DebugMode.ROLLOUT_ONLY:
             await announce_initial_policy(
@@ -174,7 +175,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         if code == ExitCode.REQUEUE and not ledger.tip_saved():
             step = ledger.journal.tip.step
             cause = f"step {step} has no checkpoint; the job will resume from an earlier step"
-            events.emit(Kind.WARN, cause=cause)
+            ev.emit(events, ev.Warn, cause=cause)
     if mode is not DebugMode.NONE and code == ExitCode.DONE:
         folder.remove_scratch()
     return code
@@ -243,7 +244,7 @@ async def _load_plugins(
     """Load the user's code; `stack` closes it. Raises ConfigError."""
 
     def warn(cause: str) -> None:
-        events.emit(Kind.WARN, cause=cause)
+        ev.emit(events, ev.Warn, cause=cause)
 
     context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, model_folder(resolved))
     require_context(resolved, context.model_path)
@@ -271,7 +272,7 @@ def _evaluations(
             "the reward, the prompts or the settings of the evaluation have changed, so its "
             "results are not compared with those of the last job"
         )
-        events.emit(Kind.WARN, cause=cause)
+        ev.emit(events, ev.Warn, cause=cause)
     return log
 
 
@@ -291,7 +292,7 @@ def _loop(
         key = "data.path" if resolved.sections.data.path else "rl.data_source"
         raise ConfigError(f"{key} = {resolved.get(key)!r}: {e}") from e
     for cause in getattr(plugged.source, "resume_warnings", ()):
-        context.events.emit(Kind.WARN, cause=cause)
+        ev.emit(context.events, ev.Warn, cause=cause)
     exports = RunExports(resolved, context.events) if context.trains else None
     evaluator = Evaluator(context, plugged.held_out, rollout, evaluations, exports)
     drain_note = note_of(resolved.run_folder, Owner.from_environment(), "drain.json")

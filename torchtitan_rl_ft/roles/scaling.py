@@ -20,7 +20,7 @@ from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.roles.autoscaling import keep_requested
 from torchtitan_rl_ft.roles.job import trainer_spec
 from torchtitan_rl_ft.roles.room import without_room
@@ -174,7 +174,7 @@ class Scaler:
         for _ in range(len(groups), count):
             spec = trainer_spec(self._job.sections, self._job.run_folder, next(free))
             self._devices.add(spec.name)
-            self._supervisor.add(spec).emit(Kind.SCALE, phase="added", count=count)
+            ev.emit(self._supervisor.add(spec), ev.Scale, phase="added", count=count)
 
     async def _leave_draining_nodes(self) -> None:
         """A group leaves at a step boundary and a standby at once. Both start again elsewhere."""
@@ -203,7 +203,7 @@ class Scaler:
         del self._supervisor.job.roles[role.name]
         self._devices.remove(role.name)
         role.unpark("removed")
-        role.emit(Kind.SCALE, phase="removed", count=len(self._groups()))
+        ev.emit(role, ev.Scale, phase="removed", count=len(self._groups()))
 
     async def _try(self, role: str, path: str, body: dict[str, Any]) -> None:
         try:

@@ -29,7 +29,8 @@ from torchtitan_rl_ft.engines.launch import (
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.profiles import EngineProfiles
 from torchtitan_rl_ft.engines.records import RecordsCorrupt
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.network import own_address
@@ -112,7 +113,7 @@ def main(resolved: Resolved) -> int:
         *SESSION_ERRORS,
         OSError,
     ) as e:
-        events.emit(Kind.FAULT, cause=str(e), subject=NAME)
+        ev.emit(events, ev.Fault, cause=str(e), subject=NAME)
         print(f"torchtitan: error: serving: {e}", file=sys.stderr)
         # A new serving role would start the same engines the same way.
         permanent = (
@@ -219,9 +220,9 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         await ownership.ready(url)
         folder.register(NAME, url)
         stack.callback(lambda: RunFolder(ownership.record.run_folder).unregister(NAME))
-        events.emit(Kind.READY, url=url)
+        ev.emit(events, ev.Ready, url=url)
         if reason := await _until_stopped(service, ownership, reaper, stop):
-            events.emit(Kind.SESSION, phase="expire", cause=reason, session=session.id)
+            ev.emit(events, ev.Session, phase="expire", cause=reason, session=session.id)
             stop.set()
     return ExitCode.DONE
 

@@ -18,7 +18,8 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.placement import slot_ranks, spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
@@ -128,11 +129,11 @@ def run_job(
         held = spare_groups(resolved.sections) * ranks["trainer"]
         held += resolved.sections.rollout.standby_engines * ranks["engine"]
         roles = [s.name for s in specs]
-        events.emit(Kind.RUN, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
+        ev.emit(events, ev.Run, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
         warnings.record(events)
         outcome = asyncio.run(_supervise(resolved, specs, session, events))
         try:
-            events.emit(Kind.RUN, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)
+            ev.emit(events, ev.Run, phase="end", cause=outcome.cause, exit_code=outcome.exit_code)
         except OSError as e:  # a full disk; still print the outcome
             _say(f"warning: {e}")
     finally:

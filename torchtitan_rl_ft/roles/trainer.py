@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process, regroup
 from torchtitan_rl_ft.host.forking.client import ForkServer
@@ -216,8 +217,9 @@ def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
     for key in stale:
         del os.environ[key]
     with contextlib.closing(_events(folder, name)) as events:
-        events.emit(
-            Kind.WARN,
+        ev.emit(
+            events,
+            ev.Warn,
             cause=f"ignoring {', '.join(stale)} in the environment: a supervised job uses its own "
             "lighthouse and the keys of [fault_tolerance]",
         )

@@ -11,7 +11,7 @@ from functools import cache
 
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.drop_kinds import TOO_OLD
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.advantages import own_advantages
@@ -137,7 +137,7 @@ class BatchBuilder:
             cause += f": dropped prompts count toward rl.epochs = {epochs:g}"
         elif self.accepted:
             cause += f"; the last {rest}"
-        self._context.events.emit(Kind.WARN, cause=cause)
+        ev.emit(self._context.events, ev.Warn, cause=cause)
         self.rules = replace(rules, total_steps=sealed)
         self._context.background.wake()
 
@@ -162,7 +162,7 @@ class BatchBuilder:
                 "every response of a batch was cut at the length limit and rl.mask_truncated is "
                 "on, so the step learns nothing; raise rollout.max_response_tokens"
             )
-            context.events.emit(Kind.WARN, cause=cause)
+            ev.emit(context.events, ev.Warn, cause=cause)
         now_s = time.monotonic()
         batch.meta["rollout/span_s"] = now_s - min(g.started_s or now_s for g in groups)
         batch.meta["rollout/engine_check_s"] = self.engine_check.took_s

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -67,9 +67,9 @@ class DumpWriter:
             except (DumpWriteError, JournalStateError) as e:
                 if self._settings.required:
                     raise
-                events.emit(Kind.WARN, cause=f"no dump of step {step}: {e}", step=step)
+                ev.emit(events, ev.Warn, cause=f"no dump of step {step}: {e}", step=step)
             else:
-                events.emit(Kind.DUMP, step=step, **summary)
+                ev.emit(events, ev.Dump, step=step, **summary)
             self._steps.popleft()
             self._context.background.wake()
 

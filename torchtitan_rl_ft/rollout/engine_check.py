@@ -7,7 +7,8 @@ import time
 
 from torchtitan_rl_ft.config.derived.handover import handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
@@ -46,14 +47,14 @@ class EngineCheck:
         try:
             await self._serving.check(self._timeout_s)
         except (ServingUnavailable, GenerationFailed) as e:
-            self._events.emit(Kind.WARN, cause=f"engines not checked: {e}")
+            ev.emit(self._events, ev.Warn, cause=f"engines not checked: {e}")
         if (rollout := self._colocated) is not None:
             try:
                 await self._serving.free_memory(
                     rollout.install_timeout_s, handover_timeout_s(rollout)
                 )
             except (ServingUnavailable, GenerationFailed) as e:
-                self._events.emit(Kind.WARN, cause=f"memory of engines not released: {e}")
+                ev.emit(self._events, ev.Warn, cause=f"memory of engines not released: {e}")
         self.took_s = time.monotonic() - started_s
 
     def poll(self, background: Background) -> bool:

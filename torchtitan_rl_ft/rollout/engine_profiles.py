@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
     ServingClient,
@@ -74,7 +75,7 @@ class EngineProfiles:
                 await self._ask("stop")
         except TimeoutError:
             cause = f"engines have not written their profiles within {limit_s:g} s, the run ends"
-            self._events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._events, ev.Warn, cause=cause)
 
     async def _ask(self, action: str) -> bool:
         try:
@@ -82,6 +83,6 @@ class EngineProfiles:
         except (ServingUnavailable, GenerationFailed) as e:
             if not self._warned:  # the next poll retries
                 self._warned = True
-                self._events.emit(Kind.WARN, cause=f"engines are not profiled: {e}")
+                ev.emit(self._events, ev.Warn, cause=f"engines are not profiled: {e}")
             return False
         return True

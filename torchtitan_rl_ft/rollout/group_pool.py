@@ -12,8 +12,8 @@ from itertools import accumulate
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.journal.drop_kinds import CRASHED, TOO_LONG
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
@@ -120,14 +120,14 @@ class GroupPool:
         if reason.startswith(TOO_LONG) and not self._warned_too_long:
             self._warned_too_long = True
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
-            self._context.events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._context.events, ev.Warn, cause=cause)
 
     def reissue(self, reasons: Mapping[int, str]) -> None:
         """Drop these groups for their age, and queue their prompts again."""
         for group_id, reason in reasons.items():
             group = self._journal.reissue(group_id, reason)
             new_id = group.group_id
-            self._context.events.emit(Kind.ISSUE, groups=1, first=new_id, last=new_id)
+            ev.emit(self._context.events, ev.Issue, groups=1, first=new_id, last=new_id)
             self.queue.append(group)
 
     def collect_finished(self) -> None:
@@ -211,7 +211,7 @@ class GroupPool:
         state_dict = getattr(self._source, "state_dict", None)
         if groups:
             ids = self._journal.issue(groups, state_dict() if state_dict else None)
-            self._context.events.emit(Kind.ISSUE, groups=len(ids), first=ids[0], last=ids[-1])
+            ev.emit(self._context.events, ev.Issue, groups=len(ids), first=ids[0], last=ids[-1])
             for group_id, group in zip(ids, groups, strict=True):
                 self.queue.append(PromptGroup(group_id, group.key, group.prompt))
 
@@ -257,5 +257,5 @@ class GroupPool:
         if self._crashes[group_id] >= self._config.rl.max_prompt_failures:
             del self._crashes[group_id]
             return self._context.drop_group(group_id, cause)
-        self._context.events.emit(Kind.WARN, cause=f"group {group_id} {cause}", group=group_id)
+        ev.emit(self._context.events, ev.Warn, cause=f"group {group_id} {cause}", group=group_id)
         self.queue.append(group)

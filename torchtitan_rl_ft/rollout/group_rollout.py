@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.plugins.guard import Quarantined
@@ -122,7 +122,7 @@ class GroupRollout:
             return [Episode(i, ids, limit, context.codec) for i in indices]
 
         def emit(**fields: Any) -> None:
-            context.events.emit(Kind.PARTIAL, phase="recover", subject=name, **fields)
+            ev.emit(context.events, ev.Partial, phase="recover", subject=name, **fields)
 
         return [
             EnvironmentEpisode(
@@ -139,7 +139,7 @@ class GroupRollout:
             return f"{REWARD} {failed}"
         if name not in self._named and len(self._named) < MAX_NAMED_PROMPTS:
             self._named.add(name)
-            self._context.events.emit(Kind.WARN, cause=f"dropped {name}: {error}")
+            ev.emit(self._context.events, ev.Warn, cause=f"dropped {name}: {error}")
         return f"{GENERATION} {failed}"
 
     async def _score_with_retries(

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -115,7 +115,9 @@ class RolloutLoop:
     def _enter(self, phase: str) -> None:
         if phase != self._context.metrics.phase:
             self._context.metrics.enter(phase)
-            self._context.events.emit(Kind.PHASE, phase=phase, step=self._context.journal.tip.step)
+            ev.emit(
+                self._context.events, ev.Phase, phase=phase, step=self._context.journal.tip.step
+            )
 
     def drain(self, reason: str) -> None:
         """Start no more groups, and end the run once the running ones are done. Raises OSError."""

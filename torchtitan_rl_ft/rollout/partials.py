@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.journal.turns import TurnRow
@@ -141,7 +142,7 @@ class PartialWriter:
             await turn(chunks * self._interval_tokens)
             group.load(self._journal.partial(group_id))
         if group.tokens:
-            self._events.emit(Kind.PARTIAL, phase="resume", group=group_id, tokens=group.tokens)
+            ev.emit(self._events, ev.Partial, phase="resume", group=group_id, tokens=group.tokens)
         return group
 
     async def run(self) -> None:

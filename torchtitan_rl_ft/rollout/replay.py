@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.ledger import Ledger
@@ -78,7 +79,7 @@ class DumpReplay:
 
     async def run(self) -> None:
         """Run until the ledger has an outcome. Raises DumpInvalid, JournalError."""
-        self._events.emit(Kind.PHASE, phase="replay", step=self._journal.tip.step)
+        ev.emit(self._events, ev.Phase, phase="replay", step=self._journal.tip.step)
         total = self._source.total_steps
         while self._ledger.outcome is None:
             planned = len(self._journal.plan)

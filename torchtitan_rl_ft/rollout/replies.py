@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import Episode
@@ -114,8 +114,13 @@ class Replies:
     def _discard_if_too_old(self, partial: PartialGroup) -> None:
         oldest, name = partial.oldest_version, self._name
         if oldest is not None and (cause := self._why_too_old(oldest)) is not None:
-            self._context.events.emit(
-                Kind.PARTIAL, phase="discard", cause=cause, subject=name, tokens=partial.clear()
+            ev.emit(
+                self._context.events,
+                ev.Partial,
+                phase="discard",
+                cause=cause,
+                subject=name,
+                tokens=partial.clear(),
             )
 
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:

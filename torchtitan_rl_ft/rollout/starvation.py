@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.drop_kinds import FILTER
 
 FIRST_WARNING_S = 5.0
@@ -176,4 +177,4 @@ class Starvation:
         )
 
     def _warn(self, cause: str) -> None:
-        self._events.emit(Kind.WARN, cause=cause)
+        ev.emit(self._events, ev.Warn, cause=cause)

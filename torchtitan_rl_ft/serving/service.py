@@ -31,7 +31,8 @@ from torchtitan_rl_ft.engines.roles import EngineRole
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S, ScaleRefused, Scaling
 from torchtitan_rl_ft.engines.scaling import FILE_NAME as SCALE_FILE
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
@@ -171,7 +172,7 @@ class ServingService:
         ends = (end_recorded(record, deadline) for record, _ in found.rejected)
         for (record, reason), pids in zip(found.rejected, await asyncio.gather(*ends), strict=True):
             cause = f"engine {record.slot} of an earlier serving role cannot be adopted: {reason}"
-            self._events.emit(Kind.WARN, cause=cause, ended=pids)
+            ev.emit(self._events, ev.Warn, cause=cause, ended=pids)
         await asyncio.to_thread(self._records.keep, found.adopted.values())
         return found
 

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 
@@ -66,7 +67,7 @@ class EngineDevices:
             if self._warned.get(needs.role) != attempt:
                 self._warned[needs.role] = attempt
                 cause = f"no engine gives its devices to {needs.role}: {e}"
-                self._events.emit(Kind.WARN, cause=cause, subject=needs.role)
+                ev.emit(self._events, ev.Warn, cause=cause, subject=needs.role)
 
 
 class BorrowedSlots:
@@ -114,7 +115,7 @@ class BorrowedSlots:
         except (RoleRefused, RoleUnreachable) as e:
             # Retried when the group is lost again. At the latest, the end of the job returns it.
             cause = f"could not return engine-{borrowed.slot}: {e}"
-            self._events.emit(Kind.WARN, cause=cause, subject=group)
+            ev.emit(self._events, ev.Warn, cause=cause, subject=group)
         else:
             del self._by_group[group]
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import phase_file, process
 from torchtitan_rl_ft.host.log_tail import last_lines
@@ -160,7 +160,9 @@ class JobSupervisor:
         # A requeued job has already reported which step was saved.
         if len(late) < len(workers) or not workers or outcome.exit_code == ExitCode.REQUEUE:
             if names := [w.name for w in late if not w.policy.parked]:
-                self.job.events.emit(Kind.WARN, cause=f"had not finished at the run's end: {names}")
+                ev.emit(
+                    self.job.events, ev.Warn, cause=f"had not finished at the run's end: {names}"
+                )
             return outcome
         logs = [w.log for w in late if w.log is not None]
         cause = "the run is done, but no trainer ended with exit code 0; logs: "

@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -166,8 +167,9 @@ class SupervisedProcess(ABC):
 
     def spawned(self, phase: str | None = None) -> None:
         assert self.process is not None
-        self.emit(
-            Kind.SPAWN,
+        ev.emit(
+            self,
+            ev.Spawn,
             phase=phase,
             attempt=self.attempt,
             pid=self.process.id.pid,
@@ -178,7 +180,7 @@ class SupervisedProcess(ABC):
     def ready(self, url: str, **fields: Any) -> None:
         """Report that the current incarnation answers at `url`."""
         self.was_ready = True
-        self.emit(Kind.READY, url=url, **fields)
+        ev.emit(self, ev.Ready, url=url, **fields)
 
     def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
         """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
@@ -194,8 +196,9 @@ class SupervisedProcess(ABC):
                 }
         elif draining := [place.node for place in self.places if place.draining.is_set()]:
             fields["drained_node"] = draining[0]
-        self.emit(
-            Kind.EXIT,
+        ev.emit(
+            self,
+            ev.Exit,
             phase=phase,
             cause=cause,
             pid=self.process.id.pid,
@@ -221,18 +224,18 @@ class SupervisedProcess(ABC):
             self.park(retry.reason, retry.delay_s)
         elif self.last_failure:
             fields.setdefault("attempt", self.starts + 1)
-            self.emit(Kind.RESTART, cause=self.last_failure, delay_s=retry.delay_s, **fields)
+            ev.emit(self, ev.Restart, cause=self.last_failure, delay_s=retry.delay_s, **fields)
         if retry.parked or retry.delay_s:
             await self.policy.pause(retry)
 
     def park(self, cause: str, delay_s: float | None) -> None:
         self.policy.parked = True
-        waits = {"waits_for_node": True} if self.waits_for_node else {}
-        self.emit(Kind.PARK, phase="parked", cause=cause, delay_s=delay_s, **waits)
+        waits: dict[str, Any] = {"waits_for_node": True} if self.waits_for_node else {}
+        ev.emit(self, ev.Park, phase="parked", cause=cause, delay_s=delay_s, **waits)
 
     def unpark(self, phase: str = "recovered") -> None:
         if self.policy.recovered():
-            self.emit(Kind.PARK, phase=phase)
+            ev.emit(self, ev.Park, phase=phase)
 
     def with_log(self, problem: str, n_lines: int = 8) -> str:
         """Append the path and the last lines of the latest log to an error message."""

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
@@ -107,7 +108,7 @@ class Job:
         if not self.outcome.done() and (found := fatal.declared(self.folder)) is not None:
             cause, *detail = found.cause.splitlines()
             self.end(Outcome(found.exit_code, cause, detail))
-            self.events.emit(Kind.ESCALATE, phase=Rung.JOB, cause=cause)
+            ev.emit(self.events, ev.Escalate, phase=Rung.JOB, cause=cause)
 
 
 class Role(SupervisedProcess):
@@ -150,7 +151,7 @@ class Role(SupervisedProcess):
         assert self.failure is not None
         _, outcome = self.failure
         self._job.end(outcome)
-        self.emit(Kind.ESCALATE, phase=Rung.JOB, cause=outcome.cause)
+        ev.emit(self, ev.Escalate, phase=Rung.JOB, cause=outcome.cause)
 
     async def wait_for_start(self) -> bool:
         if (verdict := self._verdict) is None:

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot
@@ -88,21 +89,23 @@ class Standbys:
         if standby is None:
             if waiting := sorted(s.name for s in self._up.values() if not s.taken):
                 cause = f"{', '.join(waiting)} not ready: restarting {group}"
-                self._events.emit(Kind.WARN, cause=cause, subject=group)
+                ev.emit(self._events, ev.Warn, cause=cause, subject=group)
             return None
         standby.taken = True
         try:
             devices = await self._slots.borrow(group) if self._slots else None
         except NoSlot as e:
             standby.taken = False
-            self._events.emit(Kind.WARN, cause=f"no devices for {standby.name}: {e}", subject=group)
+            ev.emit(
+                self._events, ev.Warn, cause=f"no devices for {standby.name}: {e}", subject=group
+            )
             return None
         placed, attempt = time.monotonic(), self._folder.next_attempt(group)
         body = {"replica_id": replica_id(group), "attempt": attempt, "devices": devices}
         try:
             await asyncio.to_thread(self._ask, standby, body)
         except (RoleRefused, RoleUnreachable) as e:
-            self._events.emit(Kind.FAULT, cause=f"not promoted: {e}", subject=standby.name)
+            ev.emit(self._events, ev.Fault, cause=f"not promoted: {e}", subject=standby.name)
             # Otherwise it might still become the group, beside the restarted one.
             await standby.process.end(KILL_TIMEOUT_S)
             self._forget(standby)
@@ -111,8 +114,9 @@ class Standbys:
                 await self._slots.give_back(group)
             return None
         self._link_logs(standby, group, attempt)
-        self._events.emit(
-            Kind.PROMOTE,
+        ev.emit(
+            self._events,
+            ev.Promote,
             cause=cause,
             subject=group,
             standby=standby.name,

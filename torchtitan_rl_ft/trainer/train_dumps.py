@@ -15,7 +15,8 @@ from pathlib import Path
 import numpy as np
 
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.dump_files import (
     SAMPLE_INDICES,
     DumpInvalid,
@@ -101,7 +102,7 @@ class TrainDumps:
             with _fenced(path, record.token, self._fence) as staged:
                 write_dump(staged, KIND, head, arrays)
         except (DumpWriteError, OSError, RoleUnreachable) as e:
-            self._events.emit(Kind.WARN, cause=str(e), step=record.step)
+            ev.emit(self._events, ev.Warn, cause=str(e), step=record.step)
 
 
 @contextlib.contextmanager

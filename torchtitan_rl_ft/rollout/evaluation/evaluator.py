@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.evaluation.answers import sample_answers
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
@@ -63,7 +63,7 @@ class Evaluator:
     async def _run(self, policy: ServedPolicy) -> None:
         config, events = self._context.config, self._context.events
         if not self._sets:
-            events.emit(Kind.WARN, cause="no evaluation: the data source has no held_out(n)")
+            ev.emit(events, ev.Warn, cause="no evaluation: the data source has no held_out(n)")
             return
         answers = await sample_answers(self._rollout, self._sets, policy.version, config)
         record = await asyncio.to_thread(record_of, self._sets, answers, policy, self._log.floor)
@@ -83,10 +83,11 @@ class Evaluator:
         warnings = await asyncio.to_thread(_warnings, record)
         await self._log.add(record, policy.state.history_id)
         for cause in warnings:
-            events.emit(Kind.WARN, cause=cause)
+            ev.emit(events, ev.Warn, cause=cause)
         if record["reward/mean"] is not None:
-            events.emit(
-                Kind.EVAL,
+            ev.emit(
+                events,
+                ev.Eval,
                 step=policy.state.step,
                 version=policy.version,
                 series=self._log.series,

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.derived.published import Precision
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
@@ -74,15 +75,15 @@ class RunExports:
                     extra,
                 )
             except ExportError as e:
-                self._events.emit(Kind.WARN, cause=f"{e}; {remedy}, with --adapter")
+                ev.emit(self._events, ev.Warn, cause=f"{e}; {remedy}, with --adapter")
         try:
             published = await self._exporter.export(policy, target, extra)
         except ExportError as e:
-            self._events.emit(Kind.WARN, cause=f"{e}; {remedy}")
+            ev.emit(self._events, ev.Warn, cause=f"{e}; {remedy}")
             return
         if self._precision.loses(published):  # the trainer did not expect this step to be the last
             cause = (
                 f"{target} holds the weights of step {policy.state.step} as the engines got them, "
                 f"rounded to {published}; {remedy} in {self._precision.exported}"
             )
-            self._events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._events, ev.Warn, cause=cause)

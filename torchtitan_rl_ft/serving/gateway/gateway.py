@@ -17,7 +17,8 @@ import aiohttp
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, external_key
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.serving.gateway.client import GatewayClient, GatewayError
@@ -241,4 +242,4 @@ class Gateway(Sidecar):
         """Warn once per subject, until a call for it succeeds again."""
         if subject not in self._warned:
             self._warned.add(subject)
-            self._events.emit(Kind.WARN, cause=f"gateway: {cause}", subject=NAME)
+            ev.emit(self._events, ev.Warn, cause=f"gateway: {cause}", subject=NAME)

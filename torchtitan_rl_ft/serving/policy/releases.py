@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.published import common_dtype
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.shared import Shared, Target
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.incoming import (
     Incoming,
@@ -116,7 +116,7 @@ class Releases:
                 self._lost = release.version
             why = str(e) or f"it was not read within {limit_s:g} s"
             cause = f"version {release.version} of an earlier serving role cannot be used: {why}"
-            self._events.emit(Kind.WARN, cause=cause, version=release.version)
+            ev.emit(self._events, ev.Warn, cause=cause, version=release.version)
             self._shared.changes.notify()
 
     @contextlib.asynccontextmanager
@@ -139,7 +139,7 @@ class Releases:
             cause = (
                 f"an adopted engine holds the unknown version {held}; numbering continues above it"
             )
-            self._events.emit(Kind.WARN, cause=cause, version=held)
+            ev.emit(self._events, ev.Warn, cause=cause, version=held)
             await asyncio.to_thread(self._store.raise_to, held + 1)
 
     async def move(self, folder: RunFolder) -> None:
@@ -194,7 +194,9 @@ class Releases:
     def _released(self, task: asyncio.Task[Release]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._events.emit(Kind.WARN, cause=f"not published: {error}")  # its caller may be gone
+            ev.emit(
+                self._events, ev.Warn, cause=f"not published: {error}"
+            )  # its caller may be gone
 
     async def _release(
         self,
@@ -221,14 +223,15 @@ class Releases:
             check_sender()
             if known is not None:
                 cause = f"step {step} was version {known.version}; it is current again"
-                self._events.emit(Kind.WARN, cause=cause, step=step, version=release.version)
+                ev.emit(self._events, ev.Warn, cause=cause, step=step, version=release.version)
             return release
 
         def announce(release: Release, proofs: Sequence[Proof]) -> None:
             check_sender()
             self._verified_senders = {request.attempt}
-            self._events.emit(
-                Kind.PUBLISH,
+            ev.emit(
+                self._events,
+                ev.Publish,
                 step=step,
                 version=release.version,
                 path=incoming.path,

@@ -19,7 +19,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.serving.policy.local_copies import LocalCopies
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
@@ -219,8 +219,9 @@ class Transfers:
             return
         if sender in self._servers:
             self._failures[sender, receiver] = previous.repeated()
-        self._shared.events.emit(
-            Kind.WARN,
+        ev.emit(
+            self._shared.events,
+            ev.Warn,
             cause=f"{sender.name} failed to send {version} to {receiver.name}: {problem}",
             step=version.step,
             subject=sender.name,

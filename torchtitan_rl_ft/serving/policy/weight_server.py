@@ -15,7 +15,7 @@ from typing import Any, NoReturn, TypeVar
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -242,8 +242,9 @@ class WeightServer(Sidecar):
         """Note a copy from an answer. `bytes_from` counts its bytes by origin."""
         known, self.copies[copy.id] = self.copies.get(copy.id), copy
         if copy.complete and bytes_from and not (known and known.complete):
-            self.emit(
-                Kind.FETCH,
+            ev.emit(
+                self,
+                ev.Fetch,
                 step=copy.version.step,
                 seconds=seconds,
                 nbytes=sum(bytes_from.values()),

@@ -18,7 +18,8 @@ from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
 from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.stall_limit import stall_limit
 from torchtitan_rl_ft.samples import (
@@ -224,8 +225,9 @@ class Router:
         self._close_legs(work, legs, stops)
         if all(leg.draft.finish_reason for leg in legs):
             return
-        self._events.emit(
-            Kind.MOVE,
+        ev.emit(
+            self._events,
+            ev.Move,
             cause=work.fault,
             subject=engine.name,
             request=request.request_id,
@@ -244,8 +246,9 @@ class Router:
         self._dispatcher.refused(attempt)
         self.refused_requests += 1
         if self._clock() - self._reported_s >= OVERLOAD_EVENT_S:
-            self._events.emit(
-                Kind.MOVE,
+            ev.emit(
+                self._events,
+                ev.Move,
                 phase="overload",
                 cause=work.fault,
                 subject=attempt.destination.name,

@@ -14,7 +14,8 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.session_identity import differences
 from torchtitan_rl_ft.engines.health_times import HealthTimes
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.tasks import race
@@ -189,8 +190,12 @@ class Ownership:
         await self._end(orphans)
         if not again:
             await self._notify_handover()
-            self._events.emit(
-                Kind.SESSION, phase="attach", cause=f"owned by {claim.owner}", session=record.id
+            ev.emit(
+                self._events,
+                ev.Session,
+                phase="attach",
+                cause=f"owned by {claim.owner}",
+                session=record.id,
             )
 
     async def detach(self, attempt: str) -> None:
@@ -214,8 +219,9 @@ class Ownership:
         )
         await self._end(trainers)
         await self._notify_handover()
-        self._events.emit(
-            Kind.SESSION,
+        ev.emit(
+            self._events,
+            ev.Session,
             phase="detach",
             cause=cause,
             session=self.record.id,
@@ -256,7 +262,7 @@ class Ownership:
         await process.kill_until_gone([t.id for t in found], time.monotonic() + ORPHANS_END_S)
         for trainer in found:
             cause = f"ended {trainer.name} (process {trainer.pid}): its job is gone"
-            self._events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._events, ev.Warn, cause=cause)
 
     # Publishing -------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
 from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
 from torchtitan_rl_ft.serving.session import reaper
@@ -76,4 +77,4 @@ class ReaperProcess(SupervisedProcess):
         if kind in (Kind.RESTART, Kind.PARK) and self.last_failure != self._warned:
             self._warned = self.last_failure
             cause = f"the session's reaper {self.last_failure}; starting another one"
-            self._events.emit(Kind.WARN, cause=cause)
+            ev.emit(self._events, ev.Warn, cause=cause)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import torch
 
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import Marker
 from torchtitan_rl_ft.journal.protocol import SAVE
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
@@ -63,7 +63,7 @@ class LedgerCoordinator:
     def save_failed(self, step: int, reason: str) -> None:
         cause = f"checkpoint of step {step} not written; the run continues: {reason}"
         logger.error("%s", cause)
-        self.ledger.events.emit(Kind.FAULT, cause=cause, step=step, subject="checkpoint")
+        ev.emit(self.ledger.events, ev.Fault, cause=cause, step=step, subject="checkpoint")
 
     def restored(self, marker: Marker, path: str, changed: list[str]) -> None:
         random_numbers = "as saved"
@@ -71,8 +71,9 @@ class LedgerCoordinator:
             random_numbers = f"seeded anew for step {marker.step}: {', '.join(changed)} changed"
             self.reseed()
         logger.info("restored %s; random numbers: %s", path, random_numbers)
-        self.ledger.events.emit(
-            Kind.RESTORE,
+        ev.emit(
+            self.ledger.events,
+            ev.Restore,
             step=marker.step,
             path=path,
             random_numbers=random_numbers,

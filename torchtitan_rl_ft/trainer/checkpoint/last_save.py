@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.checkpoints import MARKER, Marker, folder_name
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.checkpoint.coordinator import LedgerCoordinator
@@ -75,5 +75,5 @@ class _LockCoordinator(LedgerCoordinator):
 
     def saved(self, marker: Marker, path: str) -> list[str]:
         events = self.ledger.events
-        events.emit(Kind.CHECKPOINT, step=marker.step, path=path, saved_by=self.replica_id)
+        ev.emit(events, ev.Checkpoint, step=marker.step, path=path, saved_by=self.replica_id)
         return []

@@ -17,7 +17,8 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.derived.handover import POLL_S, handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.device_claims import DeviceClaim
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -85,8 +86,9 @@ class ColocatedTurns(Turns):
             started_s = time.monotonic()
             self._taken = False
             nbytes = self.state.offload()
-            self._events.emit(
-                Kind.MEMORY,
+            ev.emit(
+                self._events,
+                ev.Memory,
                 phase="release",
                 seconds=round(time.monotonic() - started_s, 3),
                 bytes=nbytes,
@@ -104,7 +106,7 @@ class ColocatedTurns(Turns):
             self.state.restore()
             self._taken = True
             seconds = round(time.monotonic() - started_s, 3)
-            self._events.emit(Kind.MEMORY, phase="take", seconds=seconds)
+            ev.emit(self._events, ev.Memory, phase="take", seconds=seconds)
 
     def _wait_for_engines(self, timeout_s: float) -> None:
         body = {"timeout_s": self._rollout.install_timeout_s, "wait_s": POLL_S}

@@ -17,7 +17,8 @@ from pathlib import Path
 import torch
 from torch.profiler import ProfilerActivity, profile
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +72,6 @@ class StepProfiles:
             if not self._warned:  # one event is enough for a range of steps
                 self._warned = True
                 cause = f"could not write the profile of step {step}; the run continues: {e}"
-                self._events.emit(Kind.WARN, cause=cause, step=step, subject=self._rank_name)
+                ev.emit(self._events, ev.Warn, cause=cause, step=step, subject=self._rank_name)
             return
         logger.info("profile of step %d: %s", step, path)

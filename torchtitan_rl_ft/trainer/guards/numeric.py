@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import torch
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventList, EventSink
 from torchtitan_rl_ft.trainer.errors import WrongResult
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
 from torchtitan_rl_ft.trainer.guards.rerun import Disputed, Finding, Fingerprint, Rerun, Verdict
@@ -132,9 +132,9 @@ class NumericGuards:
         losses, norms = table[:, LOSS].tolist(), table[:, NORM].tolist()
         for anomaly in self._anomalies.check(loss, grad_norm, losses, norms):
             name, share = largest_gradient(self._model_parts, self._dp)
-            self._emit(
-                quorum,
-                Kind.ANOMALY,
+            ev.emit(
+                self._sink(quorum),
+                ev.Anomaly,
                 cause=f"{anomaly}; {name} has the largest gradient ({share:.0%})",
                 step=step,
                 what=anomaly.what,
@@ -153,9 +153,9 @@ class NumericGuards:
         Raises WrongResult if this group computed a wrong result twice.
         """
         for difference in comparison.differences:
-            self._emit(
-                quorum,
-                Kind.FAULT,
+            ev.emit(
+                self._sink(quorum),
+                ev.Fault,
                 cause=f"replica groups differ: {difference}",
                 step=step,
                 subject=difference.name,
@@ -179,18 +179,18 @@ class NumericGuards:
 
     def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[Finding]) -> None:
         for finding in findings:
-            self._emit(
-                quorum,
-                Kind.FAULT,
+            ev.emit(
+                self._sink(quorum),
+                ev.Fault,
                 cause=str(finding),
                 step=step,
                 subject=_suspects(quorum, finding),
                 verdict=str(finding.verdict),
             )
 
-    def _emit(self, quorum: Quorum, kind: Kind, **fields: Any) -> None:
-        if quorum.rank == 0:
-            self._events.emit(kind, **fields)
+    def _sink(self, quorum: Quorum) -> EventSink:
+        """All groups find the same, and the first one reports it."""
+        return self._events if quorum.rank == 0 else EventList()
 
 
 def largest_gradient(model_parts: Sequence[torch.nn.Module], dp: DataParallel) -> tuple[str, float]:

@@ -27,7 +27,7 @@ from torch.distributed.tensor._redistribute import clear_redistribute_planner_ca
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host import regroup
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
@@ -94,8 +94,9 @@ def _may_restart(
     retry = retry_at(Rung.IN_PROCESS, fault, policy, time.monotonic())
     cause = f"{type(error).__name__}: {error}"
     if retry.parked:
-        events.emit(
-            Kind.ESCALATE,
+        ev.emit(
+            events,
+            ev.Escalate,
             phase=Rung.JOB if fault.restart_cannot_help else Rung.ROLE,
             cause=f"{retry.reason}: {cause}",
             subject=group,
@@ -103,8 +104,9 @@ def _may_restart(
         )
         return False
     logger.exception("%s: restarting in this process", fault)
-    events.emit(
-        Kind.RESTART,
+    ev.emit(
+        events,
+        ev.Restart,
         phase=Rung.IN_PROCESS,
         cause=cause,
         subject=group,

@@ -17,7 +17,8 @@ import msgspec
 import torch.distributed as dist
 from aiohttp import web
 
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.rpc import server
@@ -122,7 +123,7 @@ async def _serve(name: str, run: RunFolder) -> Promotion:
         attempt = start_count()
         events = EventLog(run.events, run=run.path.name, role="standby", name=name, attempt=attempt)
         with contextlib.closing(events):
-            events.emit(Kind.READY, url=url)
+            ev.emit(events, ev.Ready, url=url)
         return await accepted
     finally:
         await runner.cleanup()

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.client import (
     BatchWaitTimeout,
     BeginAnswer,
@@ -134,7 +135,7 @@ class GroupLedger:
             try:
                 return self.client.committed(record, metrics)
             except RoleUnreachable as e:
-                self.events.emit(Kind.WARN, cause=f"commit not reported: {e}", step=record.step)
+                ev.emit(self.events, ev.Warn, cause=f"commit not reported: {e}", step=record.step)
                 return None
 
         self.phases.enter("report")

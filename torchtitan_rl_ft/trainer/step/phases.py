@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.journal.client import LiveBeats
 from torchtitan_rl_ft.trainer.train_state import TrainState
@@ -29,7 +30,7 @@ class PhaseClock:
         if phase != self.phase:
             self._count_time()
             self.phase = phase
-            self._events.emit(Kind.PHASE, phase=phase, step=step)
+            ev.emit(self._events, ev.Phase, phase=phase, step=step)
         self._heartbeat.update(self.state.version, phase)
 
     def lap(self) -> dict[str, float]:

@@ -10,7 +10,7 @@ import torch
 from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.client import CommitAnswer
 from torchtitan_rl_ft.journal.protocol import COPY, PUBLISH
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
@@ -47,7 +47,7 @@ class WeightPublisher:
             self.transport.copy(version)
         except RoleUnreachable as e:
             cause = f"no local copy of step {version.step}, so engines get it by a transfer: {e}"
-            self.ledger.events.emit(Kind.WARN, cause=cause, step=version.step)
+            ev.emit(self.ledger.events, ev.Warn, cause=cause, step=version.step)
 
     def publish(self) -> None:
         """If serving is unreachable, the task expires and the ledger offers it again."""
@@ -57,7 +57,7 @@ class WeightPublisher:
             number = self.transport.publish(version, heartbeat.report_progress)
         except RoleUnreachable as e:
             cause = f"publish failed: {e}"
-            self.ledger.events.emit(Kind.FAULT, cause=cause, step=version.step, subject="serving")
+            ev.emit(self.ledger.events, ev.Fault, cause=cause, step=version.step, subject="serving")
             return
         self.ledger.finish_task(PUBLISH, version, {"version": number})
 

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from torchtitan_rl_ft.events.log import EventSink, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged
 from torchtitan_rl_ft.journal.client import BeginAnswer
 from torchtitan_rl_ft.journal.messages import Donor
@@ -62,7 +63,7 @@ class Recovery:
             for reason in answer.skipped:
                 if reason not in warned:
                     logger.warning("checkpoint skipped: %s", reason)
-                    self.events.emit(Kind.WARN, cause=f"checkpoint skipped: {reason}")
+                    ev.emit(self.events, ev.Warn, cause=f"checkpoint skipped: {reason}")
             warned.update(answer.skipped)
             if self._try_restore(answer.checkpoint):
                 return
@@ -105,8 +106,9 @@ class Recovery:
         left = [name for m in self._refused_members if (name := trainer_name(m)) not in present]
         extra: dict[str, Any] = {"left": left} if left else {}
         self._refused_members = []
-        self.events.emit(
-            Kind.QUORUM,
+        ev.emit(
+            self.events,
+            ev.Quorum,
             step=self.state.step + 1,
             quorum_id=quorum.quorum_id,
             participants=quorum.participants,
@@ -176,8 +178,9 @@ class Recovery:
         members = self._refused_members = work.quorum.members
         dead = {f"trainer-{replica_id}" for replica_id in self.ledger.dead_groups()}
         failing = [name for m in members if (name := trainer_name(m)) in dead]
-        self.events.emit(
-            Kind.REFUSE,
+        ev.emit(
+            self.events,
+            ev.Refuse,
             step=work.step,
             cause=result.cause,
             batch=work.batch.batch_id,
@@ -188,8 +191,9 @@ class Recovery:
         logger.warning("step %d refused: %s: %s", work.step, who, result.cause)
 
     def _report_heal(self, heal: Heal, from_step: int) -> None:
-        self.events.emit(
-            Kind.HEAL,
+        ev.emit(
+            self.events,
+            ev.Heal,
             step=self.state.step,
             from_step=from_step,
             source=heal.source,
@@ -205,7 +209,7 @@ class Recovery:
                 "without a restart; if that repeats, look for a slow host or raise "
                 "fault_tolerance.join_timeout_ms"
             )
-            self.events.emit(Kind.WARN, step=self.state.step, cause=cause)
+            ev.emit(self.events, ev.Warn, step=self.state.step, cause=cause)
 
     def _warn_if_slow(self, heal: Heal) -> None:
         limit = self.group.config.heal_warn_share
@@ -217,4 +221,4 @@ class Recovery:
                 f"{heal.transfer_share:.0%} of the heal "
                 f"(fault_tolerance.heal_warn_share = {limit:g})"
             )
-            self.events.emit(Kind.WARN, step=self.state.step, cause=cause)
+            ev.emit(self.events, ev.Warn, step=self.state.step, cause=cause)
