@@ -196,6 +196,8 @@ class StopRules(Struct):
 class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     """Asks for `n` samples of one prompt."""
 
+    route = "/v1/generate"
+
     request_id: str
     input_ids: list[int]
     n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]

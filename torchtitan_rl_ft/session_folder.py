@@ -110,6 +110,9 @@ class ServingAt(HostProcess):
 class Trainer(HostProcess):
     """A trainer process that a session ends when its job has died."""
 
+    route = "/v1/trainers"
+    answer = object
+
     attempt: str
     name: str
 

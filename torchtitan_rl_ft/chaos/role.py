@@ -26,6 +26,7 @@ from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.run_folder import start_count
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 
@@ -68,7 +69,7 @@ def job_injector(
 
     def status() -> Mapping[str, Any] | None:
         try:
-            return serving.get("/v1/status", deadline_s=STATUS_TIMEOUT_S) if serving else None
+            return serving.get(STATUS_ROUTE, deadline_s=STATUS_TIMEOUT_S) if serving else None
         except (RoleUnreachable, RoleRefused):  # serving may be a victim itself
             return None
 

@@ -179,5 +179,8 @@ class Epochs(Struct):
 
 
 class LeaveRequest(Struct):
+    route = "/v1/ledger/leave"
+    answer = object
+
     replica_id: int
     reason: str

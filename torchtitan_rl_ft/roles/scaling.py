@@ -21,11 +21,20 @@ from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.journal.messages import LeaveRequest
 from torchtitan_rl_ft.roles.autoscaling import keep_requested
 from torchtitan_rl_ft.roles.job import trainer_spec
 from torchtitan_rl_ft.roles.room import without_room
 from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import (
+    Answer,
+    Request,
+    RoleClient,
+    RoleRefused,
+    RoleUnreachable,
+    call,
+)
+from torchtitan_rl_ft.rpc.serving import ScaleRequest
 from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.supervisor.crowding import warn_of_crowding
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
@@ -120,7 +129,7 @@ class Scaler:
         self._scaled |= {what: new for what, (old, new) in changes.items() if new != old}
         retried = self._supervisor.retry_parked()
         if engines is None:
-            self._supervisor.start_task(self._try("serving", "/v1/scale", {"engines": None}))
+            self._supervisor.start_task(self._try("serving", ScaleRequest()))
         answer: dict[str, Any] = {"changes": changes, "retried": retried}
         if nodes is not None:
             added = {what: new - old for what, (old, new) in changes.items()}
@@ -149,9 +158,7 @@ class Scaler:
     async def _scale_engines(self, count: int | None, gpus: list[int] | None) -> int:
         """Returns the previous count."""
         try:
-            body = {"engines": count, "gpus": gpus}
-            answer = await self._post("serving", "/v1/scale", body, DRAIN_WAIT_S)
-            return answer["previous"]
+            return (await self._call("serving", ScaleRequest(count, gpus), DRAIN_WAIT_S)).previous
         except RoleRefused as e:
             raise server.RequestError(e.status, str(e)) from e
         except RoleUnreachable as e:
@@ -191,8 +198,7 @@ class Scaler:
     async def _ask_to_leave(self, role: Role, reason: str) -> None:
         """Ask repeatedly: the ledger forgets in a restart, and declines while too few other groups
         hold the newest state."""
-        body = {"replica_id": replica_id(role.name), "reason": reason}
-        await self._try("rollout", "/v1/ledger/leave", body)
+        await self._try("rollout", LeaveRequest(replica_id=replica_id(role.name), reason=reason))
 
     async def _remove(self, role: Role) -> None:
         while not role.gone.is_set():
@@ -205,18 +211,18 @@ class Scaler:
         role.unpark("removed")
         ev.emit(role, ev.Scale, phase="removed", count=len(self._groups()))
 
-    async def _try(self, role: str, path: str, body: dict[str, Any]) -> None:
+    async def _try(self, role: str, request: Request[object]) -> None:
         try:
-            await self._post(role, path, body)
+            await self._call(role, request)
         except (RoleRefused, RoleUnreachable) as e:
-            logger.warning("%s: %s", path, e)
+            logger.warning("%s: %s", request.route, e)
 
-    async def _post(self, role: str, path: str, body: dict[str, Any], waits_s: float = 0.0) -> Any:
+    async def _call(self, role: str, request: Request[Answer], waits_s: float = 0.0) -> Answer:
         """`waits_s` is how long the route may wait before it answers."""
 
-        def post() -> Any:
+        def post() -> Answer:
             client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._token)
             with contextlib.closing(client):
-                return client.post(path, body, deadline_s=waits_s + ANSWER_TIMEOUT_S)
+                return call(client, request, waits_s + ANSWER_TIMEOUT_S)
 
         return await asyncio.to_thread(post)

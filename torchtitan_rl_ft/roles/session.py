@@ -7,7 +7,7 @@ import contextlib
 import secrets
 import signal
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 from urllib.parse import urlsplit
@@ -21,7 +21,8 @@ from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.roles.devices import require_same_gpus
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
+from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE, Detach
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session.ending import end_engines, is_listening, remove
 from torchtitan_rl_ft.serving.session.ownership import Claim, why_not_attached
@@ -167,7 +168,7 @@ class Session:
             return None
         client = client_of(self.folder, record.serving)
         try:
-            return client.get("/v1/status", deadline_s=ATTACH_TIMEOUT_S).get("transport")
+            return client.get(STATUS_ROUTE, deadline_s=ATTACH_TIMEOUT_S).get("transport")
         except (RoleRefused, RoleUnreachable):
             return None
         finally:
@@ -195,7 +196,7 @@ class Session:
         """Kills the role and returns False if it does not answer. Raises ConfigError."""
         client = client_of(self.folder, serving)
         try:
-            client.post("/v1/attach", asdict(claim), deadline_s=ATTACH_TIMEOUT_S)
+            call(client, claim, ATTACH_TIMEOUT_S)
             return True
         except RoleRefused as e:
             raise ConfigError(str(e)) from None
@@ -236,9 +237,10 @@ class Session:
         if record is None or not record.serving.alive():
             return
         client = client_of(self.folder, record.serving)
-        body = {"attempt": self.owner.attempt, "outcome": "retain"}
         try:
-            await asyncio.to_thread(client.post, "/v1/detach", body, deadline_s=0.9 * limit_s)
+            await asyncio.to_thread(
+                call, client, Detach(self.owner.attempt, "retain"), 0.9 * limit_s
+            )
         except RoleUnreachable:
             # A new role will adopt the engines. Until then the reaper watches them.
             await process.stop_alone(record.serving.id, KILL_TIMEOUT_S)

@@ -8,14 +8,16 @@ import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import aiohttp
 import msgspec
 
 from torchtitan_rl_ft.host.stall_limit import stall_limit
 from torchtitan_rl_ft.host.turns import turn
+from torchtitan_rl_ft.rpc.client import Answer, Request
 from torchtitan_rl_ft.rpc.json_body import JsonBody
+from torchtitan_rl_ft.rpc.serving import VERSION_ROUTE, Profile, ReleaseRequest, TimedRequest
 from torchtitan_rl_ft.samples import (
     MANY_HELD_TOKENS,
     NDJSON,
@@ -95,12 +97,12 @@ class ServingClient:
         """`on_chunks` receives the partial samples, and is not called after this returns. A call
         without chunks means that the samples grow."""
         timeout_s = request.timeout_s + GRACE_S
-        answer = await self._request("/v1/generate", request, timeout_s, on_chunks)
+        answer = await self._request(request.route, request, timeout_s, on_chunks)
         return checked_samples(answer, request.n)
 
     async def policy(self, after: int, timeout_s: float) -> ServedPolicy | None:
         """Wait until a version above `after` is served; None at the timeout."""
-        path = f"/v1/version?after={after}&timeout_s={timeout_s}"
+        path = f"{VERSION_ROUTE}?after={after}&timeout_s={timeout_s}"
         answer = await self._request(path, None, timeout_s + GRACE_S)
         if self._on_awaited is not None and (awaited := answer.get("awaits_publish")):
             self._on_awaited(awaited)
@@ -110,25 +112,25 @@ class ServingClient:
 
     async def check(self, timeout_s: float) -> list[int]:
         """Probe all engines. Returns the slots of the dead ones."""
-        body = {"timeout_s": timeout_s}
-        return (await self._request("/v1/check", body, timeout_s + CHECK_GRACE_S))["retired"]
+        return (await self._call(TimedRequest(timeout_s), timeout_s + CHECK_GRACE_S)).retired
 
     async def free_memory(self, timeout_s: float, wait_s: float) -> None:
         """Make colocated engines free their device memory, and wait up to `wait_s` for that.
         `timeout_s` is the limit for an engine that is up."""
-        body = {"timeout_s": timeout_s, "wait_s": wait_s}
-        if (await self._request("/v1/release", body, wait_s + GRACE_S)).get("pending"):
+        if (await self._call(ReleaseRequest(timeout_s, wait_s), wait_s + GRACE_S)).pending:
             raise GenerationFailed(f"an engine still has its memory after {wait_s:g} s")
 
-    async def profile(self, action: str, folder: Path) -> list[int]:
+    async def profile(self, action: Literal["start", "stop"], folder: Path) -> list[int]:
         """Start or stop the engines' profilers. Returns the slots that did."""
-        body = {"action": action, "folder": str(folder)}
-        return (await self._request("/v1/profile", body, PROFILE_TIMEOUT_S))["slots"]
+        return (await self._call(Profile(action, str(folder)), PROFILE_TIMEOUT_S)).slots
 
     async def publish(self, request: PublishRequest) -> int:
         """Publish weights, and return their version number."""
-        answer = await self._request("/v1/publish", request, request.deadline_s + GRACE_S)
-        return answer["version"]
+        return (await self._call(request, request.deadline_s + GRACE_S)).version
+
+    async def _call(self, request: Request[Answer], timeout_s: float) -> Answer:
+        answer = await self._request(request.route, request, timeout_s)
+        return msgspec.convert(answer, request.answer)
 
     async def _request(
         self, path: str, body: object, timeout_s: float, on_chunks: OnChunks = ignore_chunks

@@ -6,11 +6,24 @@ import json
 import ssl
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 import httpx
+import msgspec
 
 from torchtitan_rl_ft.host import epochs, progress
+
+Answer = TypeVar("Answer", covariant=True)
+
+
+class Request(Protocol[Answer]):
+    """The body of a POST, with its route and the type of its answer."""
+
+    @property
+    def route(self) -> str: ...
+
+    @property
+    def answer(self) -> type[Answer]: ...
 
 
 class RoleUnreachable(Exception):
@@ -89,6 +102,12 @@ class RoleClient:
 
     def close(self) -> None:
         self._http.close()
+
+
+def call(client: RoleClient, request: Request[Answer], deadline_s: float) -> Answer:
+    """Raises RoleUnreachable, RoleRefused."""
+    answer = client.post(request.route, msgspec.to_builtins(request), deadline_s=deadline_s)
+    return msgspec.convert(answer, request.answer)
 
 
 def _into_buffer(response: httpx.Response) -> memoryview:

@@ -3,41 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated
 
-import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.engines.lending import NotLent
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
+from torchtitan_rl_ft.rpc.serving import Lend, Return, Vacate
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
-
-
-class Lend(msgspec.Struct):
-    timeout_s: Annotated[float, msgspec.Meta(gt=0)]
-    attempt: str | None = None
-    """The job id."""
-    devices: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The least number of devices that the slot must have."""
-    borrower: str | None = None
-    """Makes the request idempotent."""
-
-
-class Return(msgspec.Struct):
-    slot: int
-    attempt: str | None = None
-
-
-class Vacate(msgspec.Struct):
-    borrower: str
-    nodes: Annotated[int, msgspec.Meta(gt=0)]
-    devices: Annotated[int, msgspec.Meta(gt=0)]
-    """On each node."""
-    among: list[str]
-    """The names of the nodes that will do, best first."""
-    attempt: str | None = None
 
 
 class LendingRoutes:
@@ -46,9 +20,9 @@ class LendingRoutes:
 
     def table(self) -> list[web.RouteDef]:
         return [
-            web.post("/v1/lend", self.lend),
-            web.post("/v1/return", self.give_back),
-            web.post("/v1/vacate", self.vacate),
+            web.post(Lend.route, self.lend),
+            web.post(Return.route, self.give_back),
+            web.post(Vacate.route, self.vacate),
         ]
 
     async def lend(self, request: web.Request) -> web.Response:

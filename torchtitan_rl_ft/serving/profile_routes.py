@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
 
-import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.engines.profiles import EngineProfiles
 from torchtitan_rl_ft.rpc.server import read_body
-
-
-class Profile(msgspec.Struct):
-    action: Literal["start", "stop"]
-    folder: Annotated[str, msgspec.Meta(min_length=1)]
+from torchtitan_rl_ft.rpc.serving import Profile
 
 
 class ProfileRoutes:
@@ -22,7 +16,7 @@ class ProfileRoutes:
         self._profiles = profiles
 
     def table(self) -> list[web.RouteDef]:
-        return [web.post("/v1/profile", self.profile)]
+        return [web.post(Profile.route, self.profile)]
 
     async def profile(self, request: web.Request) -> web.Response:
         """Start or stop the profilers, which write into `folder`. Answers with their `slots`."""

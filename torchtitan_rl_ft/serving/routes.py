@@ -13,6 +13,16 @@ from aiohttp import web
 from torchtitan_rl_ft.engines.memory import ReleaseFailed
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
 from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_query
+from torchtitan_rl_ft.rpc.serving import (
+    STATUS_ROUTE,
+    VERSION_ROUTE,
+    WEIGHTS_ROUTE,
+    ReleaseRequest,
+    ScaleRequest,
+    TimedRequest,
+    VersionQuery,
+)
+from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.policy.holder_directory import HolderDirectory
 from torchtitan_rl_ft.serving.policy.offered import with_manifest
 from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
@@ -20,36 +30,18 @@ from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.messages import CopyRequest, PublishRequest, ReserveRequest, Seconds
+from torchtitan_rl_ft.weights.messages import (
+    CopyRequest,
+    PublishRequest,
+    ReserveCopy,
+    ReserveRequest,
+)
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.holder_messages import LeaseRequest, Report, Returned
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0
 CLOSED_POLL_S = 1.0
-
-
-class VersionQuery(msgspec.Struct):
-    after: int = 0
-    timeout_s: float = 0.0
-
-
-class TimedRequest(msgspec.Struct):
-    timeout_s: Seconds
-
-
-class ReleaseRequest(msgspec.Struct):
-    timeout_s: Seconds
-    """An engine that needs longer to drain and release is retired."""
-
-    wait_s: Seconds | None = None
-    """Answer after this at the latest. The answer has `pending` if an engine still has memory."""
-
-
-class ScaleRequest(msgspec.Struct):
-    engines: int | None = None
-    gpus: list[int] | None = None
-    """The GPUs that trainers leave to the engines. null: all."""
 
 
 class Routes:
@@ -70,14 +62,14 @@ class Routes:
     def table(self) -> list[web.RouteDef]:
         return [
             *(self._in_memory(self._directory) if self._directory is not None else []),
-            web.post("/v1/publish", self.publish),
-            web.get("/v1/version", self.version),
-            web.get("/v1/weights", self.weights),
-            web.post("/v1/generate", self._generate.handle),
-            web.get("/v1/status", self.status),
-            web.post("/v1/check", self.check),
-            web.post("/v1/release", self.release),
-            web.post("/v1/scale", self.scale),
+            web.post(PublishRequest.route, self.publish),
+            web.get(VERSION_ROUTE, self.version),
+            web.get(WEIGHTS_ROUTE, self.weights),
+            web.post(GenerateRequest.route, self._generate.handle),
+            web.get(STATUS_ROUTE, self.status),
+            web.post(TimedRequest.route, self.check),
+            web.post(ReleaseRequest.route, self.release),
+            web.post(ScaleRequest.route, self.scale),
             web.post("/v1/shutdown", self.shutdown),
         ]
 
@@ -89,9 +81,9 @@ class Routes:
             return web.post(kind.route, handle)
 
         return [
-            web.post("/v1/reserve", self.reserve),
-            web.post("/v1/copy/reserve", functools.partial(self.reserve, copy=True)),
-            web.post("/v1/copy", self.copy),
+            web.post(ReserveRequest.route, self.reserve),
+            web.post(ReserveCopy.route, functools.partial(self.reserve, copy=True)),
+            web.post(CopyRequest.route, self.copy),
             web.get("/v1/holders", self.holders),
             post(Report, directory.report),
             post(LeaseRequest, directory.lease),

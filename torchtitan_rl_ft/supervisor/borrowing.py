@@ -6,12 +6,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
+from torchtitan_rl_ft.rpc.serving import Lend, Lent, Return, Vacate
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 
 logger = logging.getLogger(__name__)
@@ -24,12 +23,6 @@ _ANSWER_S = 5.0
 
 class NoSlot(Exception):
     """No engine slot can be borrowed."""
-
-
-@dataclass(frozen=True)
-class Borrowed:
-    slot: int
-    devices: tuple[int, ...]  # none on a CPU
 
 
 class EngineDevices:
@@ -50,17 +43,10 @@ class EngineDevices:
 
     async def ask_for(self, needs: Needs, attempt: int) -> None:
         """Call it repeatedly while the group has no room. Warns of a refusal once per `attempt`."""
-        body = {
-            "attempt": self._job_id,
-            "borrower": needs.role,
-            "nodes": needs.nodes,
-            "devices": needs.devices,
-            "among": list(self._nodes_for(needs.role)),
-        }
+        among = list(self._nodes_for(needs.role))
+        request = Vacate(needs.role, needs.nodes, needs.devices, among, self._job_id)
         try:
-            await asyncio.to_thread(
-                self._serving.post, "/v1/vacate", body, deadline_s=VACATE_TIMEOUT_S
-            )
+            await asyncio.to_thread(call, self._serving, request, VACATE_TIMEOUT_S)
         except RoleUnreachable as e:
             logger.warning("cannot ask for the devices of engines: %s", e)
         except RoleRefused as e:
@@ -78,7 +64,7 @@ class BorrowedSlots:
         `ranks`."""
         self._serving, self._job_id, self._ranks = serving, job_id, ranks
         self._events = events
-        self._by_group: dict[str, Borrowed] = {}
+        self._by_group: dict[str, Lent] = {}
 
     async def borrow(self, group: str) -> list[int] | None:
         """Return the slot's devices, or None on a CPU. Raises NoSlot."""
@@ -86,14 +72,13 @@ class BorrowedSlots:
             await self.give_back(group)
             raise NoSlot("the group failed on borrowed devices, so it restarts on its own devices")
         try:
-            answer = await self._post(
-                "/v1/lend",
-                {"timeout_s": LEND_TIMEOUT_S, "borrower": group, "devices": self._ranks},
-                LEND_TIMEOUT_S + _ANSWER_S,
+            request = Lend(LEND_TIMEOUT_S, self._job_id, self._ranks, group)
+            borrowed = await asyncio.to_thread(
+                call, self._serving, request, LEND_TIMEOUT_S + _ANSWER_S
             )
         except (RoleRefused, RoleUnreachable) as e:
             raise NoSlot(f"cannot borrow an engine slot: {e}") from None
-        borrowed = self._by_group[group] = Borrowed(answer["slot"], tuple(answer["devices"]))
+        self._by_group[group] = borrowed
         if borrowed.devices and len(borrowed.devices) < self._ranks:
             await self.give_back(group)
             raise NoSlot(
@@ -111,14 +96,11 @@ class BorrowedSlots:
     async def give_back(self, group: str) -> None:
         borrowed = self._by_group[group]
         try:
-            await self._post("/v1/return", {"slot": borrowed.slot}, RETURN_TIMEOUT_S)
+            request = Return(borrowed.slot, self._job_id)
+            await asyncio.to_thread(call, self._serving, request, RETURN_TIMEOUT_S)
         except (RoleRefused, RoleUnreachable) as e:
             # Retried when the group is lost again. At the latest, the end of the job returns it.
             cause = f"could not return engine-{borrowed.slot}: {e}"
             ev.emit(self._events, ev.Warn, cause=cause, subject=group)
         else:
             del self._by_group[group]
-
-    async def _post(self, path: str, body: dict[str, Any], deadline_s: float) -> Any:
-        body = {**body, "attempt": self._job_id}
-        return await asyncio.to_thread(self._serving.post, path, body, deadline_s=deadline_s)

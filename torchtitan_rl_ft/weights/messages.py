@@ -6,10 +6,25 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from torchtitan_rl_ft.rpc.serving import Seconds
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
 
-Seconds = Annotated[float, msgspec.Meta(gt=0)]
+
+class Upload(msgspec.Struct, frozen=True):
+    """A file in the memory of a weight server that only one group's ranks on that node write."""
+
+    server: str
+    id: str
+    file: str
+
+
+class Published(msgspec.Struct, omit_defaults=True):
+    """The version's number, the slots that serve it, and the weight servers that hold it."""
+
+    version: int
+    installed: list[int]
+    relays: list[str] | None = None
 
 
 class ReserveRequest(msgspec.Struct):
@@ -19,9 +34,12 @@ class ReserveRequest(msgspec.Struct):
     serving's host. On one host, `nodes` has each rank's index into the weight servers, modulo their
     number. 503 means that no server has memory for it now.
 
-    A group that does not publish sends this to `POST /v1/copy/reserve`. An empty answer means that
+    A group that does not publish sends this as a `ReserveCopy`. An empty answer means that
     its node needs no copy from it.
     """
+
+    route = "/v1/reserve"
+    answer = list[Upload]
 
     step: int
     nbytes: Annotated[int, msgspec.Meta(gt=0)]
@@ -35,12 +53,8 @@ class ReserveRequest(msgspec.Struct):
             raise ValueError("`hosts` needs one host name for each entry of `nodes`")
 
 
-class Upload(msgspec.Struct, frozen=True):
-    """A file in the memory of a weight server that only one group's ranks on that node write."""
-
-    server: str
-    id: str
-    file: str
+class ReserveCopy(ReserveRequest):
+    route = "/v1/copy/reserve"
 
 
 class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -50,6 +64,9 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     whose chunks were written into `uploads`. Publishing the current version again returns its
     number. 409 means refused; 503 means that the request should be repeated.
     """
+
+    route = "/v1/publish"
+    answer = Published
 
     step: int
     token: str
@@ -92,19 +109,14 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
 class CopyRequest(msgspec.Struct):
     """`POST /v1/copy`: `upload` holds a whole version that another group publishes."""
 
+    route = "/v1/copy"
+    answer = object
+
     upload: Upload
     manifest: Manifest
     writer: str
     deadline_s: Seconds
     attempt: str | None = None
-
-
-class Published(msgspec.Struct, omit_defaults=True):
-    """The version's number, the slots that serve it, and the weight servers that hold it."""
-
-    version: int
-    installed: list[int]
-    relays: list[str] | None = None
 
 
 class Location(msgspec.Struct, omit_defaults=True):

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.serving import WEIGHTS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location
@@ -68,7 +69,7 @@ class PolicyExporter:
         serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.token())
         with closing(serving):
             answer = serving.get(
-                "/v1/weights", deadline_s=REQUEST_TIMEOUT_S, **policy.state.to_json()
+                WEIGHTS_ROUTE, deadline_s=REQUEST_TIMEOUT_S, **policy.state.to_json()
             )
         with open_version(msgspec.convert(answer, Location), self.run.token()) as (manifest, data):
             if manifest.version != policy.state:

@@ -47,6 +47,9 @@ class NotOwner(Exception):
 class Claim:
     """A job's request for a session."""
 
+    route = "/v1/attach"
+    answer = object
+
     owner: Owner
     session: str
     rule: str

@@ -5,19 +5,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Generator
-from typing import Literal
 
-import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
+from torchtitan_rl_ft.rpc.serving import Detach
 from torchtitan_rl_ft.serving.session.ownership import Claim, NotOwner, Ownership
 from torchtitan_rl_ft.session_folder import Trainer
-
-
-class Detach(msgspec.Struct):
-    attempt: str
-    outcome: Literal["retain", "dispose"]
 
 
 class SessionRoutes:
@@ -36,9 +30,9 @@ class SessionRoutes:
 
     def table(self) -> list[web.RouteDef]:
         return [
-            web.post("/v1/attach", self.attach),
-            web.post("/v1/detach", self.detach),
-            web.post("/v1/trainers", self.trainers),
+            web.post(Claim.route, self.attach),
+            web.post(Detach.route, self.detach),
+            web.post(Trainer.route, self.trainers),
         ]
 
     async def attach(self, request: web.Request) -> web.Response:

@@ -20,7 +20,8 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.device_claims import DeviceClaim
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
+from torchtitan_rl_ft.rpc.serving import ReleaseRequest
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
 from torchtitan_rl_ft.trainer.errors import JobFailed
@@ -109,14 +110,12 @@ class ColocatedTurns(Turns):
             ev.emit(self._events, ev.Memory, phase="take", seconds=seconds)
 
     def _wait_for_engines(self, timeout_s: float) -> None:
-        body = {"timeout_s": self._rollout.install_timeout_s, "wait_s": POLL_S}
+        request = ReleaseRequest(self._rollout.install_timeout_s, POLL_S)
         end_s, why = time.monotonic() + timeout_s, ""
         while time.monotonic() < end_s:
             self._on_wait()
             try:
-                if not self._serving.post("/v1/release", body, deadline_s=2 * POLL_S).get(
-                    "pending"
-                ):
+                if not call(self._serving, request, 2 * POLL_S).pending:
                     return
                 why = "an engine is still starting, installing or draining"
             except RoleUnreachable as e:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.trainer.process.addresses import role_client
@@ -20,7 +21,7 @@ from torchtitan_rl_ft.trainer.process.addresses import role_client
 CONFIRM_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 2.0
 
-_ROUTES = {"rollout": "/v1/ledger/dead", "serving": "/v1/status"}  # any request presents the epoch
+_ROUTES = {"rollout": "/v1/ledger/dead", "serving": STATUS_ROUTE}  # any request presents the epoch
 
 
 class Fence:

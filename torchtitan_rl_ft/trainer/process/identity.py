@@ -16,13 +16,13 @@ from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
 from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.journal.records import Member
 from torchtitan_rl_ft.reports.otel import export_events, forward_torchft
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.run_folder import (
     ProcessId,
     RunFolder,
     start_count,
 )
-from torchtitan_rl_ft.session_folder import Owner
+from torchtitan_rl_ft.session_folder import Owner, Trainer
 
 logger = logging.getLogger(__name__)
 
@@ -78,17 +78,11 @@ def register_with_serving(serving: RoleClient, member: Member) -> None:
     if (owner := Owner.from_environment()) is None or member.epoch:
         return
     name = rank_name(member.replica_id)
-    body = {
-        "attempt": owner.attempt,
-        "name": name,
-        "pid": member.pid,
-        "start_time": member.start_time,
-        "host": member.host,
-    }
+    trainer = Trainer(member.pid, member.start_time, member.host, owner.attempt, name)
 
     def register() -> None:
         try:
-            serving.post("/v1/trainers", body, deadline_s=REGISTER_TIMEOUT_S)
+            call(serving, trainer, REGISTER_TIMEOUT_S)
         except (RoleUnreachable, RoleRefused) as e:
             logger.warning("could not register %s with serving: %s", name, e)
 

@@ -7,9 +7,15 @@ from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any
 
-import msgspec
-
-from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
+from torchtitan_rl_ft.rpc.client import (
+    Answer,
+    Request,
+    RoleClient,
+    RoleRefused,
+    RoleUnreachable,
+    call,
+)
+from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.session_folder import Owner
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.process import heartbeat
@@ -19,8 +25,8 @@ from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import (
     CopyRequest,
-    Published,
     PublishRequest,
+    ReserveCopy,
     ReserveRequest,
     Upload,
 )
@@ -43,7 +49,7 @@ class Announcer:
         """The dtype of all engines. None if they have no common one, or if serving is a kept
         session of an earlier release, which takes only the dtype of its first version."""
         deadline_s = SERVING_DEADLINE_S + ANSWER_S
-        status = self._ask(lambda: self._serving.get("/v1/status", deadline_s=deadline_s), True)
+        status = self._ask(lambda: self._serving.get(STATUS_ROUTE, deadline_s=deadline_s), True)
         return (status or {}).get("dtype")
 
     def reserve(
@@ -53,13 +59,14 @@ class Announcer:
         does not have the route: it is a kept session of an earlier release."""
         nodes, hosts = map(list, zip(*ranks, strict=True))
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
-        request = ReserveRequest(step, nbytes, nodes, deadline_s, self._attempt, hosts)
-        route = "/v1/copy/reserve" if copy else "/v1/reserve"
-        return msgspec.convert(self._post(route, request, True), list[Upload] | None)
+        kind = ReserveCopy if copy else ReserveRequest
+        return self._call(
+            kind(step, nbytes, nodes, deadline_s, self._attempt, hosts), deadline_s, True
+        )
 
     def announce_copy(self, upload: Upload, manifest: Manifest, writer: str) -> None:
         deadline_s = scaled_s(SERVING_DEADLINE_S, manifest.nbytes)
-        self._post("/v1/copy", CopyRequest(upload, manifest, writer, deadline_s, self._attempt))
+        self._call(CopyRequest(upload, manifest, writer, deadline_s, self._attempt), deadline_s)
 
     def announce(self, version: Version, nbytes: int, **weights: Any) -> int:
         """`weights` are fields of `PublishRequest`. Returns the version's number."""
@@ -71,19 +78,10 @@ class Announcer:
             verify_later=True,
             **weights,
         )
-        return msgspec.convert(self._post("/v1/publish", request), Published).version
+        return self._call(request, request.deadline_s).version
 
-    def _post(
-        self,
-        route: str,
-        request: ReserveRequest | PublishRequest | CopyRequest,
-        optional: bool = False,
-    ) -> Any:
-        def post() -> Any:
-            body = msgspec.to_builtins(request)
-            return self._serving.post(route, body, deadline_s=request.deadline_s + ANSWER_S)
-
-        return self._ask(post, optional)
+    def _call(self, request: Request[Answer], deadline_s: float, optional: bool = False) -> Answer:
+        return self._ask(lambda: call(self._serving, request, deadline_s + ANSWER_S), optional)
 
     def _ask(self, send: Callable[[], Any], optional: bool) -> Any:
         def attempt() -> tuple[Any, str | None]:

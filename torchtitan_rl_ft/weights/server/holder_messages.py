@@ -9,9 +9,9 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
+from torchtitan_rl_ft.rpc.serving import Seconds
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import Range
-from torchtitan_rl_ft.weights.messages import Seconds
 
 Piece = tuple[int, int, str]
 """A byte range of an image, and its XXH3-128."""

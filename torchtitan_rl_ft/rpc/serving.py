@@ -1,0 +1,121 @@
+"""Requests to the serving role. Each names its route and the type of its answer.
+
+`rpc.client.call` sends one, as does rollout's `ServingClient` in an event loop. The requests that
+carry weights, samples or a session are beside those: weights/messages.py, samples.py and
+serving/session/ownership.py.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+Seconds = Annotated[float, msgspec.Meta(gt=0)]
+
+STATUS_ROUTE = "/v1/status"
+VERSION_ROUTE = "/v1/version"
+WEIGHTS_ROUTE = "/v1/weights"
+
+
+class Checked(msgspec.Struct):
+    retired: list[int]
+
+
+class Freed(msgspec.Struct):
+    pending: bool = False
+
+
+class Scaled(msgspec.Struct):
+    previous: int
+
+
+class Lent(msgspec.Struct, frozen=True):
+    slot: int
+    devices: tuple[int, ...]  # none on a CPU
+
+
+class Profiling(msgspec.Struct):
+    slots: list[int]
+
+
+class VersionQuery(msgspec.Struct):
+    after: int = 0
+    timeout_s: float = 0.0
+
+
+class TimedRequest(msgspec.Struct):
+    route = "/v1/check"
+    answer = Checked
+
+    timeout_s: Seconds
+
+
+class ReleaseRequest(msgspec.Struct):
+    route = "/v1/release"
+    answer = Freed
+
+    timeout_s: Seconds
+    """An engine that needs longer to drain and release is retired."""
+
+    wait_s: Seconds | None = None
+    """Answer after this at the latest. The answer has `pending` if an engine still has memory."""
+
+
+class ScaleRequest(msgspec.Struct):
+    route = "/v1/scale"
+    answer = Scaled
+
+    engines: int | None = None
+    gpus: list[int] | None = None
+    """The GPUs that trainers leave to the engines. null: all."""
+
+
+class Lend(msgspec.Struct):
+    route = "/v1/lend"
+    answer = Lent
+
+    timeout_s: Seconds
+    attempt: str | None = None
+    """The job id."""
+    devices: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The least number of devices that the slot must have."""
+    borrower: str | None = None
+    """Makes the request idempotent."""
+
+
+class Return(msgspec.Struct):
+    route = "/v1/return"
+    answer = object
+
+    slot: int
+    attempt: str | None = None
+
+
+class Vacate(msgspec.Struct):
+    route = "/v1/vacate"
+    answer = object
+
+    borrower: str
+    nodes: Annotated[int, msgspec.Meta(gt=0)]
+    devices: Annotated[int, msgspec.Meta(gt=0)]
+    """On each node."""
+    among: list[str]
+    """The names of the nodes that will do, best first."""
+    attempt: str | None = None
+
+
+class Profile(msgspec.Struct):
+    route = "/v1/profile"
+    answer = Profiling
+
+    action: Literal["start", "stop"]
+    folder: Annotated[str, msgspec.Meta(min_length=1)]
+
+
+class Detach(msgspec.Struct):
+    route = "/v1/detach"
+    answer = object
+
+    attempt: str
+    outcome: Literal["retain", "dispose"]
