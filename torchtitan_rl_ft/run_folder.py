@@ -36,6 +36,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.files import write_atomic
+
 TOKEN_ENV = "TORCHTITAN_RL_FT_TOKEN"
 RUN_ENV = "TORCHTITAN_RL_FT_RUN"
 ATTEMPT_ENV = "TORCHTITAN_RL_FT_ATTEMPT"
@@ -54,33 +56,6 @@ def is_supervised() -> bool:
 def start_count(env: Mapping[str, str] = os.environ) -> int:
     """How often the role of the process with this environment has been started."""
     return int(env.get(ATTEMPT_ENV, "1"))
-
-
-def write_atomic(path: Path, data: bytes) -> None:
-    """Replace `path` by `data`: a reader sees the old or the new bytes, also after a crash."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    fd, temp = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with os.fdopen(fd, "wb") as f:
-            f.write(data)
-            f.flush()
-            os.fsync(f.fileno())
-        os.replace(temp, path)
-    except BaseException as e:
-        Path(temp).unlink(missing_ok=True)
-        if isinstance(e, OSError) and e.filename is None:  # a full disk: name the file
-            e.filename = str(path)
-        raise
-    fsync_dir(path.parent)
-
-
-def fsync_dir(path: Path) -> None:
-    """Make renames inside `path` durable."""
-    fd = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")

@@ -20,7 +20,6 @@ This module uses only the standard library, because the reaper imports it.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import os
@@ -32,7 +31,9 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.run_folder import ProcessId, state_home, write_atomic
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import ProcessId, state_home
 
 JOB_ENV = "TORCHTITAN_RL_FT_JOB"
 """The `Owner` that started this role, as JSON. Unset for a role that was started by hand."""
@@ -331,20 +332,10 @@ class SessionFolder:
     def _lock(self, file: Path) -> Generator[None]:
         fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise SessionBusy(f"session {self.id} is served by another process") from None
-            if not _is_at(fd, file):
+            if not files.lock(fd):
+                raise SessionBusy(f"session {self.id} is served by another process")
+            if not files.is_at(fd, file):
                 raise SessionBusy(f"session {self.id} is being removed")
             yield
         finally:
             os.close(fd)
-
-
-def _is_at(fd: int, path: Path) -> bool:
-    """Whether the open file is still the one at `path`."""
-    try:
-        return os.path.samestat(os.fstat(fd), path.stat())
-    except FileNotFoundError:
-        return False

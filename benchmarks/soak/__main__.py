@@ -27,7 +27,7 @@ from benchmarks.soak import growth, storm, summary
 from benchmarks.soak.jobs import SPECS
 from benchmarks.soak.summary import GROWTH, PARTS, Parts
 
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 FAULTS, QUICK_FAULTS = 50, 12  # of each job, at least
 STEPS, QUICK_STEPS = 5000, 400

@@ -17,12 +17,12 @@ from compat.harness import unpack
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from torchtitan_rl_ft import files as atomic
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.export.writer import ExportError, Weights, read_record, write_export
-from torchtitan_rl_ft.host import atomic_folder as atomic
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import job
 
@@ -158,7 +158,7 @@ def test_a_failed_export_leaves_the_earlier_one(tmp_path, out):
 
 KILLED_WRITER = """
 import os, pathlib, sys
-from torchtitan_rl_ft.host.atomic_folder import atomic_folder
+from torchtitan_rl_ft.files import atomic_folder
 left = int(sys.argv[2])
 def count(event, arguments):
     global left

@@ -10,8 +10,8 @@ import pytest
 from job_run import FAKES, SUPERVISOR, Job
 
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.phase_file import records
-from torchtitan_rl_ft.run_folder import write_atomic
 
 pytestmark = pytest.mark.timeout(400)
 

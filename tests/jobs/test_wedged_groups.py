@@ -11,7 +11,7 @@ from job_run import SUPERVISOR, Job
 from trainer_run import assert_each_step_once
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -15,9 +15,10 @@ import httpx
 from forked_ranks import ForkedRank, forks
 
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 ROOT = Path(__file__).parents[2]
 TOKEN = "trainer-test-token"

@@ -9,7 +9,7 @@ import pytest
 from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import msgspec
 
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 FILE = "chaos.json"
 

@@ -46,10 +46,11 @@ from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import EnvironmentSection, Sections
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.served_model import context_length
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 DEFAULT = "default"
 DATA_DEFAULT = "default with data.path"

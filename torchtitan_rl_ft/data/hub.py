@@ -19,8 +19,8 @@ import msgspec
 from torchtitan_rl_ft.data.records import DataError, DataFile
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.store import cache_path
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.models.hub import hub_status, retrying
-from torchtitan_rl_ft.run_folder import write_atomic
 
 logger = logging.getLogger(__name__)
 

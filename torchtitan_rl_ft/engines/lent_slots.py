@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 FILE_NAME = "loans.json"

@@ -17,8 +17,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.run_folder import ProcessId, write_atomic
+from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
 FILE_NAME = "scale.json"

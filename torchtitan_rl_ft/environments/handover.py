@@ -7,19 +7,21 @@ The files only save time. Without one, for example on a full disk, the step runs
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft import files
+
 
 def record(path: str, key: list[Any], step: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(open(path, "wb", buffering=0))
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not files.lock(file, posix=True):
+                file = None
         except OSError:
             file = None
         result = step()
@@ -33,7 +35,7 @@ def collect(path: str, key: list[Any]) -> dict[str, Any] | None:
     """Wait for the worker that is recording, and return its result if it is for this step."""
     try:
         with open(path, "rb") as file:
-            fcntl.lockf(file, fcntl.LOCK_SH)
+            files.lock(file, shared=True, wait=True, posix=True)
             recorded, result = json.load(file)
     except (OSError, ValueError):
         return None

@@ -19,7 +19,7 @@ import threading
 from pathlib import Path
 from typing import NamedTuple
 
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 PART_BYTES = 2**23
 """Part of the format: readers and writers must agree on it."""

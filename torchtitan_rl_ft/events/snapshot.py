@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.events.parts import STRIDE, part_path
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 MARK_BYTES = 256
 

@@ -19,13 +19,13 @@ from torchtitan_rl_ft.export.writer import (
     write_json,
     write_weights,
 )
+from torchtitan_rl_ft.files import replacing_folder
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import ADAPTER_FILE
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_config
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.folder import replacing_folder
 from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
 
 if TYPE_CHECKING:

@@ -6,10 +6,10 @@ killed rank leaves no claim, and a restarted serving role sees all that exist.
 
 from __future__ import annotations
 
-import fcntl
 import os
 from pathlib import Path
 
+from torchtitan_rl_ft import files
 from torchtitan_rl_ft.run_folder import RunFolder
 
 
@@ -22,10 +22,10 @@ class DeviceClaim:
 
     def acquire(self) -> None:
         # Shared, because the rank's previous process may still be exiting.
-        fcntl.flock(self._fd, fcntl.LOCK_SH)
+        files.lock(self._fd, shared=True, wait=True)
 
     def release(self) -> None:
-        fcntl.flock(self._fd, fcntl.LOCK_UN)
+        files.unlock(self._fd)
 
 
 def claimants(run: RunFolder) -> list[str]:
@@ -35,11 +35,9 @@ def claimants(run: RunFolder) -> list[str]:
 
 def _is_locked(path: Path) -> bool:
     with path.open("r+b") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not files.lock(file):
             return True
-        fcntl.flock(file, fcntl.LOCK_UN)
+        files.unlock(file)
         return False
 
 

@@ -13,8 +13,9 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.local_folder import mirror_folder
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 
 
 @dataclass(frozen=True)

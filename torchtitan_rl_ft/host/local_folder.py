@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import shutil
 import tempfile
 from collections.abc import Generator
 from pathlib import Path
+
+from torchtitan_rl_ft import files
 
 FOLDER_PREFIX = "rl_ft-place-"
 MIRROR_ENV = "TORCHTITAN_RL_FT_MIRROR_FOLDER"
@@ -20,11 +21,11 @@ def private_folder() -> Path:
     folder behind, so also remove the folders that nobody has locked."""
     for stale in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*"):
         with contextlib.suppress(OSError), (stale / "lock").open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(stale)
+            if files.lock(lock):
+                shutil.rmtree(stale)
     folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX))
     fd, name = tempfile.mkstemp(dir=folder)
-    fcntl.flock(fd, fcntl.LOCK_EX)
+    files.lock(fd, wait=True)
     os.rename(name, folder / "lock")  # only now can others see it
     return folder
 

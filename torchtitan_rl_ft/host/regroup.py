@@ -10,7 +10,7 @@ import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 GENERATION_ENV = "TORCHTITAN_RL_FT_GENERATION"
 """The group's generation when the rank was started. Unset if the rank has no launcher."""

@@ -14,9 +14,9 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 
+from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalWriteError
 from torchtitan_rl_ft.journal.protocol import BatchRef
-from torchtitan_rl_ft.run_folder import fsync_dir
 
 FOLDER_NAME = "batches"
 

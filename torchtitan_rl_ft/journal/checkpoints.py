@@ -7,7 +7,6 @@ lists. Folder names and tracker files are not trusted.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -17,11 +16,10 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.files import fsync_dir, lock_if_supported, write_atomic
 from torchtitan_rl_ft.host import progress
-from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
-from torchtitan_rl_ft.run_folder import fsync_dir, write_atomic
 
 MARKER = "commit.json"
 FORMAT = 1
@@ -117,7 +115,7 @@ def reading(checkpoint: Path) -> Generator[None]:
     Raises FileNotFoundError when it has no marker.
     """
     with open(checkpoint / MARKER, "rb") as marker:
-        flock(marker.fileno(), fcntl.LOCK_SH)
+        lock_if_supported(marker, shared=True, wait=True)
         yield
 
 

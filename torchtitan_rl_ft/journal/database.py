@@ -9,6 +9,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.files import fsync_dir
 from torchtitan_rl_ft.journal import readers, schema
 from torchtitan_rl_ft.journal.errors import (
     JournalCorrupt,
@@ -16,7 +17,6 @@ from torchtitan_rl_ft.journal.errors import (
     JournalFenced,
     JournalWriteError,
 )
-from torchtitan_rl_ft.run_folder import fsync_dir
 
 FILE_NAME = "journal.sqlite"
 BUSY_TIMEOUT_S = 30.0

@@ -14,7 +14,7 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 DUMP_FORMAT = 1
 SAMPLE_INDICES = "sample_indices"

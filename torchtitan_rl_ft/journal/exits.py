@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 REQUEUE: Final = "requeue"  # the outcome of a job that stops in order to be started again
 LEFT: Final = "left"  # the outcome of one replica group that leaves a running job

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import socket
@@ -11,7 +10,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import ClassVar
 
-from torchtitan_rl_ft.host.storage import NO_LOCKS, without_locks
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.files import NO_LOCKS
+from torchtitan_rl_ft.host.storage import without_locks
 from torchtitan_rl_ft.journal.errors import JournalBusy, JournalWriteError
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -38,7 +39,8 @@ class OwnerLock:
             except OSError as e:
                 raise JournalWriteError(f"cannot open {path}: {e.strerror}") from e
             try:
-                fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if not files.lock(self._fd, posix=True):
+                    raise BlockingIOError
             except OSError as e:
                 owner = _describe(os.pread(self._fd, 4096, 0))
                 os.close(self._fd)

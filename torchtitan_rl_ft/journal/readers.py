@@ -8,11 +8,12 @@ file is complete without that log.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import time
 from collections.abc import Generator
 from pathlib import Path
+
+from torchtitan_rl_ft import files
 
 FILE_NAME = "readers.lock"
 WAIT_S = 2.0
@@ -29,7 +30,7 @@ def reading(folder: Path, until_complete: bool = False) -> Generator[bool]:
         return
     while True:
         late = time.monotonic() >= end_s
-        with _locked(path, os.O_RDONLY, fcntl.LOCK_SH) as held:
+        with _locked(path, os.O_RDONLY, shared=True) as held:
             complete = held and path.read_bytes() == b"1"
             if late or complete or (held and not until_complete):
                 yield complete
@@ -42,7 +43,7 @@ def excluded(folder: Path, wait_s: float = 0.0) -> Generator[bool]:
     """Keep readers out. Yields False if one is still reading after `wait_s`."""
     end_s = time.monotonic() + wait_s
     while True:
-        with _locked(folder / FILE_NAME, os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX) as held:
+        with _locked(folder / FILE_NAME, os.O_RDWR | os.O_CREAT, shared=False) as held:
             if held or time.monotonic() >= end_s:
                 yield held
                 return
@@ -56,13 +57,12 @@ def mark(folder: Path, *, complete: bool) -> None:
 
 
 @contextlib.contextmanager
-def _locked(path: Path, flags: int, kind: int) -> Generator[bool]:
+def _locked(path: Path, flags: int, *, shared: bool) -> Generator[bool]:
     with contextlib.ExitStack() as stack:
         held = False
-        with contextlib.suppress(OSError):  # it is taken, or this mount has no locks
+        with contextlib.suppress(OSError):  # this mount has no locks
             fd = os.open(path, flags, 0o644)
             stack.callback(os.close, fd)
-            fcntl.flock(fd, kind | fcntl.LOCK_NB)
-            stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # a forked child shares the descriptor
-            held = True
+            if held := files.lock(fd, shared=shared):
+                stack.callback(files.unlock, fd)
         yield held

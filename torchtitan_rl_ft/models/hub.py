@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
-from torchtitan_rl_ft.host.atomic_folder import atomic_folder, link_or_copy
+from torchtitan_rl_ft.files import atomic_folder, link_or_copy
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
 

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
-import shutil
-import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +19,7 @@ from tokenizers.decoders import Fuse
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Split
 
-from torchtitan_rl_ft.run_folder import fsync_dir
+from torchtitan_rl_ft.files import fsync_dir, replacing_folder
 
 PAD, BOS, EOS = "<pad>", "<bos>", "<eos>"
 ALPHABET = (PAD, BOS, EOS, *"0123456789", ">", "+", " ")
@@ -58,28 +55,12 @@ def make_tiny_model(path: str | Path, seed: int, spec: TinySpec | None = None) -
     """
     path = Path(path)
     files = tiny_model_files(seed, spec or TinySpec())
-    if path.exists():
-        _require_same(path, files)
-        return path
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temp = Path(tempfile.mkdtemp(dir=path.parent, prefix=f".{path.name}."))
-    try:
-        for name, data in files.items():
-            with open(temp / name, "wb") as f:
-                f.write(data)
-                f.flush()
-                os.fsync(f.fileno())
-        temp.chmod(0o755)
-        fsync_dir(temp)
-        try:
-            temp.rename(path)
-        except OSError:
-            if not path.exists():
-                raise
-            _require_same(path, files)  # another process was first
-    finally:
-        shutil.rmtree(temp, ignore_errors=True)
-    fsync_dir(path.parent)
+    if not path.exists():
+        with replacing_folder(path, first_wins=True) as temp:
+            for name, data in files.items():
+                (temp / name).write_bytes(data)
+                fsync_dir(temp / name)
+    _require_same(path, files)
     return path
 
 

@@ -13,9 +13,9 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins.call_log import Crash
 from torchtitan_rl_ft.plugins.stacks import summarize
-from torchtitan_rl_ft.run_folder import write_atomic
 
 logger = logging.getLogger(__name__)
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import socket
 
+from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import cluster_plan
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -47,7 +47,6 @@ def _is_locked(folder: RunFolder) -> bool:
     """See `roles.job.exclusive`."""
     try:
         with open(folder.path / ".supervisor.lock", "rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return not files.lock(file, shared=True)
     except OSError as e:
         return not isinstance(e, FileNotFoundError)
-    return False

@@ -18,7 +18,7 @@ from typing import Protocol
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventSink, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import Row, read_metrics, read_row
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 
 POLL_S = 0.5
 RETRY_MAX_S = 60.0

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.loading.limit_order import SHARE
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.phase_limits import (
@@ -34,7 +35,7 @@ from torchtitan_rl_ft.host.phase_limits import (
     judge,
 )
 from torchtitan_rl_ft.host.stragglers import Stragglers
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, write_atomic
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL, limits_of
 

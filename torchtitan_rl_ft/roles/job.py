@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import socket
@@ -12,6 +11,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
+from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import (
@@ -23,7 +23,8 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.host.storage import NO_LOCKS, mount_warnings, sharing_problem, without_locks
+from torchtitan_rl_ft.files import NO_LOCKS
+from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
 from torchtitan_rl_ft.roles import resuming, transport
 from torchtitan_rl_ft.roles.model_identity import record_model
 from torchtitan_rl_ft.roles.session import SERVING, Session
@@ -85,13 +86,11 @@ def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
 
 def _acquire(fd: int, limit_s: float) -> bool:
     end_s = time.monotonic() + limit_s
-    while True:
-        with suppress(BlockingIOError):
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
+    while not files.lock(fd):
         if time.monotonic() >= end_s:
             return False
         time.sleep(LOCK_RETRY_S)
+    return True
 
 
 def _say(line: str) -> None:

@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.derived.model_folder import has_trainers, metadata_
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.host.atomic_folder import atomic_folder
+from torchtitan_rl_ft.files import atomic_folder
 from torchtitan_rl_ft.models.files import copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
     config_digest,

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.journal.messages import LeaveRequest
 from torchtitan_rl_ft.roles.autoscaling import keep_requested
 from torchtitan_rl_ft.roles.job import trainer_spec
@@ -35,7 +36,6 @@ from torchtitan_rl_ft.rpc.client import (
     call,
 )
 from torchtitan_rl_ft.rpc.serving import ScaleRequest
-from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.supervisor.crowding import warn_of_crowding
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node

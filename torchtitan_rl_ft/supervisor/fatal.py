@@ -10,7 +10,8 @@ import contextlib
 import json
 from dataclasses import asdict, dataclass
 
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 FILE = ".fatal.json"
 

@@ -7,13 +7,12 @@ from pathlib import Path
 
 from xxhash import xxh3_128_digest
 
-from torchtitan_rl_ft.host.atomic_folder import link_or_copy
+from torchtitan_rl_ft.files import link_or_copy, replacing_folder
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.served_model import text_config
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.folder import replacing_folder
 from torchtitan_rl_ft.weights.manifest import (
     Manifest,
     WeightsInvalid,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 FILE = "cluster.json"
 

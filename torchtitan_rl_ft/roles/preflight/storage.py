@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import secrets
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.loading.file_paths import MODEL_KEYS
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -48,7 +48,7 @@ async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str
 async def _try_locks(probes: Sequence[Probe], nonce: Path, run: Path) -> str | None:
     with contextlib.ExitStack() as held:
         try:
-            _lock(held, nonce, fcntl.LOCK_EX)
+            _lock(held, nonce, shared=False)
         except OSError as e:
             return without_locks(run, e.strerror)
         return await ask_all(probes, lock_problem, nonce, run)
@@ -56,14 +56,14 @@ async def _try_locks(probes: Sequence[Probe], nonce: Path, run: Path) -> str | N
 
 def lock_problem(nonce: Path, run: Path) -> str | None:
     with contextlib.suppress(OSError), contextlib.ExitStack() as held:
-        _lock(held, nonce, fcntl.LOCK_SH)  # shared, so that only the head can be in the way
-        return without_locks(run, "a lock that the head holds can be taken there")
+        if _lock(held, nonce, shared=True):  # so that only the head can be in the way
+            return without_locks(run, "a lock that the head holds can be taken there")
     return None
 
 
-def _lock(held: contextlib.ExitStack, nonce: Path, mode: int) -> None:
-    for kind in LOCKS:
-        getattr(fcntl, kind)(held.enter_context((nonce / kind).open("a+b")), mode | fcntl.LOCK_NB)
+def _lock(held: contextlib.ExitStack, nonce: Path, *, shared: bool) -> bool:
+    opened = {kind: held.enter_context((nonce / kind).open("a+b")) for kind in LOCKS}
+    return all(files.lock(opened[kind], shared=shared, posix=kind == "lockf") for kind in LOCKS)
 
 
 def write_problem(nonce: Path, folder: Path, key: str) -> str | None:

@@ -6,9 +6,10 @@ import asyncio
 from typing import Any
 
 from torchtitan_rl_ft.events import evaluation_file
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 CACHED_RECORDS = 8
 

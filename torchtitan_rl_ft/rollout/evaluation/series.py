@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 from torchtitan_rl_ft.config.derived.evaluation import GREEDY, samples_of, sampling_of
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.events import evaluation_file
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
-from torchtitan_rl_ft.run_folder import RunFolder, write_atomic
+from torchtitan_rl_ft.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_rl_ft.run_folder import write_atomic
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
 from torchtitan_rl_ft.weights.transports.base import Release

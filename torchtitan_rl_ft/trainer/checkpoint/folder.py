@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import secrets
 import shutil
@@ -13,11 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import progress
-from torchtitan_rl_ft.host.atomic_folder import flock
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.checkpoints import MARKER
-from torchtitan_rl_ft.run_folder import write_atomic
 from torchtitan_rl_ft.trainer.errors import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
@@ -71,9 +70,9 @@ class WriteLock:
         with contextlib.suppress(FileExistsError):
             checkpoint.mkdir(parents=True)
             self.created = checkpoint
-        with contextlib.ExitStack() as stack, contextlib.suppress(BlockingIOError):
+        with contextlib.ExitStack() as stack:
             file = stack.enter_context(open(checkpoint / LOCK_FILE, "a"))
-            if flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB) or self.created:
+            if (locked := files.lock_if_supported(file)) or (locked is None and self.created):
                 self._file, self._checkpoint = file, checkpoint
                 stack.pop_all()
         return self._file is not None
@@ -111,10 +110,9 @@ def _remove_marker(folder: Path) -> bool:
     except FileNotFoundError:
         return True
     try:
-        flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if files.lock_if_supported(fd) is False:
+            return False
         (folder / MARKER).unlink(missing_ok=True)
-    except BlockingIOError:
-        return False
     finally:
         os.close(fd)
     return True

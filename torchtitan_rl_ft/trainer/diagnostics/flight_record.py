@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.run_folder import start_count, write_atomic
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import start_count
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.trainer.titan import CommConfig

@@ -7,13 +7,13 @@ this module, so it uses only the standard library.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import secrets
 import shutil
 from pathlib import Path
 
+from torchtitan_rl_ft import files
 from torchtitan_rl_ft.run_folder import ProcessId
 
 LOCK_FILE = "lock"
@@ -56,15 +56,6 @@ def _is_abandoned(folder: Path) -> bool:
     try:
         owner = ProcessId(**json.loads((folder / OWNER_FILE).read_text()))
         with open(folder / LOCK_FILE, "rb") as lock:
-            return not owner.alive() and try_lock(lock.fileno())
+            return not owner.alive() and files.lock(lock.fileno())
     except (OSError, ValueError, TypeError):
         return False  # it is being created or removed
-
-
-def try_lock(fd: int) -> bool:
-    """Lock a file for as long as `fd` is open. False if another process holds the lock."""
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

@@ -27,7 +27,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from torchtitan_rl_ft.run_folder import ProcessId, write_atomic
+from torchtitan_rl_ft import files
+from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.folder import copy_assets
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
 from torchtitan_rl_ft.weights.manifest import (
@@ -41,7 +43,6 @@ from torchtitan_rl_ft.weights.server.leftovers import (
     LOCK_FILE,
     OWNER_FILE,
     remove_leftovers,
-    try_lock,
 )
 from torchtitan_rl_ft.weights.server.memory import MappedFile
 from torchtitan_rl_ft.weights.server.messages import MISMATCH, Copy
@@ -241,7 +242,7 @@ def _claim(folder: Path, owner: ProcessId) -> int:
             user_memory.chmod(0o700)
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = os.open(folder / LOCK_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
-            if try_lock(lock) and os.fstat(lock).st_nlink:
+            if files.lock(lock) and os.fstat(lock).st_nlink:
                 os.ftruncate(lock, 0)
                 os.write(lock, json.dumps(asdict(ProcessId.current())).encode())
                 write_atomic(folder / OWNER_FILE, json.dumps(asdict(owner)).encode())

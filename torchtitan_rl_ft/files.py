@@ -1,0 +1,175 @@
+"""File locks, and files and folders that appear whole or not at all, even if the writer dies."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import fcntl
+import os
+import shutil
+import tempfile
+from collections.abc import Generator
+from pathlib import Path
+from typing import IO, Any
+
+NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
+
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+
+
+def write_atomic(path: Path, data: bytes) -> None:
+    """Replace `path` by `data`: a reader sees the old or the new bytes, also after a crash."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    fd, temp = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with os.fdopen(fd, "wb") as f:
+            f.write(data)
+            f.flush()
+            os.fsync(f.fileno())
+        os.replace(temp, path)
+    except BaseException as e:
+        Path(temp).unlink(missing_ok=True)
+        if isinstance(e, OSError) and e.filename is None:  # a full disk: name the file
+            e.filename = str(path)
+        raise
+    fsync_dir(path.parent)
+
+
+def fsync_dir(path: Path) -> None:
+    """Make renames inside `path` durable."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+@contextlib.contextmanager
+def atomic_folder(target: Path) -> Generator[Path]:
+    """Yield an empty folder that replaces `target` if the block ends without an exception.
+
+    Writers of one target take turns, and each cleans up after a killed one. A symbolic link is
+    followed. Raises OSError.
+    """
+    target = target.resolve()
+    partial, previous, lock_file = (
+        target.with_name(f".{target.name}.{suffix}") for suffix in ("partial", "previous", "lock")
+    )
+
+    def clean_up() -> None:
+        if previous.exists() and not target.exists():
+            previous.rename(target)
+        shutil.rmtree(partial, ignore_errors=True)
+        if previous.exists():
+            previous.rename(partial)  # a half-removed folder must never be restored
+            shutil.rmtree(partial, ignore_errors=True)
+
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with _locked(lock_file):
+        clean_up()
+        partial.mkdir()
+        try:
+            yield partial
+            for path in (*partial.rglob("*"), partial):
+                fsync_dir(path)
+            if not target.exists():
+                partial.rename(target)
+            elif not _exchange(partial, target):
+                target.rename(previous)
+                partial.rename(target)
+            fsync_dir(target.parent)
+        finally:
+            clean_up()
+
+
+@contextlib.contextmanager
+def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Path]:
+    """Yield an empty folder that replaces `target` if the block succeeds. Unlike `atomic_folder`
+    it takes no lock, so a frozen replica group cannot block the next one. With `first_wins`, a
+    `target` that exists by then stays. Raises OSError."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    temp = Path(tempfile.mkdtemp(dir=target.parent, prefix=f".{target.name}."))
+    try:
+        yield temp
+        temp.chmod(0o755)
+        fsync_dir(temp)
+        if target.exists() and not first_wins:
+            shutil.rmtree(target)
+        try:
+            temp.rename(target)
+        except OSError:
+            if not (first_wins and target.exists()):
+                raise
+        fsync_dir(target.parent)
+    finally:
+        shutil.rmtree(temp, ignore_errors=True)
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Hard-link a file, or copy it across file systems. Raises OSError."""
+    try:
+        os.link(source.resolve(), target)
+    except OSError:
+        shutil.copy2(source, target)
+
+
+def _exchange(a: Path, b: Path) -> bool:
+    """Swap two folders in one step. False where the file system cannot (NFS)."""
+    rename = getattr(ctypes.CDLL(None), "renameat2", None)
+    arguments = (_AT_FDCWD, bytes(a), _AT_FDCWD, bytes(b), _RENAME_EXCHANGE)
+    return rename is not None and rename(*arguments) == 0
+
+
+def lock(
+    file: int | IO[Any], *, shared: bool = False, wait: bool = False, posix: bool = False
+) -> bool:
+    """Lock an open file until it is closed. False if another process holds it. A `posix` lock is
+    not inherited by a fork. Raises OSError, with one of NO_LOCKS on some mounts (Lustre)."""
+    mode = (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB)
+    try:
+        (fcntl.lockf if posix else fcntl.flock)(file, mode)
+    except (BlockingIOError, PermissionError):
+        if wait:
+            raise
+        return False
+    return True
+
+
+def lock_if_supported(
+    file: int | IO[Any], *, shared: bool = False, wait: bool = False
+) -> bool | None:
+    """Like `lock`, but None on a file system without locks."""
+    try:
+        return lock(file, shared=shared, wait=wait)
+    except OSError as e:
+        if e.errno not in NO_LOCKS:
+            raise
+        return None
+
+
+def unlock(file: int | IO[Any]) -> None:
+    """Unlike closing the file, this also works if a forked child shares the descriptor."""
+    fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def is_at(fd: int, path: Path) -> bool:
+    """Whether the open file is still the one at `path`."""
+    try:
+        return os.path.samestat(os.fstat(fd), path.stat())
+    except FileNotFoundError:
+        return False
+
+
+@contextlib.contextmanager
+def _locked(path: Path) -> Generator[None]:
+    while True:
+        with open(path, "a") as file:
+            lock_if_supported(file, wait=True)
+            if not is_at(file.fileno(), path):  # the previous holder removed it
+                continue
+            try:
+                yield
+            finally:
+                path.unlink(missing_ok=True)
+            return
