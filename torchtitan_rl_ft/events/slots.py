@@ -181,7 +181,7 @@ class Slots:
     def _add_to_job(self, event: ev.TypedEvent) -> None:
         match event:
             case ev.Run() if event.ranks:
-                self._ranks = event.ranks
+                self._ranks = dict(event.ranks)
             case ev.Issue():
                 self._issued_s.update(dict.fromkeys(event.group_ids, event.mono_s))
             case ev.Accept():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Literal
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -77,7 +78,7 @@ class EngineProfiles:
             cause = f"engines have not written their profiles within {limit_s:g} s, the run ends"
             ev.emit(self._events, ev.Warn, cause=cause)
 
-    async def _ask(self, action: str) -> bool:
+    async def _ask(self, action: Literal["start", "stop"]) -> bool:
         try:
             await self._serving.profile(action, self._folder)
         except (ServingUnavailable, GenerationFailed) as e:
