@@ -38,9 +38,9 @@ from pathlib import Path
 
 from torchtitan_rl_ft.files import write_atomic
 
-TOKEN_ENV = "TORCHTITAN_RL_FT_TOKEN"
+SECRET_ENV = "TORCHTITAN_RL_FT_TOKEN"
 RUN_ENV = "TORCHTITAN_RL_FT_RUN"
-ATTEMPT_ENV = "TORCHTITAN_RL_FT_ATTEMPT"
+START_NUMBER_ENV = "TORCHTITAN_RL_FT_ATTEMPT"
 REPLICA_ENV = "TORCHTITAN_RL_FT_REPLICA_ID"
 STANDBY_ENV = "TORCHTITAN_RL_FT_STANDBY"  # NAME:FORM of a standby trainer
 STANDBY_PORT_ENV = "TORCHTITAN_RL_FT_STANDBY_PORT"  # the rendezvous port of its ranks
@@ -50,12 +50,12 @@ LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"  # torchft's own
 
 def is_supervised() -> bool:
     """Whether a supervisor has started this process's role."""
-    return ATTEMPT_ENV in os.environ
+    return START_NUMBER_ENV in os.environ
 
 
 def start_count(env: Mapping[str, str] = os.environ) -> int:
     """How often the role of the process with this environment has been started."""
-    return int(env.get(ATTEMPT_ENV, "1"))
+    return int(env.get(START_NUMBER_ENV, "1"))
 
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -199,30 +199,30 @@ class RunFolder:
     def phases(self) -> Path:
         return self.live / "phases"
 
-    def log_file(self, name: str, attempt: int) -> Path:
-        return self.path / "logs" / name / f"attempt_{attempt}.log"
+    def log_file(self, name: str, start_number: int) -> Path:
+        return self.path / "logs" / name / f"attempt_{start_number}.log"
 
-    def next_attempt(self, name: str) -> int:
+    def next_start_number(self, name: str) -> int:
         """The number of the next start of `name`, counted over all run segments by their logs."""
         logs = self.log_file(name, 1).parent.glob("attempt_*.log")
         numbers = [f.stem.removeprefix("attempt_") for f in logs]
         return max((int(n) for n in numbers if n.isdigit()), default=0) + 1
 
-    def link_log(self, name: str, attempt: int, log: Path) -> None:
-        """Make `log` available as the log of start `attempt` of `name`."""
-        link = self.log_file(name, attempt)
+    def link_log(self, name: str, start_number: int, log: Path) -> None:
+        """Make `log` available as the log of start `start_number` of `name`."""
+        link = self.log_file(name, start_number)
         link.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):  # a group that was started by hand
             link.symlink_to(os.path.relpath(log, link.parent))
 
     # Roles ------------------------------------------------------------------------------
 
-    def register(self, name: str, url: str, attempt: int | None = None) -> RoleAddress:
+    def register(self, name: str, url: str, start_number: int | None = None) -> RoleAddress:
         """Announce the calling process as role `name`, ready at `url`."""
         me = ProcessId.current()
-        if attempt is None:
-            attempt = start_count()
-        address = RoleAddress(name, url, me.pid, me.start_time, attempt, socket.gethostname())
+        if start_number is None:
+            start_number = start_count()
+        address = RoleAddress(name, url, me.pid, me.start_time, start_number, socket.gethostname())
         self.announce(address)
         return address
 
@@ -257,15 +257,15 @@ class RunFolder:
 
     # Token ------------------------------------------------------------------------------
 
-    def token(self, create: bool = False) -> str:
+    def secret(self, create: bool = False) -> str:
         """The run's secret for every HTTP route.
 
         From the environment, else from a private file *outside* the run folder, so that no
         output file holds it. Raises FileNotFoundError when there is none and `create` is off.
         """
-        if value := os.environ.get(TOKEN_ENV):
+        if value := os.environ.get(SECRET_ENV):
             return value
-        path = self._token_file()
+        path = self._secret_file()
         if create and not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             fd, temp = tempfile.mkstemp(dir=path.parent)  # mode 0600
@@ -278,19 +278,19 @@ class RunFolder:
             return path.read_text()
         except FileNotFoundError:
             raise FileNotFoundError(
-                f"no token for the run in {self.path}: set {TOKEN_ENV}, or start the job with "
+                f"no token for the run in {self.path}: set {SECRET_ENV}, or start the job with "
                 "`torchtitan run` on this machine first"
             ) from None
 
-    def forget_token(self) -> None:
-        self._token_file().unlink(missing_ok=True)
+    def forget_secret(self) -> None:
+        self._secret_file().unlink(missing_ok=True)
 
-    def set_token(self, token: str) -> None:
+    def set_secret(self, secret: str) -> None:
         """Reuse the secret of an earlier run, and store it for roles that are started by hand."""
-        self._token_file().parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_atomic(self._token_file(), token.encode())  # mode 0600
+        self._secret_file().parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_atomic(self._secret_file(), secret.encode())  # mode 0600
 
-    def _token_file(self) -> Path:
+    def _secret_file(self) -> Path:
         name = str(self.path).strip("/").replace("/", "%")
         return state_home() / f"{name[-200:]}.token"
 

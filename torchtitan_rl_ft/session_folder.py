@@ -288,15 +288,15 @@ class SessionFolder:
 
     # Secret and locks -------------------------------------------------------------------
 
-    def token(self) -> str | None:
+    def secret(self) -> str | None:
         try:
             return (self.path / "token").read_text()
         except (FileNotFoundError, NotADirectoryError):
             return None
 
-    def write_token(self, token: str) -> None:
+    def write_secret(self, secret: str) -> None:
         self._make()
-        write_atomic(self.path / "token", token.encode())  # mode 0600
+        write_atomic(self.path / "token", secret.encode())  # mode 0600
 
     def hold_memory(self, folder: Path) -> None:
         """Record the shared-memory folder of the weights, so that it is removed with the

@@ -290,7 +290,7 @@ def discard_rollouts(folder: RunFolder) -> None:
     journal of rollouts. Takes a few hundredths of a second."""
     events = EventLog(folder.events, run=folder.path.name, role="benchmark", name="benchmark")
     with contextlib.closing(events), Journal.open(folder.journal, events=events) as journal:
-        tokens = dict(enumerate(journal.tokens))
+        tokens = dict(enumerate(journal.history_ids))
         saved = [
             c.step for c in finder(folder.path / "checkpoint")() if c.token == tokens.get(c.step)
         ]

@@ -63,7 +63,9 @@ def run_step(job: Job, load: Load, serving: RoleClient) -> None:
 def measure(load: Load, folder: Path) -> dict[str, Any]:
     with started(load, folder) as job, contextlib.ExitStack() as stack:
         token = next(job.state.glob("*/*.token")).read_text()
-        serving = RoleClient("serving", lambda: job.folder.role_url("serving"), job.session.token())
+        serving = RoleClient(
+            "serving", lambda: job.folder.role_url("serving"), job.session.secret()
+        )
         stack.callback(serving.close)
         roles = {role: stack.enter_context(RoleWatch(job.folder, role, token)) for role in ROLES}
         began_s = time.monotonic()

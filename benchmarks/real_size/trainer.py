@@ -45,7 +45,7 @@ DEADLINE_S = 300.0
 
 def role_client(run: RunFolder, role: str) -> RoleClient:
     """The real trainer's client would import torch."""
-    return RoleClient(role, lambda: run.role_url(role), run.token())
+    return RoleClient(role, lambda: run.role_url(role), run.secret())
 
 
 def publish(serving: RoleClient, version: Version, node: str) -> int:
@@ -116,7 +116,7 @@ def check(batch: SealedBatch) -> int:
 def download_and_discard(run: RunFolder, batch_id: int) -> int:
     """Returns the number of tokens. One machine has no memory for the copies of all groups."""
     url = f"{run.role_url('rollout')}/v1/batches/{batch_id}"
-    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {run.token()}"})
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {run.secret()}"})
     direct, buffer = urllib.request.build_opener(urllib.request.ProxyHandler({})), bytearray(2**20)
     with direct.open(request, timeout=DEADLINE_S) as response:
         header = msgspec.json.decode(response.read(int.from_bytes(response.read(8), "little")))

@@ -78,7 +78,9 @@ class Striker:
         if kind_of(victim.name) == "engine":
             if not _sockets(pid):  # the signal would kill a proxy that is still starting
                 raise NotPossible(f"{victim.name} does not listen yet")
-            log = self._folder.log_file(victim.name, self._folder.next_attempt(victim.name) - 1)
+            log = self._folder.log_file(
+                victim.name, self._folder.next_start_number(victim.name) - 1
+            )
             before = _held_back(log)
             return lambda: _held_back(log) > before
         address = self._folder.role(victim.name)

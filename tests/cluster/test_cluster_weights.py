@@ -19,7 +19,7 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.rpc.client import RoleClient
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.weights.messages import Location
 from torchtitan_rl_ft.weights.version_reader import open_version
 
@@ -54,7 +54,7 @@ class Run:
         with open(self.folder.path / "role.log", "ab") as log:
             process = self.hosts.head.spawn(
                 *(sys.executable, FAKES / "serving_host.py", json.dumps(given)),
-                env={TOKEN_ENV: TOKEN, ADDRESS_ENV: self.hosts.head.address},
+                env={SECRET_ENV: TOKEN, ADDRESS_ENV: self.hosts.head.address},
                 stdout=log,
                 stderr=log,
             )

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.epochs import EPOCH_ENV, EPOCH_HEADER
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import SECRET_ENV
 
 WALL_SKEW_S = {"node1": 3600, "node2": -3600}
 RAY_ACTOR_PORTS = "10002-19999"
@@ -82,7 +82,7 @@ def status(job: EndlessJob, role: str, route: str, headers: dict[str, str]) -> i
 def credentials(job: EndlessJob, trainer: str) -> dict[str, str]:
     """The headers that the trainer's current process sends."""
     env = psutil.Process(job.main_process(trainer).outer_pid).environ()
-    return {"Authorization": f"Bearer {env[TOKEN_ENV]}", EPOCH_HEADER: env[EPOCH_ENV]}
+    return {"Authorization": f"Bearer {env[SECRET_ENV]}", EPOCH_HEADER: env[EPOCH_ENV]}
 
 
 # Tokens -------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.roles import host_check
 from torchtitan_rl_ft.roles.job import role_env, trainer_spec
 from torchtitan_rl_ft.roles.start_warnings import StartWarnings
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV
+from torchtitan_rl_ft.run_folder import START_NUMBER_ENV
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
 MIB = 1 << 20
@@ -160,7 +160,7 @@ def test_a_trainer_whose_gpu_has_vanished_exits_to_be_restarted(monkeypatch, bac
     resolved.write()
     folder = resolved.run_folder
     folder.register("lighthouse", "unused")
-    env = role_env(folder, {**os.environ, ATTEMPT_ENV: "2"})
+    env = role_env(folder, {**os.environ, START_NUMBER_ENV: "2"})
     command = trainer_spec(resolved.sections, folder, 0).argv
     done = subprocess.run(command, env=env, capture_output=True, text=True)
     assert done.returncode == 1, done.stderr

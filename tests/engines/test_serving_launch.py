@@ -19,7 +19,7 @@ from torchtitan_rl_ft.engines.launch import (
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.platform import sglang_cpu
 from torchtitan_rl_ft.roles.serving import IDLE_CONNECTION_S
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 
 POLICY = EngineGroup(name="policy")
@@ -41,7 +41,7 @@ def test_engines_that_start_cold(tmp_path_factory, forked, on_cpu, python) -> No
 
 def test_an_engine_on_a_cpu(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -> None:
     tmp_path = tmp_path_factory.mktemp("r")  # short enough for sockets
-    monkeypatch.setenv(TOKEN_ENV, "secret")
+    monkeypatch.setenv(SECRET_ENV, "secret")
     made = launcher(tmp_path)
     launch = prepared(made, 1)
     assert launch.nodes[0][1:3] == ["-m", "torchtitan_rl_ft.platform.sglang_cpu"]
@@ -60,7 +60,7 @@ def test_an_engine_on_a_cpu(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -
         == str(launch.scratch[""])
         == str(tmp_path / "serving" / "engine-1")
     )
-    assert TOKEN_ENV not in launch.envs[0]
+    assert SECRET_ENV not in launch.envs[0]
     assert not any("secret" in word for word in launch.nodes[0])
     layout = made.layout(POLICY)
     assert made.seeded(POLICY)

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import names
 from torchtitan_rl_ft.environments.pool import CallTimeout, InstanceLost
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, ProcessId
+from torchtitan_rl_ft.run_folder import START_NUMBER_ENV, ProcessId
 
 CODE = '''
 import asyncio, os, pathlib, random, subprocess, sys, time
@@ -273,7 +273,7 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.fixture
 async def kill_role_in_a_step(tmp_path, monkeypatch):
     """Kills the role and its descendants, as a supervisor does. Returns its parent, a shell."""
-    monkeypatch.setenv(ATTEMPT_ENV, "1")
+    monkeypatch.setenv(START_NUMBER_ENV, "1")
     shells = []
 
     async def kill():

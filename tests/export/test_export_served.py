@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
 
@@ -25,7 +25,7 @@ POLICY = ServedPolicy(1, Version(3, token_of(3)))
 
 @pytest.fixture
 def exporter(tmp_path, monkeypatch):
-    monkeypatch.setenv(TOKEN_ENV, TOKEN)
+    monkeypatch.setenv(SECRET_ENV, TOKEN)
     return PolicyExporter.of(resolve([f"--job.dump_folder={tmp_path}"]))
 
 

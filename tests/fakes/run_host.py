@@ -132,7 +132,7 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
         return web.json_response({"released": []})
 
     own = [web.post("/v1/publish", publish), web.post("/v1/release", release), *reader.routes()]
-    app = make_app(run.token(), [*routes(ledger), *own])
+    app = make_app(run.secret(), [*routes(ledger), *own])
     url, runner = await start(app)
     run.register("rollout", url)
     run.register("serving", url)

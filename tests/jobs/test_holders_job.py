@@ -51,7 +51,7 @@ class HeldJob(Job):
         assert self.session is not None, self.story()
         answer = self._http.get(
             f"{self.session_record().serving.url}{path}",
-            headers={"Authorization": f"Bearer {self.session.token()}"},
+            headers={"Authorization": f"Bearer {self.session.secret()}"},
         )
         answer.raise_for_status()
         return answer.json()

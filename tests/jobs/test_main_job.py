@@ -35,7 +35,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import rollout, serving
 from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.rpc import server as rpc_server
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
@@ -486,7 +486,7 @@ async def role_apps(folder: Path) -> dict[str, web.Application]:
     serve = serving._serve(resolved, commands, events)
     roll_out = rollout._run(resolved, run, events)
     with (
-        patch.dict(os.environ, {TOKEN_ENV: "token", "XDG_STATE_HOME": str(folder / "state")}),
+        patch.dict(os.environ, {SECRET_ENV: "token", "XDG_STATE_HOME": str(folder / "state")}),
         patch.object(serving.ReaperProcess, "open", AsyncMock()),  # no reaper
         patch.object(rpc_server, "start", caught),
         patch.object(rollout, "start", caught),

@@ -55,7 +55,7 @@ def test_torchtitans_entry_point_says_what_is_missing(tmp_path, run, message):
         env = {}
         if run is not None:
             job.folder.path.mkdir()
-            job.folder.token(create=True)
+            job.folder.secret(create=True)
             env = {RUN_ENV: str(job.folder.path)}
         job.spawn("train", sys.executable, *TITAN, **env)
         assert job.end("train") != ExitCode.DONE

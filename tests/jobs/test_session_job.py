@@ -63,7 +63,7 @@ class SmallJob(Job):
     def call(self, method: str, route: str, **body: Any) -> Any:
         record, session = self.session_record(), self.session
         assert session is not None
-        client = RoleClient("serving", lambda: record.serving.url, session.token() or "")
+        client = RoleClient("serving", lambda: record.serving.url, session.secret() or "")
         try:
             if method == "GET":
                 return client.get(route, deadline_s=10)

@@ -10,7 +10,7 @@ import pytest
 
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.run_folder import RUN_ENV, TOKEN_ENV, ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RunFolder
 
 STEPS = 3
 
@@ -81,4 +81,4 @@ def test_roles_started_by_hand_do_the_job(by_hand, tmp_path):
     for service in services:
         assert service.wait(timeout=30) == 0, service.text()[-3000:]
     assert [row["step"] for row in read_jsonl(folder.metrics)] == [1, 2, 3]
-    assert TOKEN_ENV not in folder.resolved_config.read_text()
+    assert SECRET_ENV not in folder.resolved_config.read_text()

@@ -35,7 +35,7 @@ def rollout_status(job: Job) -> dict[str, Any] | None:
     """What the rollout role says; None while it says nothing."""
     role = job.folder.role("rollout")
     assert job.session is not None
-    headers = {"Authorization": f"Bearer {job.session.token()}"}
+    headers = {"Authorization": f"Bearer {job.session.secret()}"}
     try:
         answer = httpx.get(f"{role.url if role else ''}/v1/status", headers=headers, timeout=5)
     except (httpx.TransportError, httpx.UnsupportedProtocol):

@@ -134,7 +134,7 @@ def test_rewind_supersedes_and_replays_the_same_batches(journal: Journal) -> Non
     refs = [seal(journal).ref for _ in range(3)]
     for nonce in range(3):
         commit(journal, nonce)
-    first = journal.tokens[1]
+    first = journal.history_ids[1]
     journal.rewind(1, reason="restart", member="a")
     assert journal.tip == Version(1, first) and journal.head() == refs[1]
     assert journal.counts()["sealed"] == 4 and journal.counts()["trained"] == 2

@@ -46,7 +46,7 @@ def resume_and_train(run: Path, calls: Counter[str]) -> None:
         ledger.duty_done(A, "save", journal.tip, {"path": "saved"})
         journal.sweeper.wait()
         assert ledger.status()["freed_through"] == journal.published_step(last + 1) == last
-        assert (journal.tokens[7], journal.plan[7].batch_id) == (f"{7:032x}", 7)
+        assert (journal.history_ids[7], journal.plan[7].batch_id) == (f"{7:032x}", 7)
         assert snapshot.superseded_versions(run / "journal") == {(last, lost.token)}
         assert LedgerReport.of(run / "journal", groups=False, recent=True).audit.ok
 

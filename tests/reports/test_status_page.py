@@ -95,7 +95,7 @@ async def test_it_is_read_only(client):
 
 
 async def test_it_reveals_neither_the_token_nor_log_lines(client, resolved, log):
-    token = resolved.run_folder.token(create=True)
+    token = resolved.run_folder.secret(create=True)
     log.emit(
         Kind.EXIT, phase="fault", cause="exit code 1", subject="a", last_lines=["IN A LOG"], t=token
     )

@@ -68,7 +68,7 @@ async def test_a_new_series_evaluates_again_and_keeps_the_old_answers(tmp_path):
         old = json.loads(host.eval_path.read_text())
         log = EvaluationLog(RunFolder(tmp_path), host.journal, 1, 1, series=1)
         assert log.series_changed and log.awaits(1) and log.metrics(1) == {}
-        await log.add(old | {"series": 1, "reward/floor": -3.0}, host.journal.tokens[1])
+        await log.add(old | {"series": 1, "reward/floor": -3.0}, host.journal.history_ids[1])
         assert not log.awaits(1) and log.metrics(1)["eval/reward/initial"] is None
         assert EvaluationLog(RunFolder(tmp_path), host.journal, 1, 1, series=1).floor == -3.0
     assert json.loads((tmp_path / "eval/series-0-step-1.json").read_text()) == old

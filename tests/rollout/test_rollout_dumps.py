@@ -46,7 +46,7 @@ from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.rollout.subsampling import subsample
 from torchtitan_rl_ft.samples import Sample
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.initial import release_directory
+from torchtitan_rl_ft.weights.initial import policy_directory
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, read_and_verify
 
 MODEL = ModelIdentity("qwen3", 16, "vocabulary")
@@ -480,7 +480,7 @@ def of(batch: SealedBatch, name: str, sample: int) -> np.ndarray:
 def test_a_model_directory_becomes_a_policy_without_torch(tmp_path):
     model = make_tiny_model(tmp_path / "model", 0)
     target = tmp_path / "weights" / "step-0"
-    told = release_directory(model, target, step=0, token=GENESIS)
+    told = policy_directory(model, target, step=0, token=GENESIS)
     manifest = read_and_verify(target, finite=True)
     assert (manifest.version.step, manifest.version.history_id, manifest.digest) == (
         0,
@@ -489,9 +489,9 @@ def test_a_model_directory_becomes_a_policy_without_torch(tmp_path):
     )
     assert (target / "tokenizer.json").read_bytes() == (model / "tokenizer.json").read_bytes()
     before = (target / "manifest.json").stat().st_mtime_ns
-    assert release_directory(model, target, step=0, token=GENESIS) == told
+    assert policy_directory(model, target, step=0, token=GENESIS) == told
     assert (target / "manifest.json").stat().st_mtime_ns == before
     (model / "model.safetensors").write_bytes(b"torn")
     with pytest.raises(WeightsInvalid):
-        release_directory(model, tmp_path / "weights" / "other", step=0, token=GENESIS)
+        policy_directory(model, tmp_path / "weights" / "other", step=0, token=GENESIS)
     assert [p.name for p in (tmp_path / "weights").iterdir()] == ["step-0"]

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.records import GENESIS, SealedBatch
 from torchtitan_rl_ft.models.tiny import ALPHABET, EOS
 from torchtitan_rl_ft.rpc.client import RoleClient
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import SECRET_ENV
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -53,7 +53,7 @@ class RolloutRole:
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
                 [*command, "--run-folder", str(self.folder.path)],
-                env={**os.environ, TOKEN_ENV: TOKEN, "OMP_NUM_THREADS": "1"},
+                env={**os.environ, SECRET_ENV: TOKEN, "OMP_NUM_THREADS": "1"},
                 stdout=log,
                 stderr=subprocess.STDOUT,
             )

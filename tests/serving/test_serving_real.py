@@ -41,7 +41,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.footprint import IPC_PREFIXES, SHM
 from torchtitan_rl_ft.rpc.client import RoleRefused
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId
+from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.sampling.router import Router
 from torchtitan_rl_ft.version import Version
@@ -501,7 +501,7 @@ def test_a_model_without_tokenizer_is_refused_at_once(tmp_path: Path) -> None:
         capture_output=True,
         text=True,
         timeout=30,
-        env={**os.environ, TOKEN_ENV: TOKEN},
+        env={**os.environ, SECRET_ENV: TOKEN},
     )
     assert done.returncode == 2
     assert done.stderr.strip().endswith(

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.session_folder import Owner, SessionFolder
 
 STEPS = {
     "the record": (SessionFolder, "write"),
-    "the token": (SessionFolder, "write_token"),
+    "the token": (SessionFolder, "write_secret"),
     "the reaper": (process, "spawn"),
     "the engines": (ServingService, "open"),
     "the server": (serving.server, "start"),
@@ -51,7 +51,7 @@ async def test_a_start_that_fails_rolls_back(home: Path, step: str) -> None:
         ["--job.dump_folder", str(run), "--model.hf_assets_path", str(home / "model")]
         + ["--rollout.session_id", "s"]
     )
-    resolved.run_folder.token(create=True)
+    resolved.run_folder.secret(create=True)
     before = json.dumps(resolved.values)
     rollout = resolved.sections.rollout
     commands = serving.SGLangCommands(rollout, home / "model", resolved.run_folder, on_cpu=True)

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits
 from torchtitan_rl_ft.roles.job import role_specs
 from torchtitan_rl_ft.rpc.server import make_app, start
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
@@ -166,7 +166,7 @@ def test_what_was_learned_is_used_by_the_next_start_of_the_same_layout(tmp_path)
 @pytest_asyncio.fixture
 async def ask(tmp_path, monkeypatch):
     """GET on an inspector of the run in `tmp_path`."""
-    monkeypatch.setenv(TOKEN_ENV, "secret")
+    monkeypatch.setenv(SECRET_ENV, "secret")
     resolved = resolve([f"--job.dump_folder={tmp_path}", "--fault_tolerance.enable"])
     url, runner = await start(make_app("secret", inspector.routes(resolved)))
     async with aiohttp.ClientSession() as http:

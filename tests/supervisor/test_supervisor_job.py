@@ -19,7 +19,7 @@ from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.roles import job
 from torchtitan_rl_ft.roles.session import Session
-from torchtitan_rl_ft.run_folder import RUN_ENV, TOKEN_ENV, ProcessId, RoleAddress, RunFolder
+from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, ServingAt, SessionFolder, SessionRecord
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 
@@ -46,7 +46,7 @@ ROLLOUT = textwrap.dedent(
     from torchtitan_rl_ft.run_folder import RunFolder
 
     folder = RunFolder(os.environ["TORCHTITAN_RL_FT_RUN"])
-    assert folder.token()
+    assert folder.secret()
     log = EventLog(folder.events, run="r", role="rollout", name="rollout")
     log.emit(Kind.READY, url="http://127.0.0.1:1")
     log.emit(Kind.ISSUE, groups=2)
@@ -77,7 +77,7 @@ ROLES = [
 def home(tmp_path, monkeypatch):
     """Where tokens are kept, and a run folder."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.delenv(TOKEN_ENV, raising=False)
+    monkeypatch.delenv(SECRET_ENV, raising=False)
     monkeypatch.delenv(RUN_ENV, raising=False)
     return tmp_path
 
@@ -115,7 +115,7 @@ def test_job_ends_with_a_summary_a_curve_and_nothing_left(home):
 
 def test_token_reaches_the_roles_but_no_file_of_the_run(home):
     seen = home / "seen"
-    roles = [("rollout", "driver", sh(f'printf "%s" "${TOKEN_ENV}" > {seen}; env | wc -l'))]
+    roles = [("rollout", "driver", sh(f'printf "%s" "${SECRET_ENV}" > {seen}; env | wc -l'))]
     process = start(home / "run", roles)
     process.communicate(timeout=30)
     token = seen.read_text()
@@ -276,10 +276,10 @@ def test_role_started_by_hand_makes_what_is_missing_once(home):
     resolved = resolve(arguments(home / "run"))
     folder = resolved.run_folder
     job.join(resolved)
-    token, written = folder.token(), folder.resolved_config.read_bytes()
+    token, written = folder.secret(), folder.resolved_config.read_bytes()
     assert (folder.model / "model.safetensors").exists()
     job.join(resolve(arguments(home / "run", "--training.steps", "3")))
-    assert (folder.token(), folder.resolved_config.read_bytes()) == (token, written)
+    assert (folder.secret(), folder.resolved_config.read_bytes()) == (token, written)
 
 
 def test_roles_of_a_job(home):
@@ -309,5 +309,5 @@ def test_job_without_fault_tolerance_has_no_lighthouse(home):
 def test_environment_of_the_roles(home):
     folder = RunFolder(home / "run")
     env = job.role_env(folder, {"PATH": "/bin", "OMP_NUM_THREADS": "3"})
-    assert env[RUN_ENV] == str(folder.path) and env[TOKEN_ENV] == folder.token()
+    assert env[RUN_ENV] == str(folder.path) and env[SECRET_ENV] == folder.secret()
     assert (env["PATH"], env["OMP_NUM_THREADS"]) == ("/bin", "3")

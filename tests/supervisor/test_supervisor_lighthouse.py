@@ -12,7 +12,7 @@ import pytest
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.roles.lighthouse import load_extension
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import SECRET_ENV
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def run_folder(tmp_path):
 
 def start(run_folder, *more):
     command = [sys.executable, "-m", "torchtitan_rl_ft", "run", "--role", "lighthouse"]
-    env = {**os.environ, TOKEN_ENV: "t"}
+    env = {**os.environ, SECRET_ENV: "t"}
     return subprocess.Popen([*command, "--run-folder", str(run_folder.path), *more], env=env)
 
 

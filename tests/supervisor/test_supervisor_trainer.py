@@ -25,20 +25,20 @@ from torchtitan_rl_ft.roles.trainer import (
     rank_env,
     wait_for_role,
 )
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.spanning import Span
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    monkeypatch.setenv(TOKEN_ENV, "secret")
+    monkeypatch.setenv(SECRET_ENV, "secret")
     return RunFolder(tmp_path)
 
 
 def env_of(folder, n_ranks, span=None):
     return group_env(
-        {**os.environ, ATTEMPT_ENV: "3"},
+        {**os.environ, START_NUMBER_ENV: "3"},
         folder=folder,
         replica_id=1,
         lighthouse_url="http://127.0.0.1:29510",
@@ -79,7 +79,7 @@ def test_group_knows_the_run(folder):
     assert env["TORCHTITAN_RL_FT_REPLICA_ID"] == "1"
     assert env["TORCHTITAN_RL_FT_RUN"] == str(folder.path)
     assert env["TORCHFT_LIGHTHOUSE"] == "http://127.0.0.1:29510"
-    assert env[TOKEN_ENV] == "secret"
+    assert env[SECRET_ENV] == "secret"
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,7 @@ def test_ranks_that_finish_are_not_waited_for_at_a_rendezvous(folder, monkeypatc
 
 def test_a_group_that_is_started_by_hand_keeps_its_name(folder, monkeypatch):
     """Other roles are waited for under theirs."""
-    monkeypatch.delenv(ATTEMPT_ENV, raising=False)
+    monkeypatch.delenv(START_NUMBER_ENV, raising=False)
     for role in ("serving", "rollout"):
         folder.register(role, "http://127.0.0.1:1")
     named = []
@@ -340,9 +340,9 @@ def test_torchft_variables_count_only_by_hand(folder, monkeypatch, supervised):
         folder.register(role, "own")
     sections = Sections()
     sections.job.dump_folder, sections.fault_tolerance.enable = str(folder.path), True
-    attempt = {ATTEMPT_ENV: "1"} if supervised else {}
+    attempt = {START_NUMBER_ENV: "1"} if supervised else {}
     with monkeypatch.context() as patch, pytest.raises(SystemExit) as started:
-        patch.setattr(os, "environ", {TOKEN_ENV: "secret", **given, **attempt})
+        patch.setattr(os, "environ", {SECRET_ENV: "secret", **given, **attempt})
         patch.setattr(os, "execve", lambda path, argv, env: sys.exit(env))
         trainer.main(SimpleNamespace(sections=sections))
     passed = {k: v for k, v in started.value.code.items() if k.startswith("TORCHFT_")}

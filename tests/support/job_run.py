@@ -254,7 +254,7 @@ class Job:
         answer = httpx.post(
             f"{self.session_record().serving.url}/v1/generate",
             json=body,
-            headers={"Authorization": f"Bearer {self.session.token()}"},
+            headers={"Authorization": f"Bearer {self.session.secret()}"},
             timeout=timeout_s + 20,
             trust_env=False,
         )

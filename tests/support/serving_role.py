@@ -26,7 +26,7 @@ from policies import tiny_model, token_of, write_policy  # noqa: E402
 
 from torchtitan_rl_ft.engines.records import EngineRecords, end_recorded  # noqa: E402
 from torchtitan_rl_ft.rpc.client import RoleClient  # noqa: E402
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder  # noqa: E402
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder  # noqa: E402
 
 TOKEN = "token-of-the-integration-tests"
 
@@ -156,7 +156,7 @@ def start_serving(
             [sys.executable, str(FAKES / "serving_host.py"), json.dumps(given)],
             env={
                 **os.environ,
-                TOKEN_ENV: TOKEN,
+                SECRET_ENV: TOKEN,
                 "OMP_NUM_THREADS": "1",
                 "XDG_STATE_HOME": str(run / "state"),
             },

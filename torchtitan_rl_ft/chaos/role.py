@@ -38,9 +38,11 @@ def main(resolved: Resolved) -> int:
     """Inject the plan of `resolved`, until SIGTERM or SIGINT."""
     folder, chaos = resolved.run_folder, resolved.sections.chaos
     stop = stop_event()
-    attempt = start_count()
-    events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
-    export_events(events, resolved.sections.otel, folder.token())
+    start_number = start_count()
+    events = EventLog(
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+    )
+    export_events(events, resolved.sections.otel, folder.secret())
     try:
         plan = JobPlan.of(chaos)
         schedule = plan.schedule(chaos, time.monotonic())
@@ -63,7 +65,7 @@ def job_injector(
     folder, cluster = resolved.run_folder, resolved.sections.cluster
     nodes = NodeCalls.of(cluster)
     try:
-        serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
+        serving = RoleClient("serving", lambda: folder.role_url("serving"), folder.secret())
     except FileNotFoundError:  # another user's or host's job: find engines by their events alone
         serving = None
 

@@ -16,16 +16,16 @@ def scale(folder: RunFolder, replica_groups: int | None, engines: int | None) ->
     """Returns what was accepted, as lines. Raises ConfigError, RoleUnreachable."""
     require_head(folder, "scale")
     try:
-        url, token = folder.control.read_text(), folder.token()
+        url, secret = folder.control.read_text(), folder.secret()
     except OSError:
-        url = token = ""
+        url = secret = ""
     if not url or not is_running(folder):
         raise ConfigError(
             f"no job is running in {folder.path}: name the job.dump_folder of a `torchtitan run` "
             "that you started on this host"
         )
     body = {"replica_groups": replica_groups, "engines": engines}
-    with contextlib.closing(RoleClient("the supervisor", lambda: url, token)) as client:
+    with contextlib.closing(RoleClient("the supervisor", lambda: url, secret)) as client:
         try:
             answer = client.post("/v1/scale", body, deadline_s=TIMEOUT_S)
         except RoleRefused as e:

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.platform import (
     sglang_server,
     sglang_stages,
 )
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Preload
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
@@ -219,7 +219,7 @@ class SGLangCommands:
         return env
 
     def _env(self, host: EngineHost, *, spans_hosts: bool) -> dict[str, str]:
-        env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
+        env = {k: v for k, v in os.environ.items() if k != SECRET_ENV}
         if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
             env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores

@@ -146,7 +146,7 @@ class EventLog:
     def __init__(self, path: Path, *, run: str, role: str, name: str, attempt: int = 1) -> None:
         self._file = Appender(path)
         self._details: Counter[str] = Counter()  # by process, since its last event of RECOVERY
-        self._run, self._role, self._name, self._attempt = run, role, name, attempt
+        self._run, self._role, self._name, self._start_number = run, role, name, attempt
         self._listeners: list[Listener] = []
 
     def listen(self, listener: Listener) -> None:
@@ -175,7 +175,7 @@ class EventLog:
             run=self._run,
             role=self._role,
             name=self._name,
-            attempt=self._attempt,
+            attempt=self._start_number,
             pid=os.getpid(),
             kind=kind,
             phase=phase,
@@ -220,7 +220,7 @@ class EventLog:
             "run": self._run,
             "role": self._role,
             "name": self._name,
-            "attempt": self._attempt,
+            "attempt": self._start_number,
         }
 
 

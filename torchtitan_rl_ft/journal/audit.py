@@ -80,12 +80,12 @@ def audit(folder: Path) -> Audit:
 
 def audit_rows(rows: Rows, *, recent: bool = False) -> Audit:
     """Audit the journal that `rows` reads. With `recent`, skip all but the last RECENT_STEPS."""
-    found, token, batch_id = Audit(), GENESIS, 0
+    found, history_id, batch_id = Audit(), GENESIS, 0
     if recent and rows("PRAGMA user_version") != [(2,)]:  # that format has no counters
         query = "SELECT step, token, batch_id FROM commits WHERE superseded_by IS NULL"
         if before := rows(f"{query} ORDER BY step DESC LIMIT 1 OFFSET ?", RECENT_STEPS):
-            found.skipped, token, batch_id = before[0]
-    _history(rows, found, token)
+            found.skipped, history_id, batch_id = before[0]
+    _history(rows, found, history_id)
     _superseded(rows, found)
     _plan(rows, found, batch_id)
     _batches(rows, found)
@@ -111,7 +111,7 @@ def group_counts(rows: Callable[..., list[tuple[Any, ...]]], tip: int) -> dict[s
     return {**waiting, "trained": issued - sum(waiting.values()) - dropped, "dropped": dropped}
 
 
-def _history(rows: Rows, found: Audit, token: str) -> None:
+def _history(rows: Rows, found: Audit, history_id: str) -> None:
     last_id = 0
     for *row, adopted, shares, commit_id, prev_token, sealed_digest, state in rows.each(
         "SELECT c.step, c.batch_id, c.digest, c.token, c.participants, b.samples, b.tokens,"
@@ -125,7 +125,7 @@ def _history(rows: Rows, found: Audit, token: str) -> None:
         where = f"commit of step {commit.step}"
         if commit.step != found.steps + 1:
             found.problems.append(f"{where}: expected step {found.steps + 1}")
-        if prev_token != token:
+        if prev_token != history_id:
             found.problems.append(f"{where}: it does not continue the previous commit")
         if commit_id <= last_id:
             found.problems.append(f"{where}: it was recorded before the previous step")
@@ -135,7 +135,7 @@ def _history(rows: Rows, found: Audit, token: str) -> None:
             )
         if why := _wrong_shares(commit):
             found.problems.append(f"{where}: {why}")
-        token, last_id = commit.token, commit_id
+        history_id, last_id = commit.token, commit_id
         found.history.append(commit)
     trained = [c.batch_id for c in found.history]
     if len(set(trained)) != len(trained):

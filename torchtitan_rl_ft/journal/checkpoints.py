@@ -59,10 +59,10 @@ class Marker:
     files: Mapping[str, FileMark] = field(default_factory=dict)
 
 
-def folder_name(step: int, token: str) -> str:
+def folder_name(step: int, history_id: str) -> str:
     """Includes the history id, so that a late writer of another history cannot interfere. On a
     cluster, a second writer of the same version appends a suffix."""
-    return f"step-{step}-{token[:8]}"
+    return f"step-{step}-{history_id[:8]}"
 
 
 def mark_files(path: Path, names: Iterable[str]) -> dict[str, FileMark]:
@@ -119,7 +119,7 @@ def reading(checkpoint: Path) -> Generator[None]:
         yield
 
 
-def flaw(path: Path, step: int, token: str) -> str | None:
+def flaw(path: Path, step: int, history_id: str) -> str | None:
     """Why the folder is not a complete checkpoint of this version, or None.
 
     This checks only names and sizes. `damage` checks the contents before they are loaded.
@@ -135,7 +135,7 @@ def flaw(path: Path, step: int, token: str) -> str | None:
         return f"{MARKER} is damaged"
     except CheckpointUnusable:
         return None  # fail with an explanation on loading, rather than silently use an older one
-    if (marker.step, marker.token) != (step, token):
+    if (marker.step, marker.token) != (step, history_id):
         return f"{MARKER} belongs to step {marker.step} of another history"
     for name, mark in marker.files.items():
         file = path / name
@@ -204,8 +204,8 @@ def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
             refresh(path)
             try:
                 data = json.loads((path / MARKER).read_bytes())
-                step, token, batch = int(data["step"]), str(data["token"]), _batch_of(data)
-                found.append(CheckpointFolder(step, token, str(path), batch))
+                step, history_id, batch = int(data["step"]), str(data["token"]), _batch_of(data)
+                found.append(CheckpointFolder(step, history_id, str(path), batch))
             except (OSError, ValueError, KeyError, TypeError):
                 found.append(CheckpointFolder(int(number), None, str(path)))
         return found

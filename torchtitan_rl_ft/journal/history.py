@@ -93,7 +93,7 @@ class History(Registry):
         return self._db.one("SELECT 1 FROM batches LIMIT 1") is None
 
     @property
-    def tokens(self) -> Sequence[str]:
+    def history_ids(self) -> Sequence[str]:
         """The history ids of the chain, by step. Read-only."""
         return HistoryIds(self._chain)
 
@@ -104,10 +104,12 @@ class History(Registry):
 
     @property
     def tip(self) -> Version:
-        return Version(len(self._chain), self.tokens[-1])
+        return Version(len(self._chain), self.history_ids[-1])
 
     def on_chain(self, version: Version) -> bool:
-        return version.step <= self.tip.step and self.tokens[version.step] == version.history_id
+        return (
+            version.step <= self.tip.step and self.history_ids[version.step] == version.history_id
+        )
 
     def head(self) -> BatchRef | None:
         """The sealed batch to train next."""

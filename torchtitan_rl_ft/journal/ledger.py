@@ -262,7 +262,7 @@ class Ledger:
         """A `lazy` view checks only the members that a decision reaches. Otherwise N waiting groups
         would cause N * N checks every RECHECK_S."""
         return LedgerView(
-            history_ids=self.journal.tokens,
+            history_ids=self.journal.history_ids,
             plan=self._plan(),
             members=self._members if lazy else self._members.views(),
             checkpoints=self.journal.checkpoints,

@@ -27,17 +27,17 @@ class Registry(Tables):
 
     def add_checkpoint(self, checkpoint: CheckpointRef, saved_by: int | None = None) -> None:
         """Record a durable checkpoint, unless it is known. `saved_by` is a replica id."""
-        step, token, path = checkpoint.step, checkpoint.token, checkpoint.path
+        step, history_id, path = checkpoint.step, checkpoint.token, checkpoint.path
         with self._change():
             with self._db.write() as db:
                 added = db.execute(
                     "INSERT OR IGNORE INTO checkpoints (step, token, path, saved_wall_s)"
                     " VALUES (?, ?, ?, ?)",
-                    (step, token, path, self._wall_s()),
+                    (step, history_id, path, self._wall_s()),
                 ).rowcount
                 if added:
                     self._outbox.put(
-                        db, ev.Checkpoint, step=step, path=path, token=token, saved_by=saved_by
+                        db, ev.Checkpoint, step=step, path=path, token=history_id, saved_by=saved_by
                     )
             if added:
                 self._checkpoints = self._load_checkpoints()

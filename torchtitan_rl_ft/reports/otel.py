@@ -19,14 +19,14 @@ TORCHFT_STREAMS = ("torchft_quorums", "torchft_commits", "torchft_errors")
 def export_events(
     events: EventLog,
     settings: OtelSection,
-    token: str,
+    secret: str,
     *,
     metrics: Path | None = None,
     all_events: Path | None = None,
 ) -> Exporter | None:
     """Export this process's events as logs and spans until `events` is closed.
 
-    Also export the rows appended to `metrics`, and the outages in the log `all_events`. `token` is
+    Also export the rows appended to `metrics`, and the outages in the log `all_events`. `secret` is
     the run's secret, which is removed from everything that is sent.
     """
     if not settings.endpoint:
@@ -34,7 +34,7 @@ def export_events(
     try:
         from torchtitan_rl_ft.reports.otlp import Exporter
 
-        exporter = Exporter(events, settings, token, metrics, all_events)
+        exporter = Exporter(events, settings, secret, metrics, all_events)
     except Exception as e:  # the run does not depend on its export
         cause = f"{type(e).__name__}: {first_line(e)}"
         warn(events, f"cannot start the OpenTelemetry export: {cause}", shared=True)

@@ -95,7 +95,7 @@ class Exporter:
         self,
         events: EventLog,
         settings: OtelSection,
-        token: str,
+        secret: str,
         metrics: Path | None,
         all_events: Path | None,
     ) -> None:
@@ -110,7 +110,7 @@ class Exporter:
             }
         )
         named = (v for k, v in os.environ.items() if k.upper().endswith(_SECRET_NAMES))
-        secrets = (s for s in {token, *named} if len(s) >= _MIN_SECRET_CHARS)
+        secrets = (s for s in {secret, *named} if len(s) >= _MIN_SECRET_CHARS)
         self._secrets = sorted(secrets, key=len, reverse=True)
         self._process_spans, self._lock = ProcessSpans(), threading.RLock()
         self._recoveries = RecoverySpans(all_events) if all_events else None

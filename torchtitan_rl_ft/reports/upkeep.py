@@ -35,7 +35,7 @@ async def keep_up(resolved: Resolved, events: EventSink) -> None:
     folder, keys = resolved.run_folder, resolved.sections.observability
     every = min(SNAPSHOT_BYTES, keys.event_detail_mb * MB / 2 or SNAPSHOT_BYTES)
     began_s, done, warned = time.time(), 0, set[int | None]()
-    log = folder.log_file(NAME, folder.next_attempt(NAME))
+    log = folder.log_file(NAME, folder.next_start_number(NAME))
     while True:
         await asyncio.sleep(INTERVAL_S)
         try:

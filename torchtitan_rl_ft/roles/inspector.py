@@ -46,9 +46,11 @@ MAX_EVENTS = 10_000
 def main(resolved: Resolved) -> int:
     """Serve until SIGTERM or SIGINT."""
     folder, nodes = resolved.run_folder, NodeCalls.of(resolved.sections.cluster)
-    attempt = start_count()
-    events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
-    export_events(events, resolved.sections.otel, folder.token())
+    start_number = start_count()
+    events = EventLog(
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+    )
+    export_events(events, resolved.sections.otel, folder.secret())
     try:
         return asyncio.run(_run(resolved, nodes, events))
     except OSError as e:
@@ -67,7 +69,7 @@ async def _run(resolved: Resolved, nodes: NodeCalls, events: EventLog) -> int:
     folder, stop = resolved.run_folder, asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
-    app = make_app(folder.token(), routes(resolved, nodes))
+    app = make_app(folder.secret(), routes(resolved, nodes))
     url, runner = await start(app, port=resolved.sections.recovery.workload_inspector_port)
     try:
         folder.register(NAME, url)

@@ -31,7 +31,7 @@ from torchtitan_rl_ft.roles.session import SERVING, Session
 from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.roles.threads import thread_env
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
-from torchtitan_rl_ft.run_folder import RUN_ENV, STANDBY_ENV, TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
@@ -179,7 +179,7 @@ def join(resolved: Resolved) -> Resolved:
         _record(resolved, StartWarnings())
     else:
         _compare_with_record(resolved)
-    folder.token(create=True)
+    folder.secret(create=True)
     return resolved
 
 
@@ -301,10 +301,10 @@ def role_env(
 ) -> dict[str, str]:
     """The environment of every role. It carries the token, which is in no file of the run folder. A
     serving role that was taken over keeps its token."""
-    token = session.token() if session is not None else None
-    if token is not None:
-        folder.set_token(token)  # for roles that are started by hand
-    env = {**base, RUN_ENV: str(folder.path), TOKEN_ENV: token or folder.token(create=True)}
+    secret = session.secret() if session is not None else None
+    if secret is not None:
+        folder.set_secret(secret)  # for roles that are started by hand
+    env = {**base, RUN_ENV: str(folder.path), SECRET_ENV: secret or folder.secret(create=True)}
     if session is not None:
         env |= session.owner.environment()
     env["PYTHONUNBUFFERED"] = "1"  # so that a SIGKILL loses no log lines

@@ -116,11 +116,15 @@ def main(resolved: Resolved) -> int:
     """Serve until SIGTERM. Returns the exit code."""
     stop = stop_event()
     folder = RunFolder(resolved.sections.job.dump_folder)
-    attempt = start_count()
+    start_number = start_count()
     events = EventLog(
-        folder.events, run=folder.path.name, role="lighthouse", name="lighthouse", attempt=attempt
+        folder.events,
+        run=folder.path.name,
+        role="lighthouse",
+        name="lighthouse",
+        attempt=start_number,
     )
-    export_events(events, resolved.sections.otel, folder.token())
+    export_events(events, resolved.sections.otel, folder.secret())
     section = resolved.sections.fault_tolerance
     short = replace(section, heartbeat_timeout_ms=server_timeout_ms(section))
     try:

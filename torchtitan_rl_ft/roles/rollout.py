@@ -87,10 +87,12 @@ def main(resolved: Resolved) -> int:
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
-    attempt = start_count()
+    start_number = start_count()
     folder = resolved.run_folder
-    events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
-    export_events(events, resolved.sections.otel, folder.token(), metrics=folder.metrics)
+    events = EventLog(
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+    )
+    export_events(events, resolved.sections.otel, folder.secret(), metrics=folder.metrics)
     sinks = sinks_of(resolved, events)
     try:
         return asyncio.run(_interruptible(resolved, folder, events))
@@ -122,7 +124,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     sections = resolved.sections
     mode = debug_mode(sections.rollout)
     codec = load_codec(resolved, model_folder(resolved))
-    token = folder.token()
+    secret = folder.secret()
     async with contextlib.AsyncExitStack() as stack:
         plugged = None
         if mode is not DebugMode.TRAIN_ONLY:
@@ -142,7 +144,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
         )
         client = ServingClient(
-            session, lambda: folder.role_url("serving"), token, on_awaited=ledger.publish_awaited
+            session, lambda: folder.role_url("serving"), secret, on_awaited=ledger.publish_awaited
         )
         driver: RolloutLoop | DumpReplay
         if plugged is None:
@@ -152,7 +154,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         else:
             context = RolloutContext(sections, ledger, client, codec, events)
             driver = _loop(resolved, context, plugged, evaluations)
-        app = make_app(token, [*ledger_service.routes(ledger), *service.routes(driver)])
+        app = make_app(secret, [*ledger_service.routes(ledger), *service.routes(driver)])
         url, runner = await start(app, own_address())
         stack.push_async_callback(runner.cleanup)
         folder.register(NAME, url)

@@ -73,8 +73,8 @@ class Scale(msgspec.Struct):
 
 
 class Scaler:
-    def __init__(self, job: Resolved, supervisor: JobSupervisor, token: str) -> None:
-        self._job, self._supervisor, self._token = job, supervisor, token
+    def __init__(self, job: Resolved, supervisor: JobSupervisor, secret: str) -> None:
+        self._job, self._supervisor, self._secret = job, supervisor, secret
         self._devices = supervisor.job.devices
         self._one_at_a_time = asyncio.Lock()  # two requests must not take the same GPUs
         self._scaled: dict[str, int] = {}
@@ -82,7 +82,7 @@ class Scaler:
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
         """Serve `POST /v1/scale` on loopback, behind the run's token."""
-        app = server.make_app(self._token, [web.post("/v1/scale", self._scale)])
+        app = server.make_app(self._secret, [web.post("/v1/scale", self._scale)])
         url, runner = await server.start(app, grace_s=0.5)
         if self._supervisor.job.cluster is not None:
             self._watch_cluster()
@@ -221,7 +221,7 @@ class Scaler:
         """`waits_s` is how long the route may wait before it answers."""
 
         def post() -> Answer:
-            client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._token)
+            client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._secret)
             with contextlib.closing(client):
                 return call(client, request, waits_s + ANSWER_TIMEOUT_S)
 

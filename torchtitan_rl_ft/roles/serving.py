@@ -99,9 +99,11 @@ def main(resolved: Resolved) -> int:
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
         return ExitCode.CONFIG
-    attempt = start_count()
-    events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
-    export_events(events, resolved.sections.otel, folder.token())
+    start_number = start_count()
+    events = EventLog(
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+    )
+    export_events(events, resolved.sections.otel, folder.secret())
     gc.freeze()  # the imports make up most of a full collection
     try:
         return asyncio.run(_serve(resolved, commands, events))
@@ -180,7 +182,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
                 ownership.dispose()
 
         service.releases.continue_above(RunFolder(earlier))
-        session.write_token(folder.token())
+        session.write_secret(folder.secret())
         _record_devices(resolved, session)
         hold_memory(setup, session)
         reaper = ReaperProcess(ownership, events)
@@ -213,7 +215,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             serve,
             dispose,
         ).table()
-        app = server.make_app(folder.token(), routes)
+        app = server.make_app(folder.secret(), routes)
         # A long poll outlives its caller, and would otherwise delay the end of every job.
         url, runner = await server.start(app, own_address(), grace_s=GRACE_S)
         stack.push_async_callback(runner.cleanup)
@@ -267,11 +269,11 @@ def server_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | No
     """None: policies come over the file system alone."""
     if resolved.sections.rollout.weight_transport != "nixl":
         return None
-    token = resolved.run_folder.token()
+    secret = resolved.run_folder.secret()
     return ServerSetup(
         resolved.sections.weights,
         session.id,
-        token,
+        secret,
         model_folder(resolved),
         lambda: _guardian(session),
         ClusterPlan.read(resolved.run_folder) if resolved.sections.cluster.on_ray else None,

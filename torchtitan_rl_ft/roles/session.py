@@ -179,9 +179,9 @@ class Session:
         with contextlib.suppress(SessionUnreadable):
             asyncio.run(end_session(self.folder, self._resolved.sections.rollout.cleanup_timeout))
 
-    def token(self) -> str | None:
+    def secret(self) -> str | None:
         """The secret of the serving role that was taken over."""
-        return self.folder.token() if self.serving is not None else None
+        return self.folder.secret() if self.serving is not None else None
 
     def role(self, spec: RoleSpec) -> RoleSpec:
         """Adapt the serving role's `spec` to this session. Other roles stay as they are."""
@@ -354,5 +354,5 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
 
 
 def client_of(folder: SessionFolder, serving: ServingAt) -> RoleClient:
-    token = folder.token() or ""
-    return RoleClient("serving", lambda: serving.url or None, token)
+    secret = folder.secret() or ""
+    return RoleClient("serving", lambda: serving.url or None, secret)

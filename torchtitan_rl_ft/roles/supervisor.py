@@ -48,7 +48,7 @@ from torchtitan_rl_ft.roles.scaling import Scaler
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.roles.start_warnings import StartWarnings
 from torchtitan_rl_ft.rpc.client import RoleClient
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import exits
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
@@ -116,14 +116,16 @@ def run_job(
 ) -> int:
     """Run `specs` in the prepared run folder until the job ends, then print the summary."""
     folder = resolved.run_folder
-    attempt = folder.next_attempt(NAME)
-    log = _log_to(folder.log_file(NAME, attempt))
-    events = EventLog(folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=attempt)
+    start_number = folder.next_start_number(NAME)
+    log = _log_to(folder.log_file(NAME, start_number))
+    events = EventLog(
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+    )
     try:
-        token = session.token() or folder.token(create=True)
-        export_events(events, resolved.sections.otel, token, all_events=folder.events)
+        secret = session.secret() or folder.secret(create=True)
+        export_events(events, resolved.sections.otel, secret, all_events=folder.events)
         process.adopt_orphans()
-        folder.register(NAME, "", attempt)
+        folder.register(NAME, "", start_number)
         phase = "start" if start is start_state.Start.FRESH else start.value
         ranks = slot_ranks(resolved.sections.fault_tolerance, resolved.sections.rollout)
         held = spare_groups(resolved.sections) * ranks["trainer"]
@@ -138,7 +140,7 @@ def run_job(
             _say(f"warning: {e}")
     finally:
         folder.unregister(NAME)
-        folder.forget_token()
+        folder.forget_secret()
         events.close()
         logging.getLogger().removeHandler(log)
         log.close()
@@ -173,7 +175,7 @@ async def _supervise(
         devices=TrainerDevices(sections, () if nodes else visible_gpus()),
         cluster=nodes,
         forks=None if nodes else _fork_server(resolved, specs, env, events),
-        graceful=exits.graceful_exit(resolved, env[TOKEN_ENV]),
+        graceful=exits.graceful_exit(resolved, env[SECRET_ENV]),
     )
     minimums = Minimums(ft.min_replica_size if ft.enable else 1, recovery.below_minimum_timeout_s)
     supervisor = JobSupervisor(
@@ -186,7 +188,7 @@ async def _supervise(
     shown = asyncio.create_task(show(resolved, events))
     watching = asyncio.create_task(detector.run())
     try:
-        async with Scaler(resolved, supervisor, env[TOKEN_ENV]).listening():
+        async with Scaler(resolved, supervisor, env[SECRET_ENV]).listening():
             outcome = await supervisor.run(specs)
         if outcome.exit_code == ExitCode.REQUEUE:
             reason = exits.reason_of(folder, session.owner)
@@ -208,7 +210,9 @@ def _fork_server(
     if not (trainers and resolved.sections.recovery.fork_server):
         return None
     return fork_server.client(
-        {**env, **trainers[0].env}, lambda: folder.log_file(name, folder.next_attempt(name)), events
+        {**env, **trainers[0].env},
+        lambda: folder.log_file(name, folder.next_start_number(name)),
+        events,
     )
 
 
@@ -217,7 +221,7 @@ def _lender(resolved: Resolved) -> RoleClient | None:
     if resolved.sections.recovery.standby != "from_rollout":
         return None
     folder = resolved.run_folder
-    return RoleClient("serving", lambda: folder.role_url("serving"), folder.token())
+    return RoleClient("serving", lambda: folder.role_url("serving"), folder.secret())
 
 
 def _report(resolved: Resolved, outcome: Outcome) -> None:

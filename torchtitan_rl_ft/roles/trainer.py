@@ -40,9 +40,9 @@ from torchtitan_rl_ft.run_folder import (
     LIGHTHOUSE_ENV,
     REPLICA_ENV,
     RUN_ENV,
+    SECRET_ENV,
     STANDBY_ENV,
     STANDBY_PORT_ENV,
-    TOKEN_ENV,
     RunFolder,
     is_supervised,
     start_count,
@@ -108,7 +108,7 @@ def group_env(
     env = library_env.with_defaults(base)
     env |= {
         RUN_ENV: str(folder.path),
-        TOKEN_ENV: folder.token(),
+        SECRET_ENV: folder.secret(),
         REPLICA_ENV: str(replica_id),
         "MASTER_ADDR": span.address,
         "MASTER_PORT": str(master_port),
@@ -166,7 +166,7 @@ def main(resolved: Resolved) -> int:
     inherited = fork_own_server()  # before this process has threads or open files
     recovery = resolved.sections.recovery
     with contextlib.closing(_events(folder, name)) as events:
-        export_events(events, resolved.sections.otel, folder.token())
+        export_events(events, resolved.sections.otel, folder.secret())
         forks = None
         if inherited is not None:
             log = folder.log_file(name, start_count(env))
@@ -197,8 +197,10 @@ async def _launch(group: RankGroup, *helpers: HangDetector | ForkServer | None) 
 
 
 def _events(folder: RunFolder, name: str) -> EventLog:
-    attempt = start_count()
-    return EventLog(folder.events, run=folder.path.name, role="trainer", name=name, attempt=attempt)
+    start_number = start_count()
+    return EventLog(
+        folder.events, run=folder.path.name, role="trainer", name=name, attempt=start_number
+    )
 
 
 def _regrouping(

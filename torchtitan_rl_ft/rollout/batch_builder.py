@@ -199,4 +199,4 @@ class BatchBuilder:
         self._context.metrics.served(version, watch.seen_s)
         if not self._context.trains:  # one policy serves every step
             return schedule.Policy(version, len(self._journal.plan))
-        return schedule.known_policy(version, state, self._journal.tokens)
+        return schedule.known_policy(version, state, self._journal.history_ids)

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
     pause,
 )
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
-from torchtitan_rl_ft.weights.initial import release_directory
+from torchtitan_rl_ft.weights.initial import policy_directory
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.messages import PublishRequest
 
@@ -31,7 +31,7 @@ async def announce_initial_policy(
     target = weights / f"step-0-{GENESIS[:8]}"
     try:
         digest = await asyncio.to_thread(
-            release_directory, model_path, target, step=0, token=GENESIS
+            policy_directory, model_path, target, step=0, token=GENESIS
         )
     except WeightsInvalid as e:
         raise RolloutStalled(f"the model in {model_path} cannot be served: {e}") from e

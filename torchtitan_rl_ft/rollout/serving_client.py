@@ -84,11 +84,11 @@ class ServingClient:
         self,
         session: aiohttp.ClientSession,
         find_url: Callable[[], str | None],
-        token: str,
+        secret: str,
         on_awaited: Callable[[str], None] | None = None,
     ) -> None:
         self._session, self._find_url, self._on_awaited = session, find_url, on_awaited
-        self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        self._headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
         self._large_bodies = asyncio.Semaphore(LARGE_BODIES)
 
     async def generate(

@@ -82,14 +82,14 @@ def error_response(status: int, message: str) -> web.Response:
     return web.json_response({"error": message}, status=status)
 
 
-def authorised(token: str) -> Any:
+def authorised(secret: str) -> Any:
     """Middleware that answers 401 before a handler runs unless the run's token is presented, and
     403 to a process whose epoch has been revoked."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         given = request.headers.get("Authorization", "")
-        if not hmac.compare_digest(given.encode(), f"Bearer {token}".encode()):
+        if not hmac.compare_digest(given.encode(), f"Bearer {secret}".encode()):
             return error_response(401, "missing or wrong token")
         try:
             require_epoch(request)

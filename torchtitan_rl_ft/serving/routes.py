@@ -132,10 +132,10 @@ class Routes:
             await self._ownership.published(body.attempt)
         return web.json_response(msgspec.to_builtins(published))
 
-    def _check_publisher(self, attempt: str | None) -> None:
+    def _check_publisher(self, job_id: str | None) -> None:
         try:
             if self._ownership is not None:
-                self._ownership.check_publisher(attempt)
+                self._ownership.check_publisher(job_id)
         except NotOwner as e:
             raise RequestError(409, str(e)) from e
 

@@ -128,8 +128,8 @@ class ServingService:
 
     # Start and stop ---------------------------------------------------------------------------
 
-    async def open(self, attempt: str = "") -> None:
-        """Adopt what an earlier serving role left, and start what is missing. `attempt` is the job
+    async def open(self, job_id: str = "") -> None:
+        """Adopt what an earlier serving role left, and start what is missing. `job_id` is the job
         that owns the session; devices that were lent to another job are taken back. Raises
         RecordsCorrupt, LentSlotsCorrupt."""
         await self.releases.open()
@@ -138,7 +138,7 @@ class ServingService:
             for g in engine_groups(self._rollout)
             if not takes_versions(g)
         ]
-        self._scaling.restore(attempt)
+        self._scaling.restore(job_id)
         lent_slots = self._lent_slots.read()
         found = await self._inherit(lent_slots)
         for part in (self.gateway, self.weight_servers):
@@ -152,7 +152,7 @@ class ServingService:
             self._background.append(asyncio.create_task(self._colocation.run()))
         self.pool.open(found.adopted, lent_slots=lent_slots)
         self._background.append(asyncio.create_task(self.releases.restore()))
-        await self.lending.reclaim(attempt)
+        await self.lending.reclaim(job_id)
 
     async def _inherit(self, lent: Container[int]) -> Inheritance:
         """Adopt the living engines that match the configuration, and stop the others. Places that
@@ -196,11 +196,11 @@ class ServingService:
         self._retry_parked()
         return {"engines": self._scaling.count, "previous": previous}
 
-    async def begin_job(self, attempt: str, parking: ParkingTimes | None) -> None:
+    async def begin_job(self, job_id: str, parking: ParkingTimes | None) -> None:
         """A job has attached: it gets its configured number of engines. Raises OSError."""
         self._shared.parking = parking or self._shared.parking
         await self._scaling.drained()
-        self._scaling.reset(attempt)
+        self._scaling.reset(job_id)
         self._retry_parked()
 
     def judge_by(self, health: HealthTimes) -> None:

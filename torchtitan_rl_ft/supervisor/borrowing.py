@@ -41,8 +41,8 @@ class EngineDevices:
         self._events = events
         self._warned: dict[str, int] = {}
 
-    async def ask_for(self, needs: Needs, attempt: int) -> None:
-        """Call it repeatedly while the group has no room. Warns of a refusal once per `attempt`."""
+    async def ask_for(self, needs: Needs, start_number: int) -> None:
+        """Call it repeatedly while the group has no room. Warns of a refusal once per `start_number`."""
         among = list(self._nodes_for(needs.role))
         request = Vacate(needs.role, needs.nodes, needs.devices, among, self._job_id)
         try:
@@ -50,8 +50,8 @@ class EngineDevices:
         except RoleUnreachable as e:
             logger.warning("cannot ask for the devices of engines: %s", e)
         except RoleRefused as e:
-            if self._warned.get(needs.role) != attempt:
-                self._warned[needs.role] = attempt
+            if self._warned.get(needs.role) != start_number:
+                self._warned[needs.role] = start_number
                 cause = f"no engine gives its devices to {needs.role}: {e}"
                 ev.emit(self._events, ev.Warn, cause=cause, subject=needs.role)
 

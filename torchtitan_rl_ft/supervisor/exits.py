@@ -97,7 +97,7 @@ class GracefulExit:
                 await self._task
 
 
-def graceful_exit(resolved: Resolved, token: str) -> GracefulExit | None:
+def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:
     """Returns None without `recovery.exit_signal_handler`: SIGTERM then ends the job at once."""
     sections, folder = resolved.sections, resolved.run_folder
     if not sections.recovery.exit_signal_handler:
@@ -107,7 +107,7 @@ def graceful_exit(resolved: Resolved, token: str) -> GracefulExit | None:
         role = folder.role("rollout")
         return role.url if role is not None and role.alive() else None
 
-    client = RoleClient("rollout", url, token)
+    client = RoleClient("rollout", url, secret)
     return GracefulExit(
         lambda reason, timeout_s: client.post(
             "/v1/ledger/exit", {"reason": reason}, deadline_s=timeout_s

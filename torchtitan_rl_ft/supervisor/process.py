@@ -61,7 +61,7 @@ class SupervisedProcess(ABC):
         """The current incarnation, if there is one."""
         self.log: Path | None = None
         """The log of the current or last incarnation."""
-        self.attempt = 0
+        self.start_number = 0
         """The number of that incarnation among all starts in the run folder."""
         self.starts = 0
         """The number of incarnations that this object has supervised."""
@@ -120,8 +120,8 @@ class SupervisedProcess(ABC):
         """Start an incarnation now. Returns None if the launch fails."""
         if not await self._reserve():
             return None
-        self.attempt = self._folder().next_attempt(self.name)
-        self.log = self._folder().log_file(self.name, self.attempt)
+        self.start_number = self._folder().next_start_number(self.name)
+        self.log = self._folder().log_file(self.name, self.start_number)
         try:
             process = await self.launch(self.log)
         except OSError as e:
@@ -171,7 +171,7 @@ class SupervisedProcess(ABC):
             self,
             ev.Spawn,
             phase=phase,
-            attempt=self.attempt,
+            attempt=self.start_number,
             pid=self.process.id.pid,
             start_time=self.process.id.start_time,
             log=str(self.log),

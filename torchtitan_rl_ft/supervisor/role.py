@@ -15,7 +15,7 @@ from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.plugins.call_log import died_in_call
-from torchtitan_rl_ft.run_folder import ATTEMPT_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
@@ -157,7 +157,7 @@ class Role(SupervisedProcess):
         if (verdict := self._verdict) is None:
             if self.wanted and self.spec.adopt is not None:
                 self.attach(await self.launcher.find(*self.spec.adopt))
-                self.attempt = self._job.folder.next_attempt(self.name) - 1
+                self.start_number = self._job.folder.next_start_number(self.name) - 1
                 self.spawned("adopted")
             return self.wanted
         if verdict.action not in (Action.RESTART, Action.MOVE, Action.PARK):
@@ -169,7 +169,7 @@ class Role(SupervisedProcess):
             await self.back_off(Retry(delay_s, parked=True, reason=verdict.reason))
             delay_s = 0.0
         if self.wanted:
-            await self.back_off(Retry(delay_s), phase=self.kind.rung, attempt=self.attempt + 1)
+            await self.back_off(Retry(delay_s), phase=self.kind.rung, attempt=self.start_number + 1)
         return self.wanted
 
     async def _promote_standby(self) -> bool:
@@ -178,7 +178,7 @@ class Role(SupervisedProcess):
             return False
         if (promoted := await self._job.standbys.promote(self.name, self.last_failure)) is None:
             return False
-        self.attempt, standby = promoted
+        self.start_number, standby = promoted
         former = self._job.roles[standby.name]
         self.places, former.places, former.process = former.places, self.places, None
         self._job.devices.promote(standby.name, self.name)
@@ -197,7 +197,7 @@ class Role(SupervisedProcess):
 
     async def launch(self, log: Path) -> Process:
         env = {**self._job.env, **self.spec.env, **self._job.devices.env(self.name)}
-        env[ATTEMPT_ENV] = str(self.attempt)
+        env[START_NUMBER_ENV] = str(self.start_number)
         spec = ProcessSpec(
             self.spec.argv, env, log, self.spec.outlives_parent, preload=self._preload
         )
@@ -206,7 +206,7 @@ class Role(SupervisedProcess):
     async def wait_for_room(self) -> None:
         cluster = self._job.cluster
         if self.waits_for_node and self.wanted and cluster and cluster.engine_devices:
-            await cluster.engine_devices.ask_for(self.needs, self.attempt)
+            await cluster.engine_devices.ask_for(self.needs, self.start_number)
         await super().wait_for_room()
 
     def no_room(self, cause: str) -> None:
@@ -252,7 +252,7 @@ class Role(SupervisedProcess):
             cause = f"{self.name}: {how} ({reason}); log: {process.log}"
             outcome = Outcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
-        self.exited(phase, how, returncode, attempt=self.attempt)
+        self.exited(phase, how, returncode, attempt=self.start_number)
         if not self.spec.outlives_parent:  # its orphans must not run beside its successor
             await process.end(self._job.cleanup_timeout_s)
         if verdict.action is Action.DONE:
@@ -283,7 +283,7 @@ class StandbyRole(Role):
         return await super().wait_for_start()
 
     async def watch(self, process: Process) -> str:
-        standby = self._job.standbys.started(self.name, self.attempt, process)
+        standby = self._job.standbys.started(self.name, self.start_number, process)
         exited = asyncio.create_task(self._wait_for_exit(process))
         try:
             await asyncio.wait({exited, standby.promoted}, return_when=asyncio.FIRST_COMPLETED)

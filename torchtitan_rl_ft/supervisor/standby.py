@@ -37,7 +37,7 @@ class Standby:
     """One incarnation of a standby. It is `taken` from the start of its promotion."""
 
     name: str
-    attempt: int
+    start_number: int
     process: Process
     taken: bool = False
     promoted: asyncio.Future[str] = field(default_factory=asyncio.Future)
@@ -66,9 +66,9 @@ class Standbys:
         self._settle_timeout_s = settle_timeout_s
         self._up: dict[str, Standby] = {}
 
-    def started(self, name: str, attempt: int, process: Process) -> Standby:
+    def started(self, name: str, start_number: int, process: Process) -> Standby:
         """Record a new standby. It can be promoted once it has registered."""
-        self._up[name] = Standby(name, attempt, process)
+        self._up[name] = Standby(name, start_number, process)
         return self._up[name]
 
     def ended(self, standby: Standby) -> None:
@@ -82,7 +82,7 @@ class Standbys:
             del self._up[standby.name]
 
     async def promote(self, group: str, cause: str) -> tuple[int, Standby] | None:
-        """Turn a standby into `group`. Returns the group's new attempt number and the standby, or
+        """Turn a standby into `group`. Returns the group's new start number and the standby, or
         None if the group must restart instead."""
         noticed = time.monotonic()
         standby = choose(self._up.values(), self._ready)
@@ -100,8 +100,8 @@ class Standbys:
                 self._events, ev.Warn, cause=f"no devices for {standby.name}: {e}", subject=group
             )
             return None
-        placed, attempt = time.monotonic(), self._folder.next_attempt(group)
-        body = {"replica_id": replica_id(group), "attempt": attempt, "devices": devices}
+        placed, start_number = time.monotonic(), self._folder.next_start_number(group)
+        body = {"replica_id": replica_id(group), "attempt": start_number, "devices": devices}
         try:
             await asyncio.to_thread(self._ask, standby, body)
         except (RoleRefused, RoleUnreachable) as e:
@@ -113,21 +113,21 @@ class Standbys:
             if self._slots:
                 await self._slots.give_back(group)
             return None
-        self._link_logs(standby, group, attempt)
+        self._link_logs(standby, group, start_number)
         ev.emit(
             self._events,
             ev.Promote,
             cause=cause,
             subject=group,
             standby=standby.name,
-            attempt=attempt,
+            attempt=start_number,
             pid=standby.process.id.pid,
             place_s=round(placed - noticed, 3),
             promote_s=round(time.monotonic() - placed, 3),
         )
         self._folder.unregister(standby.name)
         standby.promoted.set_result(group)
-        return attempt, standby
+        return start_number, standby
 
     async def wait_for_commit(self, group: str = "") -> None:
         """Wait a bounded time for a commit of the promoted `group`, or of any group if it is empty.
@@ -140,19 +140,21 @@ class Standbys:
 
     def _ready(self, standby: Standby) -> bool:
         address = self._folder.role(standby.name)
-        return address is not None and address.attempt == standby.attempt and address.alive()
+        return address is not None and address.attempt == standby.start_number and address.alive()
 
     def _ask(self, standby: Standby, body: dict[str, Any]) -> None:
         url = self._folder.role_url(standby.name)
-        client = RoleClient(standby.name, lambda: url, self._folder.token())
+        client = RoleClient(standby.name, lambda: url, self._folder.secret())
         try:
             client.post("/v1/promote", body, deadline_s=PROMOTE_TIMEOUT_S)
         finally:
             client.close()
 
-    def _link_logs(self, standby: Standby, group: str, attempt: int) -> None:
+    def _link_logs(self, standby: Standby, group: str, start_number: int) -> None:
         """Link the standby's logs under the name of its group."""
-        for log in self._folder.path.glob(f"logs/{standby.name}*/attempt_{standby.attempt}.log"):
+        for log in self._folder.path.glob(
+            f"logs/{standby.name}*/attempt_{standby.start_number}.log"
+        ):
             rank = log.parent.name.removeprefix(standby.name)  # ".1", or nothing
             if not rank or rank.startswith("."):
-                self._folder.link_log(group + rank, attempt, log)
+                self._folder.link_log(group + rank, start_number, log)

@@ -407,7 +407,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 lambda: fence.any_revoked(epochs_of(members))
             )
         self.ft_manager.join(
-            self.state, self.run_folder.token(), state.step, state.batches_committed
+            self.state, self.run_folder.secret(), state.step, state.batches_committed
         )
         # A colocated group's state is off its device while it waits.
         if (heal := self.ft_manager.idle_heal) is not None and not self._colocated:

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.weights.manifest import (
 from torchtitan_rl_ft.weights.tensor_files import TensorFile
 
 
-def release_directory(source: Path, target: Path, *, step: int, token: str) -> str:
+def policy_directory(source: Path, target: Path, *, step: int, token: str) -> str:
     """Make `target` a policy folder with the unchanged weights of `source`.
 
     Files are hard links where the file system allows it. A complete `target` of the same version

@@ -66,12 +66,12 @@ class PolicyExporter:
             failures += 1
 
     def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> str:
-        serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.token())
+        serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.secret())
         with closing(serving):
             answer = serving.get(
                 WEIGHTS_ROUTE, deadline_s=REQUEST_TIMEOUT_S, **policy.state.to_json()
             )
-        with open_version(msgspec.convert(answer, Location), self.run.token()) as (manifest, data):
+        with open_version(msgspec.convert(answer, Location), self.run.secret()) as (manifest, data):
             if manifest.version != policy.state:
                 raise WeightsInvalid(f"{answer['path']} holds another policy")
             weights = Weights({n: (t.dtype, t.shape) for n, t in manifest.tensors.items()}, data)

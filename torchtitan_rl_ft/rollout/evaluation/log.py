@@ -83,7 +83,7 @@ class EvaluationLog:
             return None
         if (record := self._stored(step)) is None:
             return None
-        current = record.get("history") == self._history(self._journal.tokens[step])
+        current = record.get("history") == self._history(self._journal.history_ids[step])
         return record if current and record["series"] == self.series else None
 
     def _stored(self, step: int) -> dict[str, Any] | None:

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, external_key
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.serving.gateway.client import GatewayClient, GatewayError
 from torchtitan_rl_ft.serving.gateway.process import KEY_ENV
 from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
@@ -118,7 +118,7 @@ class Gateway(Sidecar):
         port, metrics_port = await place.free_ports(2)
         # smg passes a request's key on to the engine, so it must be the one that engines need.
         key = external_key(EXTERNAL_API_KEY_ENV) or self._engine_key()
-        env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
+        env = {k: v for k, v in os.environ.items() if k != SECRET_ENV}
         env |= {KEY_ENV: key, "NO_COLOR": "1", "no_proxy": "*", "NO_PROXY": "*"}
         self._next_client = GatewayClient(self._http, f"http://{place.address}:{port}", key)
         return await self.launcher.start(

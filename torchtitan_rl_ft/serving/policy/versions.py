@@ -51,8 +51,8 @@ class VersionStore:
         """The number of the next release."""
 
         self._releases = [
-            Release(number, Version(step, token), *rest)
-            for number, step, token, *rest in map(msgspec.structs.astuple, stored.releases)
+            Release(number, Version(step, history_id), *rest)
+            for number, step, history_id, *rest in map(msgspec.structs.astuple, stored.releases)
         ]
 
     def raise_to(self, number: int) -> None:

@@ -201,16 +201,16 @@ class Ownership:
                 session=record.id,
             )
 
-    async def detach(self, attempt: str) -> None:
+    async def detach(self, job_id: str) -> None:
         """Keep the session without an owner. Idempotent. Raises NotOwner."""
         async with self._lock:
-            self.check_own(attempt)
+            self.check_own(job_id)
             if self.record.owner is not None:
                 await self._disown("its job has detached")
 
-    def check_own(self, attempt: str) -> None:
-        """Raises NotOwner unless `attempt` is the owner, or was the last one."""
-        if attempt != self.record.last_attempt:
+    def check_own(self, job_id: str) -> None:
+        """Raises NotOwner unless `job_id` is the owner, or was the last one."""
+        if job_id != self.record.last_attempt:
             owner = self.record.owner
             raise NotOwner(f"session {self.record.id} belongs to {owner or 'another, later job'}")
 
@@ -241,10 +241,10 @@ class Ownership:
         owner = self.record.owner
         return owner.attempt if owner is not None else ""
 
-    def borrower(self, attempt: str | None) -> str:
-        """The job id under which a slot is lent to the caller, whose `attempt` may be None. Raises
+    def borrower(self, job_id: str | None) -> str:
+        """The job id under which a slot is lent to the caller, whose `job_id` may be None. Raises
         NotOwner if the caller is not the owner, or there is no owner."""
-        self.check_publisher(attempt)
+        self.check_publisher(job_id)
         if self.record.owner is None and not self.record.by_hand:
             raise NotOwner(f"session {self.record.id} belongs to no job")
         return self.attempt
@@ -269,20 +269,20 @@ class Ownership:
 
     # Publishing -------------------------------------------------------------------------
 
-    def check_publisher(self, attempt: str | None) -> None:
-        """Raise NotOwner if `attempt` is given and is not the owner's job id."""
+    def check_publisher(self, job_id: str | None) -> None:
+        """Raise NotOwner if `job_id` is given and is not the owner's job id."""
         owner = self.record.owner
-        if attempt is not None and (owner is None or attempt != owner.attempt):
+        if job_id is not None and (owner is None or job_id != owner.attempt):
             raise NotOwner(
                 f"session {self.record.id} belongs to {owner or 'no job'}, not to the sender's job"
             )
 
-    async def published(self, attempt: str | None) -> None:
+    async def published(self, job_id: str | None) -> None:
         """Open admission after a publish, if its job still owns the session. The job may have lost
         it while the engines were loading."""
         async with self._lock:
             owner = self.record.owner
-            if owner is None or attempt not in (None, owner.attempt) or self.record.published:
+            if owner is None or job_id not in (None, owner.attempt) or self.record.published:
                 return
             await self._put(replace(self.record, published=True))
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink, Kind
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.serving.session import reaper
 from torchtitan_rl_ft.serving.session.ownership import Ownership
 from torchtitan_rl_ft.supervisor.launchers.base import Process, ProcessSpec
@@ -52,7 +52,7 @@ class ReaperProcess(SupervisedProcess):
     async def launch(self, log: Path) -> Process:
         """The reaper outlives the run, so its log is in the session folder instead."""
         argv = [sys.executable, "-I", "-S", reaper.__file__, str(self._ownership.folder.path)]
-        env = {k: v for k, v in os.environ.items() if k != TOKEN_ENV}
+        env = {k: v for k, v in os.environ.items() if k != SECRET_ENV}
         spec = ProcessSpec(argv, env, self._log, outlives_parent=True)
         process = await self.launcher.start(self.places[0], spec)
         await self._ownership.set_reaper(process.id)

@@ -60,7 +60,7 @@ def role_client(run: RunFolder, role: str, *, fail_with_job: bool = False) -> Ro
                 raise
         return _url_from_environment(role) or run.role_url(role)
 
-    return _ExitWhenReplaced(role, url, run.token())
+    return _ExitWhenReplaced(role, url, run.secret())
 
 
 class _ExitWhenReplaced(RoleClient):

@@ -66,7 +66,7 @@ def _event_log(path: Path, replica_id: int) -> EventLog:
         attempt=start_count(),
     )
     settings = Resolved.read(path).sections.otel
-    if (exporter := export_events(events, settings, run.token())) is not None:
+    if (exporter := export_events(events, settings, run.secret())) is not None:
         forward_torchft(exporter)
     return events
 

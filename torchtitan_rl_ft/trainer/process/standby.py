@@ -23,11 +23,11 @@ from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import (
-    ATTEMPT_ENV,
     REPLICA_ENV,
     RUN_ENV,
     STANDBY_ENV,
     STANDBY_PORT_ENV,
+    START_NUMBER_ENV,
     RunFolder,
     start_count,
 )
@@ -67,7 +67,7 @@ def wait_for_promotion(stage: str) -> Promotion | None:
     promotion = _lead(name, run, ranks) if rank == 0 else _follow(rank, ranks)
 
     os.environ[REPLICA_ENV] = str(promotion.replica_id)
-    os.environ[ATTEMPT_ENV] = str(promotion.start_count)
+    os.environ[START_NUMBER_ENV] = str(promotion.start_count)
     del os.environ[STANDBY_ENV]
     if promotion.devices is not None:
         # Not CUDA_VISIBLE_DEVICES: an imported library may have read it already.
@@ -116,7 +116,7 @@ async def _serve(name: str, run: RunFolder) -> Promotion:
             raise server.RequestError(409, f"{name} is already promoted: {accepted.result()}")
         return web.json_response({})
 
-    app = server.make_app(run.token(), [web.post("/v1/promote", promote)])
+    app = server.make_app(run.secret(), [web.post("/v1/promote", promote)])
     url, runner = await server.start(app, own_address())
     try:
         run.register(name, url)

@@ -43,7 +43,7 @@ class Announcer:
     def __init__(self, serving: RoleClient, link: GroupLink) -> None:
         self._serving, self._link = serving, link
         owner = Owner.from_environment()
-        self._attempt = owner.attempt if owner is not None else None
+        self._job_id = owner.attempt if owner is not None else None
 
     def engine_dtype(self) -> str | None:
         """The dtype of all engines. None if they have no common one, or if serving is a kept
@@ -61,12 +61,12 @@ class Announcer:
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
         kind = ReserveCopy if copy else ReserveRequest
         return self._call(
-            kind(step, nbytes, nodes, deadline_s, self._attempt, hosts), deadline_s, True
+            kind(step, nbytes, nodes, deadline_s, self._job_id, hosts), deadline_s, True
         )
 
     def announce_copy(self, upload: Upload, manifest: Manifest, writer: str) -> None:
         deadline_s = scaled_s(SERVING_DEADLINE_S, manifest.nbytes)
-        self._call(CopyRequest(upload, manifest, writer, deadline_s, self._attempt), deadline_s)
+        self._call(CopyRequest(upload, manifest, writer, deadline_s, self._job_id), deadline_s)
 
     def announce(self, version: Version, nbytes: int, **weights: Any) -> int:
         """`weights` are fields of `PublishRequest`. Returns the version's number."""
@@ -74,7 +74,7 @@ class Announcer:
             step=version.step,
             token=version.history_id,
             deadline_s=scaled_s(SERVING_DEADLINE_S, nbytes),
-            attempt=self._attempt,
+            attempt=self._job_id,
             verify_later=True,
             **weights,
         )

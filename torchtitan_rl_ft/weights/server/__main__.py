@@ -12,7 +12,7 @@ import msgspec
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.rpc import server
-from torchtitan_rl_ft.run_folder import TOKEN_ENV
+from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.weights.server.agent import NixlError, NixlUnavailable
 from torchtitan_rl_ft.weights.server.holder_app import HolderApp
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
@@ -31,7 +31,7 @@ def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     settings = msgspec.json.decode(sys.argv[1], type=ServerSettings)
     try:
-        asyncio.run(serve(settings, os.environ[TOKEN_ENV]))
+        asyncio.run(serve(settings, os.environ[SECRET_ENV]))
     except (NixlUnavailable, NixlError, OSError) as e:
         print(f"torchtitan: error: weight server {settings.name}: {e}", file=sys.stderr, flush=True)
         return ExitCode.CONFIG if isinstance(e, NixlUnavailable) else ExitCode.FAILED

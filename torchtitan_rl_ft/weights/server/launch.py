@@ -13,7 +13,7 @@ import msgspec
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.network import interface_of
-from torchtitan_rl_ft.run_folder import TOKEN_ENV, ProcessId
+from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId
 from torchtitan_rl_ft.weights.server.leftovers import LOCK_FILE
 from torchtitan_rl_ft.weights.server.memory import stored_bytes
 
@@ -73,7 +73,7 @@ def take_over(folder: Path) -> int:
 
 def environment(secret: str) -> dict[str, str]:
     inherited = {k: v for k, v in os.environ.items() if not k.startswith(_NOT_INHERITED)}
-    return {**inherited, "CUDA_VISIBLE_DEVICES": "", TOKEN_ENV: secret}
+    return {**inherited, "CUDA_VISIBLE_DEVICES": "", SECRET_ENV: secret}
 
 
 def start(settings: ServerSettings, secret: str, log: Path) -> process.Child:
