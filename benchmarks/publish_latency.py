@@ -155,8 +155,8 @@ async def measure(folder: Path, dtype: str, repeats: int) -> dict[str, Any]:
         for step in range(WARM_UP + repeats):
             await asyncio.to_thread(job.parameters.step)
             rounds.append(await job.ours(step) | await job.bare(bare, dtype))
-        assert job.service.releases.current is not None
-        nbytes = job.service.releases.current.nbytes
+        assert job.service.versions.current is not None
+        nbytes = job.service.versions.current.nbytes
     shutil.rmtree(folder)
     warm = rounds[WARM_UP:]
     return {

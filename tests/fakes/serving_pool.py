@@ -132,7 +132,7 @@ async def publish_folder(
         wait=wait,
         deadline_s=deadline_s,
     )
-    published = await service.releases.publish(request, permit)
+    published = await service.versions.publish(request, permit)
     return published.version, published.installed
 
 

@@ -21,7 +21,7 @@ from serving_pool import Pool, open_pool
 
 from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.pool import PoolFailed
-from torchtitan_rl_ft.serving.policy.releases import PublishRefused
+from torchtitan_rl_ft.serving.policy.published import PublishRefused
 from torchtitan_rl_ft.serving.sampling.router import RequestFailed, RequestRejected
 
 

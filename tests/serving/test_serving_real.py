@@ -48,7 +48,7 @@ from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
-from torchtitan_rl_ft.weights.transports.base import Release
+from torchtitan_rl_ft.weights.transports.base import NumberedVersion
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 pytestmark = pytest.mark.timeout(150)
@@ -284,11 +284,13 @@ def test_installs_in_each_pause_mode(real_serving: ServingRole, mode: str) -> No
     assert real_serving.publish(step, scale=1.1)["installed"] == [0, 1]
 
 
-async def prepared(role: ServingRole, mode: str, start: int, i: int) -> tuple[Release, Proof]:
+async def prepared(
+    role: ServingRole, mode: str, start: int, i: int
+) -> tuple[NumberedVersion, Proof]:
     path, digest = write_policy(role.folder.path / mode, role.model, i, scale=1 + i / 50)
     layout = EngineLayout("float32", 1, cpu_hash)
     proof = (await asyncio.to_thread(make_proofs, path, [layout]))[1][layout]
-    return Release(start + i, Version(i, token_of(i)), str(path), digest), proof
+    return NumberedVersion(start + i, Version(i, token_of(i)), str(path), digest), proof
 
 
 def long(seed: int) -> GenerateRequest:

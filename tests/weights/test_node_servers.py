@@ -228,7 +228,7 @@ async def test_a_version_whose_only_node_is_lost_is_published_again(tmp_path, mo
         cluster.signal("t", signal.SIGSTOP)
         await ray.kill("t") if fault == "killed" else ray.silence("t")
         cluster.signal("a", signal.SIGCONT)
-        await cluster.until(lambda: pool.service.releases.awaits_publish)
+        await cluster.until(lambda: pool.service.versions.awaits_publish)
         await cluster.until(lambda: "t" not in cluster.servers)
         assert pool.service.version == 2, "it never goes backwards"
         assert (await cluster.publish(2, "u"))["version"] == 3 and pool.states() == ["serving"]

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.roles import weight_limits
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
-from torchtitan_rl_ft.serving.policy.releases import Releases
+from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
@@ -62,7 +62,7 @@ def test_the_plan_and_serving_agree_on_the_dtype(tmp_path, values, on_cpu, dtype
     rollout, folder = resolved.sections.rollout, resolved.run_folder
     commands = SGLangCommands(rollout, tmp_path, folder, on_cpu=on_cpu)
     shared = SimpleNamespace(rollout=rollout, folder=folder, commands=commands, events=None)
-    assert (Releases(shared, None, None).dtype or "float32") == dtype
+    assert (PublishedVersions(shared, None, None).dtype or "float32") == dtype
 
 
 def test_weights_are_never_widened():

@@ -27,7 +27,7 @@ def test_numbers_grow_over_restarts(tmp_path: Path) -> None:
             release = store.add(
                 Manifest(Version(step, f"t{life}.{step}"), {}), str(folder_of(tmp_path, step))
             )
-            seen.append(release.version)
+            seen.append(release.number)
             store.prune([])
     assert seen == list(range(1, 13))
     newest = VersionStore(tmp_path).newest

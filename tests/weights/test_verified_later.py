@@ -43,7 +43,7 @@ class Trainer:
         return asyncio.create_task(asyncio.to_thread(self._publisher.publish, version(step)))
 
     def damage(self, step: int) -> None:
-        folder = Path(self.pool.service.releases.locate(version(step)).path)
+        folder = Path(self.pool.service.versions.locate(version(step)).path)
         with open(folder / WEIGHTS_FILE, "r+b") as file:
             file.seek(-4, 2)
             file.write(b"\x01\x02\x03\x04")
@@ -101,7 +101,7 @@ async def test_the_trainer_waits_for_neither_proof_nor_engine(tmp_path, transpor
 @either_transport
 async def test_damage_that_is_found_later_reaches_no_engine(tmp_path, transport, monkeypatch):
     async with trainer_of(tmp_path, transport, monkeypatch) as trainer:
-        pool, releases = trainer.pool, trainer.pool.service.releases
+        pool, releases = trainer.pool, trainer.pool.service.versions
         assert await trainer.publish(1) == 2
         trainer.damage(1)
         trainer.proofs.set()
@@ -118,7 +118,7 @@ async def test_in_sync_mode_engines_load_meanwhile_and_serve_afterwards(
     tmp_path, monkeypatch, damaged
 ):
     async with trainer_of(tmp_path, "nixl", monkeypatch, sync=True) as trainer:
-        pool, releases = trainer.pool, trainer.pool.service.releases
+        pool, releases = trainer.pool, trainer.pool.service.versions
         number = await trainer.publish(1)
         while await next(pool.service.pool.engines).client.held_version(5) != number:
             await asyncio.sleep(0.02)

@@ -20,7 +20,7 @@ from serving_pool import TOKEN, Pool, open_pool
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.policy import weight_server
-from torchtitan_rl_ft.serving.policy.releases import PublishRefused
+from torchtitan_rl_ft.serving.policy.published import PublishRefused
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
@@ -178,7 +178,7 @@ async def test_a_lost_version_is_requested_again_and_costs_no_engine(tmp_path, m
         [folder] = folders(pool, "relay-0/*")
         flip(folder, policy(pool, 1), NORM) if damage == "flipped" else shutil.rmtree(folder.parent)
         kill_engine(pool, 0)
-        await pool.until(lambda: pool.service.releases.awaits_publish, LIMIT_S)
+        await pool.until(lambda: pool.service.versions.awaits_publish, LIMIT_S)
         (lost,) = [e["cause"] for e in pool.seen("fault") if "is lost" in e["cause"]]
         assert (NORM if damage == "flipped" else "no weight server has step 1") in lost
         assert not pool.service.pool.serving(1)
@@ -200,7 +200,7 @@ async def test_a_restarted_serving_continues_from_memory_or_asks_again(tmp_path,
             await served(pool, 1, 1)
             assert not pool.seen("publish")
             return
-        await pool.until(lambda: pool.service.releases.awaits_publish, LIMIT_S)
+        await pool.until(lambda: pool.service.versions.awaits_publish, LIMIT_S)
         answer = await get(pool, "/v1/version")
         assert (answer["serving"], answer["awaits_publish"]) == (0, "lost version 1")
         assert (await publish(pool, 1))["version"] == 2
@@ -248,7 +248,7 @@ async def test_a_serving_without_weight_servers_says_so(tmp_path, model):
     async with open_pool(tmp_path, model, engines=0) as pool:
         request = PublishRequest(step=1, token="t", deadline_s=5.0)
         with pytest.raises(PublishRefused, match="no weight servers"):
-            await pool.service.releases.publish(request, lambda: None)
+            await pool.service.versions.publish(request, lambda: None)
 
 
 # Several nodes ------------------------------------------------------------------------------------

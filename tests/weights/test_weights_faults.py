@@ -23,7 +23,7 @@ from torchtitan_rl_ft.engines import updates
 from torchtitan_rl_ft.rpc.server import make_app
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.policy import incoming
-from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
+from torchtitan_rl_ft.serving.policy.published import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.session.ownership import NotOwner
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -354,7 +354,7 @@ async def test_another_job_waits_for_no_file_system_of_its_predecessor(
             await asyncio.sleep(0.1)
             pool.folder = RunFolder(tmp_path / "b")
             start = time.monotonic()
-            await pool.service.releases.move(pool.folder)
+            await pool.service.versions.move(pool.folder)
             assert (await pool.publish(1, scale=1.2)) == (2, [0])
             assert time.monotonic() - start < 5.0
             hang.set()

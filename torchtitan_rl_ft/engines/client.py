@@ -206,10 +206,16 @@ class EngineClient:
         body = {"rid": "", "abort_all": True}
         await self._bytes("POST", "/abort_request", body, timeout_s)
 
-    async def load(self, path: str, version: int, flush_cache: bool, timeout_s: float) -> None:
+    async def load(
+        self, path: str, version_number: int, flush_cache: bool, timeout_s: float
+    ) -> None:
         """Load the weights in `path`. With `flush_cache`, it is an error if the cache cannot be
         flushed (requests still running in `in_place` mode)."""
-        body = {"model_path": path, "weight_version": str(version), "flush_cache": flush_cache}
+        body = {
+            "model_path": path,
+            "weight_version": str(version_number),
+            "flush_cache": flush_cache,
+        }
         answer = await self._json("POST", "/update_weights_from_disk", body, timeout_s=timeout_s)
         if answer.get("success") is not True:
             raise AnswerInvalid(f"{self.name}: update not confirmed: {answer}")

@@ -114,8 +114,8 @@ class Engine:
             EngineState.RETIRED,
         )
 
-    def serves(self, version: int) -> bool:
-        return self.state is EngineState.SERVING and self.version == version
+    def serves(self, version_number: int) -> bool:
+        return self.state is EngineState.SERVING and self.version == version_number
 
     def move(self, new: EngineState, reason: str) -> None:
         routine = {self.state, new} <= _ROUTINE

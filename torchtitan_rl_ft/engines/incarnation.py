@@ -119,7 +119,7 @@ class Incarnation:
         while True:
             await changes.wait_until(self._behind, math.inf)
             if (target := self._target) is not None and self._behind():
-                engine.loading = target.release.version
+                engine.loading = target.numbered.number
                 try:
                     await update(engine, target, self._shared)
                 finally:
@@ -140,7 +140,7 @@ class Incarnation:
         engine, target = self.engine, self._target
         return (
             target is not None
-            and engine.version != target.release.version
+            and engine.version != target.numbered.number
             and engine.state in (EngineState.STALE, EngineState.SERVING, EngineState.PAUSED)
             and self._shared.may_join(engine)
         )

@@ -161,37 +161,37 @@ class EnginePool:
         """Set the version that each group's engines must hold. Engines with another version take no
         more requests."""
         self._shared.targets.update(targets)
-        if any(t.release.version > 0 for t in targets.values()):
+        if any(t.numbered.number > 0 for t in targets.values()):
             self.take_memory_back()
         for engine in self.engines:
             target = targets.get(engine.group.name)
             if target is None:
                 continue
             if engine.state in (EngineState.SERVING, EngineState.PAUSED):
-                engine.move(EngineState.STALE, f"version {target.release.version} is required")
+                engine.move(EngineState.STALE, f"version {target.numbered.number} is required")
         self._shared.changes.notify()
 
-    def serving(self, version: int) -> list[Engine]:
-        """The engines that serve policy `version`. A prefill or decode engine counts only if its
+    def serving(self, version_number: int) -> list[Engine]:
+        """The engines that serve policy `version_number`. A prefill or decode engine counts only if its
         unit also has the other half."""
-        ready = [e for e in self.engines if e.plan.takes_versions and e.serves(version)]
+        ready = [e for e in self.engines if e.plan.takes_versions and e.serves(version_number)]
         whole = {e.plan.unit for e in ready if e.group.role == "prefill"}
         whole &= {e.plan.unit for e in ready if e.group.role == "decode"}
         return [e for e in ready if e.group.role == "regular" or e.plan.unit in whole]
 
-    def answering(self, version: int) -> int:
-        """The number of engines that serve policy `version`, or will once a request makes them
+    def answering(self, version_number: int) -> int:
+        """The number of engines that serve policy `version_number`, or will once a request makes them
         take their memory back."""
         shared = self._shared
-        if not shared.memory_lent or shared.memory_wanted or version != shared.version:
-            return len(self.serving(version))
+        if not shared.memory_lent or shared.memory_wanted or version_number != shared.version:
+            return len(self.serving(version_number))
         return sum(e.plan.takes_versions and bool(e.client.released) for e in self.engines)
 
     def servers(self, name: str) -> list[Server]:
         """The engines and pairs that can answer a request for group `name` now. Raises
         GroupUnknown."""
         names = {g.name for g in chosen(engine_groups(self._shared.rollout), name)}
-        wanted = {n: t.release.version for n, t in self._shared.targets.items() if n in names}
+        wanted = {n: t.numbered.number for n, t in self._shared.targets.items() if n in names}
         ready = [
             e
             for e in self.engines
@@ -225,7 +225,7 @@ class EnginePool:
         found = []
         for group in engine_groups(self._shared.rollout):
             target = self._shared.targets.get(group.name)
-            version = target.release.version if target is not None else None
+            version = target.numbered.number if target is not None else None
             present = [e for e in self.engines if e.group.name == group.name]
             slots = [s for s in self.members if s.plan.group.name == group.name]
             current = sum(version is not None and e.serves(version) for e in present)
@@ -268,13 +268,13 @@ class EnginePool:
         if engine.dead_reason:  # by this check or an earlier one
             await engine.gone.wait()
 
-    def all_current(self, version: int) -> bool:
-        """Whether at least one engine serves `version`, and all that should. Starting, standby and
+    def all_current(self, version_number: int) -> bool:
+        """Whether at least one engine serves `version_number`, and all that should. Starting, standby and
         dying engines are ignored."""
         policy = [e for e in self.engines if e.plan.takes_versions]
         meant = [e for e in policy if e.live and e.role in TAKES_VERSIONS]
-        meant = [e for e in meant if e.serves(version) or self._shared.may_join(e)]
-        return bool(meant) and all(e.serves(version) for e in meant)
+        meant = [e for e in meant if e.serves(version_number) or self._shared.may_join(e)]
+        return bool(meant) and all(e.serves(version_number) for e in meant)
 
     async def run_until_failed(self) -> None:
         """Raises PoolFailed if the pool stays below its minimum, and any internal error of a

@@ -66,11 +66,11 @@ class RefillGate:
     refill_start: str
     lost_at: int
 
-    def may_start(self, version: int, others: int, floor: int) -> bool:
-        return self.refill_start != "before_update" or self._passed(version, others, floor)
+    def may_start(self, version_number: int, others: int, floor: int) -> bool:
+        return self.refill_start != "before_update" or self._passed(version_number, others, floor)
 
-    def may_join(self, version: int, others: int, floor: int) -> bool:
-        return self.refill_start == "at_once" or self._passed(version, others, floor)
+    def may_join(self, version_number: int, others: int, floor: int) -> bool:
+        return self.refill_start == "at_once" or self._passed(version_number, others, floor)
 
-    def _passed(self, version: int, others: int, floor: int) -> bool:
-        return version > self.lost_at or others < floor
+    def _passed(self, version_number: int, others: int, floor: int) -> bool:
+        return version_number > self.lost_at or others < floor

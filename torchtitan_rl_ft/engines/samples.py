@@ -59,11 +59,11 @@ class Leg:
     all its tokens get the older version. That estimate stays only if the engine dies early.
     """
 
-    def __init__(self, draft: Draft, engine: str, version: int) -> None:
-        """`version` is the version that the engine serves; an older one in a message is invalid."""
+    def __init__(self, draft: Draft, engine: str, version_number: int) -> None:
+        """`version_number` is the version that the engine serves; an older one in a message is invalid."""
         self.draft, self.engine = draft, engine
         self._start = len(draft.output_ids)
-        self._oldest = self._newest = version
+        self._oldest = self._newest = version_number
         self._newest_text: object = object()
         self.ended = False
         """The engine has sent its last message, for a finished or an aborted sample."""

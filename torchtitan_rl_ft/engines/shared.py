@@ -26,14 +26,14 @@ from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.proof import Proof
-from torchtitan_rl_ft.weights.transports.base import Release
+from torchtitan_rl_ft.weights.transports.base import NumberedVersion
 
 
 @dataclass(frozen=True)
 class Target:
     """The version that a group's engines must hold, and the checksums that verify it."""
 
-    release: Release
+    numbered: NumberedVersion
     proof: Proof
 
 
@@ -93,7 +93,7 @@ class Shared:
     @property
     def target(self) -> Target | None:
         """The target of the groups that take policy versions."""
-        return next((t for t in self.targets.values() if t.release.version > 0), None)
+        return next((t for t in self.targets.values() if t.numbered.number > 0), None)
 
     def target_for(self, plan: SlotPlan) -> Target | None:
         return self.targets.get(plan.group.name)
@@ -101,7 +101,7 @@ class Shared:
     @property
     def version(self) -> int:
         """The version that is required; 0 before the first publish."""
-        return self.target.release.version if self.target is not None else 0
+        return self.target.numbered.number if self.target is not None else 0
 
     def refill_gate(self, plan: SlotPlan) -> RefillGate:
         """The gate for replacing an engine that is lost now. A frozen engine never waits."""

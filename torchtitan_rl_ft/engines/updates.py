@@ -19,7 +19,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.weights.installer import Installed, Installer, InstallFailed
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.proof import Proof
-from torchtitan_rl_ft.weights.transports.base import Release, ReleaseSuperseded, WeightsLost
+from torchtitan_rl_ft.weights.transports.base import NumberedVersion, VersionSuperseded, WeightsLost
 
 INSTALL_TRIES = 2
 """An engine is replaced after so many failed installs in a row."""
@@ -27,11 +27,11 @@ INSTALL_TRIES = 2
 INSTALL_RETRY_DELAY_S = 0.2
 
 SUPERSEDED_RECHECK_S = 2.0
-"""How long to wait for the newer target before a superseded release is tried again. This is not a
+"""How long to wait for the newer target before a superseded version is tried again. This is not a
 failure of the engine: if trainers are faster than a transfer, every target may be superseded."""
 
 DAMAGED_RECHECK_S = 30.0
-"""How often a damaged release is tried again, until another one is published."""
+"""How often a damaged version is tried again, until another one is published."""
 
 
 class Retire(Exception):
@@ -46,7 +46,7 @@ async def update(engine: Engine, target: Target, shared: Shared) -> None:
         # Record this first: if serving dies now, its successor must not wait for the memory.
         await asyncio.to_thread(shared.records.put, engine.record(Memory.HELD))
     if engine.state is not EngineState.STALE:
-        wanted = "its checkpoint" if frozen else f"version {target.release.version}"
+        wanted = "its checkpoint" if frozen else f"version {target.numbered.number}"
         engine.move(EngineState.STALE, f"{wanted} is required")
     if frozen:
         await _prove_checkpoint(engine, target, shared)
@@ -67,7 +67,7 @@ def _is_outdated(engine: Engine, target: Target, shared: Shared) -> bool:
 
 def _report_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
     """Emits one event per engine and version, although the engine keeps retrying."""
-    version = target.release.version
+    version = target.numbered.number
     if engine.damage_told != version:
         engine.damage_told = version
         lost = isinstance(error, WeightsLost)
@@ -79,34 +79,34 @@ def _report_damage(engine: Engine, target: Target, shared: Shared, error: Weight
 
 async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> None:
     """Raises Retire, WeightsInvalid."""
-    release, installer = target.release, shared.installer(engine.slot)
+    numbered, installer = target.numbered, shared.installer(engine.slot)
     proof = target.proof if engine.same_layout else Proof(target.proof.model_digest, None)
     if engine.unproved:
         engine.unproved = False
-        work = installer.prove(engine.client, release, proof)
+        work = installer.prove(engine.client, numbered, proof)
         if (problem := await _attempt(engine, target, shared, work)) is None:
             return
         if isinstance(problem, EngineTimeout):  # an install would time out as well
             raise Retire(f"the adopted engine cannot report its weights: {problem}")
-        cause = f"the adopted engine has to install version {release.version}: {problem}"
+        cause = f"the adopted engine has to install version {numbered.number}: {problem}"
         ev.emit(shared.events, ev.Warn, cause=cause, subject=engine.name)
     while True:
         digest_before, engine.digest = engine.digest, None
-        work = _install(installer, engine, release, proof, digest_before, shared)
+        work = _install(installer, engine, numbered, proof, digest_before, shared)
         if (problem := await _attempt(engine, target, shared, work)) is None:
             return
-        if isinstance(problem, ReleaseSuperseded):  # the newer one is about to be the target
+        if isinstance(problem, VersionSuperseded):  # the newer one is about to be the target
             await shared.changes.wait_until(
                 lambda: _is_outdated(engine, target, shared), SUPERSEDED_RECHECK_S
             )
             return
         engine.install_failures += 1
-        reason = f"version {release.version} not installed: {problem}"
+        reason = f"version {numbered.number} not installed: {problem}"
         ev.emit(
             shared.events,
             ev.Fault,
             cause=reason,
-            version=release.version,
+            version=numbered.number,
             subject=engine.name,
             attempt=engine.install_failures,
         )
@@ -122,7 +122,7 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
 async def _install(
     installer: Installer,
     engine: Engine,
-    release: Release,
+    numbered: NumberedVersion,
     proof: Proof,
     before: str | None,
     shared: Shared,
@@ -133,9 +133,9 @@ async def _install(
         except NotIdle as e:
             raise InstallFailed(str(e)) from e
     try:
-        return await installer.install(engine.client, release, proof, before)
+        return await installer.install(engine.client, numbered, proof, before)
     except EngineRefused:
-        await installer.verify(release)  # the engine may have refused a damaged folder
+        await installer.verify(numbered)  # the engine may have refused a damaged folder
         raise
 
 
@@ -155,8 +155,8 @@ async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> N
         try:
             await shared.installer(engine.slot).prove_own(engine.client, target.proof)
         except ENGINE_ERRORS as e:
-            raise Retire(f"does not hold the checkpoint in {target.release.path}: {e}") from e
-        engine.version, engine.digest = target.release.version, target.proof.model_digest
+            raise Retire(f"does not hold the checkpoint in {target.numbered.path}: {e}") from e
+        engine.version, engine.digest = target.numbered.number, target.proof.model_digest
         reason = f"holds its own checkpoint, proved by checksum ({target.proof.kind})"
         engine.move(EngineState.SERVING, reason)
 
@@ -166,7 +166,7 @@ async def _attempt(
 ) -> Exception | None:
     """Run `work` and return its error, or None if the engine now serves `target`. Raises Retire,
     WeightsInvalid."""
-    version = target.release.version
+    version = target.numbered.number
     with contextlib.closing(work):
         async with exclusive(engine, shared.rollout.install_timeout_s):
             engine.move(EngineState.INSTALLING, f"takes version {version}")
@@ -197,22 +197,22 @@ async def exclusive(engine: Engine, limit_s: float) -> AsyncIterator[None]:
 
 
 def _mark_serving(engine: Engine, target: Target, took: Installed, shared: Shared) -> None:
-    release = target.release
-    if shared.damaged == release.version:
+    numbered = target.numbered
+    if shared.damaged == numbered.number:
         shared.damaged = None  # repaired in place
-    engine.version, engine.digest = release.version, target.proof.model_digest
+    engine.version, engine.digest = numbered.number, target.proof.model_digest
     engine.install_failures = 0
     ev.emit(
         shared.events,
         ev.Install,
-        version=release.version,
-        step=release.weights.step,
+        version=numbered.number,
+        step=numbered.version.step,
         slot=engine.slot,
         subject=engine.name,
         proof=target.proof.kind if engine.same_layout else "witness",
-        transport=release.transport,
+        transport=numbered.transport,
         load_ms=round(took.load_s * 1000, 1),
         prove_ms=round(took.prove_s * 1000, 1),
         paused_ms=round(took.paused_s * 1000, 1),
     )
-    engine.move(EngineState.SERVING, f"holds version {release.version}, proved by checksum")
+    engine.move(EngineState.SERVING, f"holds version {numbered.number}, proved by checksum")

@@ -37,9 +37,9 @@ class Duties:
         self._leases: dict[DutyKey, Lease] = {}
         self._offered: dict[tuple[str, Version], float] = {}
 
-    def view(self, kind: str, state: Version) -> DutyView | None:
+    def view(self, kind: str, version: Version) -> DutyView | None:
         """None if the duty was never granted."""
-        key = self._key(kind, state)
+        key = self._key(kind, version)
         row = self._journal.duty(*key)
         if row is None:
             return None
@@ -49,31 +49,31 @@ class Duties:
         until = lease.until_mono_s if lease else self._opened_mono_s + self._lease_s
         return DutyView(holder, self._members.alive(holder), until - self._mono_s(), done)
 
-    def grant(self, kind: str, state: Version, uuid: str) -> None:
-        key = self._key(kind, state)
+    def grant(self, kind: str, version: Version, uuid: str) -> None:
+        key = self._key(kind, version)
         known = self._journal.duty(*key)
         if known is None or known[0] != uuid:
             self._journal.grant_duty(*key, uuid)
         if (uuid, key) not in self._granted:  # nobody waits for a duty that keeps failing
-            self._granted = {(uuid, key), *(g for g in self._granted if g[1][1] == state)}
+            self._granted = {(uuid, key), *(g for g in self._granted if g[1][1] == version)}
             self._members.set_busy(uuid, True)
         now = self._mono_s()
         self._leases = {k: v for k, v in self._leases.items() if v.until_mono_s > now}
         self._leases[key] = Lease(uuid, now + self._lease_s)
 
-    def finish(self, kind: str, state: Version, uuid: str) -> None:
-        key = self._key(kind, state)
+    def finish(self, kind: str, version: Version, uuid: str) -> None:
+        key = self._key(kind, version)
         self._journal.finish_duty(*key, uuid)
         self._leases.pop(key, None)
 
-    def reopen(self, kind: str, state: Version) -> None:
+    def reopen(self, kind: str, version: Version) -> None:
         """Make a finished duty due again."""
-        if (duty := self.view(kind, state)) is not None and duty.done:
-            self._journal.reopen_duty(*self._key(kind, state))
+        if (duty := self.view(kind, version)) is not None and duty.done:
+            self._journal.reopen_duty(*self._key(kind, version))
 
-    def expire(self, kind: str, state: Version) -> bool:
+    def expire(self, kind: str, version: Version) -> bool:
         """End the lease now, so that no heartbeat renews it. False if that was done before."""
-        key, ended = self._key(kind, state), Lease("", float("-inf"))
+        key, ended = self._key(kind, version), Lease("", float("-inf"))
         before, self._leases[key] = self._leases.get(key), ended
         return before != ended
 
@@ -84,21 +84,21 @@ class Duties:
             if lease.holder == uuid:
                 self._leases[key] = Lease(uuid, until)
 
-    def offer(self, uuid: str, state: Version) -> bool:
+    def offer(self, uuid: str, version: Version) -> bool:
         """Record an offer of a duty to `uuid`. False if the previous offer is too recent."""
         now = self._mono_s()
-        if now - self._offered.get((uuid, state), -OFFER_AGAIN_S) < OFFER_AGAIN_S:
+        if now - self._offered.get((uuid, version), -OFFER_AGAIN_S) < OFFER_AGAIN_S:
             return False
-        self._offered = {k: t for k, t in self._offered.items() if k[1] == state}
-        self._offered[uuid, state] = now
+        self._offered = {k: t for k, t in self._offered.items() if k[1] == version}
+        self._offered[uuid, version] = now
         return True
 
     def leased(self, kind: str) -> set[Version]:
         """The versions for which a duty of this kind is leased."""
         return {state for held, state, _ in self._leases if held == kind}
 
-    def _key(self, kind: str, state: Version) -> DutyKey:
+    def _key(self, kind: str, version: Version) -> DutyKey:
         """A version must be published again after a rewind, because serving has a later policy by
         then. So the key of a publish includes the number of rewinds, and that of a save does not.
         """
-        return kind, state, self._journal.rewinds if kind == PUBLISH else 0
+        return kind, version, self._journal.rewinds if kind == PUBLISH else 0

@@ -71,10 +71,10 @@ class History(Registry):
             raise JournalCorrupt(f"{self._db.where}: the history lacks step {step}")
         return row
 
-    def begin_after(self, state: Version, batch: BatchRef | None) -> None:
-        """Start an empty journal at `state`, whose last batch was `batch` (None if unknown).
+    def begin_after(self, version: Version, batch: BatchRef | None) -> None:
+        """Start an empty journal at `version`, whose last batch was `batch` (None if unknown).
 
-        The steps up to `state` are final. Raises JournalStateError once a batch is sealed.
+        The steps up to `version` are final. Raises JournalStateError once a batch is sealed.
         """
         with self._change():
             if not self.unwritten:
@@ -82,10 +82,10 @@ class History(Registry):
             with self._db.write() as db:
                 db.execute("DELETE FROM checkpoints")
             self._checkpoints = self._load_checkpoints()
-            self._base, self._base_batch = state, batch or _NO_BATCH
-            self._chain.reload(state.step)
-            self._plan.reload(state.step)
-            self._freed_through = state.step
+            self._base, self._base_batch = version, batch or _NO_BATCH
+            self._chain.reload(version.step)
+            self._plan.reload(version.step)
+            self._freed_through = version.step
 
     @property
     def unwritten(self) -> bool:

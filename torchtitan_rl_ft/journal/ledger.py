@@ -387,7 +387,12 @@ class Ledger:
         return answer
 
     def _emit_begin(
-        self, member: Member, state: Version, answer: BeginAnswer, participants: int, quorum_id: int
+        self,
+        member: Member,
+        version: Version,
+        answer: BeginAnswer,
+        participants: int,
+        quorum_id: int,
     ) -> None:
         """Emit an event for an answer other than GO, unless it repeats the previous answer."""
         text = f"{answer.decision}: {answer.reason}"
@@ -399,11 +404,11 @@ class Ledger:
                 self._events,
                 ev.Begin,
                 cause=answer.reason,
-                step=state.step,
+                step=version.step,
                 decision=str(answer.decision),
                 replica_id=member.replica_id,
                 uuid=member.uuid,
-                token=state.history_id,
+                token=version.history_id,
                 participants=participants,
                 quorum_id=quorum_id,
             )
@@ -469,12 +474,12 @@ class Ledger:
         return removable
 
     def live(
-        self, member: Member, state: Version, phase: str, addresses: Sequence[str] = ()
+        self, member: Member, version: Version, phase: str, addresses: Sequence[str] = ()
     ) -> None:
         """Take a heartbeat, which keeps the member alive and renews its leases."""
         if member.uuid not in self._members:
             self.journal.add_member(member)
-        self._members.heartbeat(member, state, phase)
+        self._members.heartbeat(member, version, phase)
         self._joiners.serves_state(member.uuid, addresses)
         self._duties.renew(member.uuid)
 

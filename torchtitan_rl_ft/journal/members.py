@@ -56,19 +56,19 @@ class Members:
     def __contains__(self, uuid: str) -> bool:
         return uuid in self._entries
 
-    def holds(self, member: Member, state: Version, phase: str = "") -> None:
+    def holds(self, member: Member, version: Version, phase: str = "") -> None:
         """Set the member's version from a request of its training loop."""
-        self._entries[member.uuid] = _Entry(member, self.clock(), state, phase)
+        self._entries[member.uuid] = _Entry(member, self.clock(), version, phase)
 
-    def heartbeat(self, member: Member, state: Version, phase: str) -> None:
+    def heartbeat(self, member: Member, version: Version, phase: str) -> None:
         """A heartbeat can arrive late, so it never lowers the member's step."""
         entry = self._entries.get(member.uuid)
         if entry is None or entry.state is None:  # it may have taken a duty from an earlier ledger
             busy = phase in ("publish", "checkpoint")
-            self._entries[member.uuid] = _Entry(member, self.clock(), state, phase, busy)
+            self._entries[member.uuid] = _Entry(member, self.clock(), version, phase, busy)
             return
-        if state.step > entry.state.step:
-            entry.state = state
+        if version.step > entry.state.step:
+            entry.state = version
         entry.seen_mono_s, entry.phase = self.clock(), phase
 
     def set_busy(self, uuid: str, busy: bool) -> bool:

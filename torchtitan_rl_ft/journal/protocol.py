@@ -110,9 +110,10 @@ class LedgerView:
         """The batch to train next, once it is sealed."""
         return self.plan.get(len(self.history_ids))
 
-    def on_chain(self, state: Version) -> bool:
+    def on_chain(self, version: Version) -> bool:
         return (
-            state.step < len(self.history_ids) and self.history_ids[state.step] == state.history_id
+            version.step < len(self.history_ids)
+            and self.history_ids[version.step] == version.history_id
         )
 
     def others(self, uuid: str) -> list[MemberView]:
@@ -154,24 +155,25 @@ def _stop(outcome: OutcomeKind, reason: str, effects: tuple[Effect, ...] = ()) -
 
 
 def decide_begin(
-    view: LedgerView, uuid: str, state: Version, tail: CommitRecord | None
+    view: LedgerView, uuid: str, version: Version, tail: CommitRecord | None
 ) -> BeginAnswer:
-    """Decide whether the member `uuid`, which holds `state`, may train the next batch."""
-    if tail is not None and tail.version == state and continues_tip(view, tail):
-        return _go(view, state.step + 1, "a lost report was adopted", (Adopt(tail),))
+    """Decide whether the member `uuid`, which holds `version`, may train the next batch."""
+    if tail is not None and tail.version == version and continues_tip(view, tail):
+        return _go(view, version.step + 1, "a lost report was adopted", (Adopt(tail),))
     if view.outcome is not None:
         return _stop(view.outcome.kind, view.outcome.reason)
-    if not view.on_chain(state):
-        return _off_chain(view, uuid, state)
-    if state.step == view.tip.step:
-        return _go(view, state.step + 1, "at the tip")
-    if ahead := members_ahead(view, uuid, state.step):
+    if not view.on_chain(version):
+        return _off_chain(view, uuid, version)
+    if version.step == view.tip.step:
+        return _go(view, version.step + 1, "at the tip")
+    if ahead := members_ahead(view, uuid, version.step):
         return BeginAnswer(
-            Decision.WAIT, f"{ahead[0].uuid} is alive and ahead of step {state.step}: heal from it"
+            Decision.WAIT,
+            f"{ahead[0].uuid} is alive and ahead of step {version.step}: heal from it",
         )
-    if state.fresh:
+    if version.fresh:
         return _fresh_and_alone(view)
-    return _behind_and_alone(view, state)
+    return _behind_and_alone(view, version)
 
 
 def continues_tip(view: LedgerView, record: CommitRecord) -> bool:
@@ -186,8 +188,8 @@ def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
     tip, whose report may be in flight.
     """
 
-    def ahead(state: Version) -> bool:
-        return state.step > step and (view.on_chain(state) or state.step == view.tip.step + 1)
+    def ahead(version: Version) -> bool:
+        return version.step > step and (view.on_chain(version) or version.step == view.tip.step + 1)
 
     return [m for m in view.others(uuid) if m.state is None or ahead(m.state)]
 
@@ -195,8 +197,8 @@ def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
 def donors(view: LedgerView, uuid: str) -> list[MemberView]:
     """Other live members from which a trainer of another history can heal."""
 
-    def usable(state: Version) -> bool:
-        return view.on_chain(state) and (not state.fresh or view.tip.step == 0)
+    def usable(version: Version) -> bool:
+        return view.on_chain(version) and (not version.fresh or view.tip.step == 0)
 
     return [m for m in view.others(uuid) if m.state is None or usable(m.state)]
 
@@ -230,8 +232,8 @@ def _go(view: LedgerView, step: int, reason: str, effects: tuple[Effect, ...] = 
     return BeginAnswer(Decision.GO, reason, batch, effects=effects)
 
 
-def _off_chain(view: LedgerView, uuid: str, state: Version) -> BeginAnswer:
-    what = f"{state} is not in the ledger's history"
+def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
+    what = f"{version} is not in the ledger's history"
     if donor := donors(view, uuid):
         return BeginAnswer(Decision.HEAL, f"{what}: heal from {donor[0].uuid}")
     if not view.known_history:
@@ -252,11 +254,11 @@ def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
     return verdict
 
 
-def _behind_and_alone(view: LedgerView, state: Version) -> BeginAnswer:
-    why = f"no live trainer holds a step after {state.step}"
-    if state.step < view.freed_through:
+def _behind_and_alone(view: LedgerView, version: Version) -> BeginAnswer:
+    why = f"no live trainer holds a step after {version.step}"
+    if version.step < view.freed_through:
         return _restore(view, f"{why}, and the batches after it are freed")
-    return _go(view, state.step + 1, why, (Rewind(state.step),))
+    return _go(view, version.step + 1, why, (Rewind(version.step),))
 
 
 def _restore(view: LedgerView, why: str) -> BeginAnswer:
@@ -343,13 +345,13 @@ def tip_is_held(view: LedgerView) -> bool:
     )
 
 
-def must_heal(view: LedgerView, state: Version) -> bool:
-    """Whether `state` is of another history, so that peers must not heal from it.
+def must_heal(view: LedgerView, version: Version) -> bool:
+    """Whether `version` is of another history, so that peers must not heal from it.
 
     torchft heals towards the largest step, so a trainer that missed a rewind would spread its
     superseded weights. A version just past the tip is left to `begin`, which checks its tail.
     """
-    return not view.on_chain(state) and state.step != view.tip.step + 1
+    return not view.on_chain(version) and version.step != view.tip.step + 1
 
 
 # duties -------------------------------------------------------------------------------------
@@ -370,16 +372,16 @@ class DutyView:
 
 
 def decide_duty(
-    view: LedgerView, kind: str, state: Version, uuid: str, duty: DutyView | None
+    view: LedgerView, kind: str, version: Version, uuid: str, duty: DutyView | None
 ) -> tuple[bool, str]:
     """Grant a duty to one member at a time, until it finishes, dies or its lease expires."""
     if kind not in (PUBLISH, SAVE):
         return False, f"no such duty: {kind}"
-    if not view.on_chain(state):
-        return False, f"{state} is not in the ledger's history"
-    if kind == PUBLISH and state != view.tip:
+    if not view.on_chain(version):
+        return False, f"{version} is not in the ledger's history"
+    if kind == PUBLISH and version != view.tip:
         return False, f"outdated: the ledger is at step {view.tip.step}"
-    if kind == SAVE and view.outcome is not None and state != view.tip and tip_is_held(view):
+    if kind == SAVE and view.outcome is not None and version != view.tip and tip_is_held(view):
         return False, f"the run ends at step {view.tip.step}, which another group holds"
     if duty is None:
         return True, "granted"
@@ -393,12 +395,12 @@ def decide_duty(
     return False, f"held by {duty.holder}"
 
 
-def publish_due(view: LedgerView, state: Version, uuid: str, duty: DutyView | None) -> bool:
-    """Whether to offer the publish duty to the waiting member `uuid`, which holds `state`.
+def publish_due(view: LedgerView, version: Version, uuid: str, duty: DutyView | None) -> bool:
+    """Whether to offer the publish duty to the waiting member `uuid`, which holds `version`.
 
     The duty's own holder gets the offer too: if it waits for a batch, its publish has failed.
     """
-    if state != view.tip or (duty is not None and duty.done):
+    if version != view.tip or (duty is not None and duty.done):
         return False
     return duty is None or duty.free or duty.holder == uuid
 

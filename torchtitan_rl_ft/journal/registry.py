@@ -54,16 +54,20 @@ class Registry(Tables):
         rows += self._db.all(query.format("step < ?") + " LIMIT ?", freed, OLD_CHECKPOINTS)
         return [CheckpointRef(*row) for row in rows]
 
-    def add_published(self, version: int, state: Version) -> None:
-        """Record that `state` was published as policy number `version`. Idempotent."""
+    def add_published(self, version_number: int, version: Version) -> None:
+        """Record that `version` was published as policy number `version_number`. Idempotent."""
         with self._change(), self._db.write() as db:
             added = db.execute(
                 "INSERT OR IGNORE INTO published VALUES (?, ?, ?, ?)",
-                (version, state.step, state.history_id, self._wall_s()),
+                (version_number, version.step, version.history_id, self._wall_s()),
             ).rowcount
             if added:
                 self._outbox.put(
-                    db, ev.Publish, step=state.step, version=version, token=state.history_id
+                    db,
+                    ev.Publish,
+                    step=version.step,
+                    version=version_number,
+                    token=version.history_id,
                 )
 
     def published(self) -> tuple[int, Version] | None:
@@ -71,48 +75,48 @@ class Registry(Tables):
         row = self._db.one("SELECT version, step, token FROM published ORDER BY version DESC")
         return None if row is None else (row[0], Version(row[1], row[2]))
 
-    def published_step(self, version: int) -> int:
+    def published_step(self, version_number: int) -> int:
         """The step of the policy with this number. A number that is not recorded yet counts as the
         one before it."""
         row = self._db.one(
             "SELECT step FROM published WHERE version <= ?"
             " ORDER BY version DESC, published_wall_s DESC LIMIT 1",
-            version,
+            version_number,
         )
         return 0 if row is None else row[0]
 
-    def version_of(self, state: Version) -> int | None:
-        """The highest policy number under which `state` was published."""
+    def version_of(self, version: Version) -> int | None:
+        """The highest policy number under which `version` was published."""
         row = self._db.one(
             "SELECT max(version) FROM published WHERE step = ? AND token = ?",
-            state.step,
-            state.history_id,
+            version.step,
+            version.history_id,
         )
         return None if row is None else row[0]
 
     # Duties and members ---------------------------------------------------------------------
 
-    def grant_duty(self, kind: str, state: Version, era: int, holder: str) -> None:
+    def grant_duty(self, kind: str, version: Version, era: int, holder: str) -> None:
         with self._change(), self._db.write() as db:
             db.execute(
                 "INSERT INTO duties VALUES (?, ?, ?, ?, ?, 0) ON CONFLICT DO UPDATE"
                 " SET holder = excluded.holder WHERE done = 0",
-                (kind, state.step, state.history_id, era, holder),
+                (kind, version.step, version.history_id, era, holder),
             )
 
-    def finish_duty(self, kind: str, state: Version, era: int, holder: str) -> None:
+    def finish_duty(self, kind: str, version: Version, era: int, holder: str) -> None:
         with self._change(), self._db.write() as db:
             db.execute(
                 "INSERT OR REPLACE INTO duties VALUES (?, ?, ?, ?, ?, 1)",
-                (kind, state.step, state.history_id, era, holder),
+                (kind, version.step, version.history_id, era, holder),
             )
 
-    def reopen_duty(self, kind: str, state: Version, era: int) -> None:
+    def reopen_duty(self, kind: str, version: Version, era: int) -> None:
         """Mark a finished duty as not done."""
         with self._change(), self._db.write() as db:
             db.execute(
                 "UPDATE duties SET done = 0 WHERE kind = ? AND step = ? AND token = ? AND era = ?",
-                (kind, state.step, state.history_id, era),
+                (kind, version.step, version.history_id, era),
             )
 
     def duty(self, kind: str, state: Version, era: int) -> tuple[str, bool] | None:

@@ -181,7 +181,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
                 await launcher.release(await launcher.kept())
                 ownership.dispose()
 
-        service.releases.continue_above(RunFolder(earlier))
+        service.versions.continue_above(RunFolder(earlier))
         session.write_secret(folder.secret())
         _record_devices(resolved, session)
         hold_memory(setup, session)
@@ -193,7 +193,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
 
         async def serve(claim: Claim) -> None:
             run = RunFolder(claim.owner.run_folder)
-            await service.releases.move(run)
+            await service.versions.move(run)
             service.judge_by(claim.health)
             events.move(run.events, run.path.name)
             await beats.aclose()  # the new job's supervisor watches its own folder

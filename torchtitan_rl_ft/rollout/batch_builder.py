@@ -77,9 +77,9 @@ class BatchBuilder:
         step = self.reserved.get(group_id)
         return step is not None and self._policy().step < min(step, len(self._journal.plan))
 
-    def why_too_old(self, version: int) -> str | None:
-        """Why tokens sampled by `version` cannot go into the next batch, or None if they can."""
-        age = self._age(version)
+    def why_too_old(self, version_number: int) -> str | None:
+        """Why tokens sampled by `version_number` cannot go into the next batch, or None if they can."""
+        age = self._age(version_number)
         return self._age_reason(age) if age > self.rules.max_age else None
 
     def too_late(self, finished: Collection[AcceptedGroup]) -> dict[int, str]:
@@ -183,11 +183,11 @@ class BatchBuilder:
         planned, age = len(self._journal.plan), cache(self._age)
         return [schedule.Waiting(g.group_id, planned - max(map(age, g.versions))) for g in groups]
 
-    def _age(self, version: int) -> int:
-        """The age in the next batch of the tokens that `version` sampled."""
+    def _age(self, version_number: int) -> int:
+        """The age in the next batch of the tokens that `version_number` sampled."""
         if not self._context.trains:
             return 0
-        return max(0, len(self._journal.plan) - self._journal.published_step(version))
+        return max(0, len(self._journal.plan) - self._journal.published_step(version_number))
 
     def _age_reason(self, age: int) -> str:
         return f"{TOO_OLD}: policy age {age}, at most {self.rules.max_age}"

@@ -33,15 +33,15 @@ class PipelineMetrics:
         self._count_blocked_time()
         self.phase, self._entered_s = phase, self._mono_s()
 
-    def published(self, version: int, push_s: float) -> None:
-        """Record that `version` was published `push_s` after its commit."""
-        self._published[version] = (push_s, self._mono_s())
+    def published(self, version_number: int, push_s: float) -> None:
+        """Record that `version_number` was published `push_s` after its commit."""
+        self._published[version_number] = (push_s, self._mono_s())
 
-    def served(self, version: int, seen_s: float) -> None:
-        """Record that an engine was first seen serving `version` at `seen_s`."""
-        if version not in self._published:
+    def served(self, version_number: int, seen_s: float) -> None:
+        """Record that an engine was first seen serving `version_number` at `seen_s`."""
+        if version_number not in self._published:
             return
-        push_s, published_s = self._published[version]
+        push_s, published_s = self._published[version_number]
         committed_s = published_s - push_s
         # Serving may answer the poll for a new version before it answers the trainer's publish.
         pushed_s = max(committed_s, min(published_s, seen_s))
@@ -49,7 +49,7 @@ class PipelineMetrics:
             "weights/push_s": pushed_s - committed_s,
             "weights/pull_s": max(0.0, seen_s - pushed_s),
         }
-        self._published = {v: times for v, times in self._published.items() if v > version}
+        self._published = {v: times for v, times in self._published.items() if v > version_number}
 
     def take(self, accepted_groups: int, sealed_batches: int) -> dict[str, Any]:
         """One batch's values for `metrics.jsonl`. Resets the counters."""

@@ -28,9 +28,9 @@ class PolicyWatch:
         self.unavailable: str | None = None
         """Why the last poll failed."""
 
-    def serving(self, state: Version) -> ServedPolicy | None:
-        """The current policy, if it has the weights `state`."""
-        return self.current if self.current is not None and self.current.state == state else None
+    def serving(self, version: Version) -> ServedPolicy | None:
+        """The current policy, if it has the weights `version`."""
+        return self.current if self.current is not None and self.current.state == version else None
 
     async def run(self) -> None:
         """Long-poll serving until cancelled."""

@@ -154,7 +154,9 @@ class Replies:
         )
 
 
-def _require_version(samples: Sequence[Sample], version: int) -> None:
+def _require_version(samples: Sequence[Sample], version_number: int) -> None:
     found = {v for sample in samples for v in (sample.min_version, sample.max_version)}
-    if found != {version}:
-        raise GenerationFailed(f"answered by policy versions {sorted(found)}, not by {version}")
+    if found != {version_number}:
+        raise GenerationFailed(
+            f"answered by policy versions {sorted(found)}, not by {version_number}"
+        )

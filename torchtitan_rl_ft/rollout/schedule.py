@@ -55,14 +55,14 @@ class Policy:
     step: int
 
 
-def known_policy(version: int, state: Version, history_ids: Sequence[str]) -> Policy:
+def known_policy(version_number: int, version: Version, history_ids: Sequence[str]) -> Policy:
     """Place a served policy in the run's history. `history_ids[k]` is the id after k commits.
 
     A policy from another history is left over from a rewind. The tip will be published as the next
     version, so such a policy counts as that of the step before the tip.
     """
-    known = state.step < len(history_ids) and history_ids[state.step] == state.history_id
-    return Policy(version, state.step if known else len(history_ids) - 2)
+    known = version.step < len(history_ids) and history_ids[version.step] == version.history_id
+    return Policy(version_number, version.step if known else len(history_ids) - 2)
 
 
 def version_at(policy: Policy, step: int) -> int:

@@ -198,7 +198,7 @@ def _meta(
     groups: Sequence[AcceptedGroup],
     arrays: dict[str, np.ndarray],
     masked: Sequence[_MaskedGroup],
-    version: int,
+    version_number: int,
 ) -> dict[str, Any]:
     """Batch statistics."""
     rewards = arrays["rewards"][np.isfinite(arrays["rewards"])].astype(np.float64)
@@ -210,7 +210,7 @@ def _meta(
         "reward/std": float(rewards.std()) if len(rewards) else None,
         "reward/missing": int(len(arrays["rewards"]) - len(rewards)),
         **reward_metrics(g.reward_log for g in groups),
-        "policy_version": version,
+        "policy_version": version_number,
         "policy_age/mean": sum(m.age_sum for m in masked) / tokens if tokens else None,
         "policy_age/max": max(m.age_max for m in masked),
         "response_tokens/mean": _mean(lengths),

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.rpc.serving import (
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.policy.holder_directory import HolderDirectory
 from torchtitan_rl_ft.serving.policy.offered import with_manifest
-from torchtitan_rl_ft.serving.policy.releases import PublishLate, PublishRefused
+from torchtitan_rl_ft.serving.policy.published import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import NotColocated, ServingService
 from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
@@ -121,7 +121,7 @@ class Routes:
         self._check_publisher(body.attempt)
         try:
             async with with_manifest(body, self._directory) as complete:
-                published = await self._service.releases.publish(
+                published = await self._service.versions.publish(
                     complete, lambda: self._check_publisher(body.attempt)
                 )
         except PublishRefused as e:
@@ -149,7 +149,7 @@ class Routes:
             answer = await service.wait_version(query.after, 0.0)
             awaits = self._ownership.awaits_publish if self._ownership is not None else None
             return web.json_response({**answer, "serving": 0, "awaits_publish": awaits})
-        if (awaits := service.releases.awaits_publish) is not None:
+        if (awaits := service.versions.awaits_publish) is not None:
             answer = await service.wait_version(query.after, min(timeout_s, CLOSED_POLL_S))
             return web.json_response({**answer, "awaits_publish": awaits})
         return web.json_response(await service.wait_version(query.after, timeout_s))
@@ -158,7 +158,7 @@ class Routes:
         """The `Location` of version (`step`, `token`). 410 if it is gone, 503 if it may return."""
         version = read_query(request, Version)
         try:
-            location = self._service.releases.locate(version)
+            location = self._service.versions.locate(version)
         except WeightsLost as e:
             raise RequestError(410, str(e)) from e
         if location is None:

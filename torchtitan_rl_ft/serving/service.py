@@ -37,7 +37,7 @@ from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.frozen import require_checkpoint
-from torchtitan_rl_ft.serving.policy.releases import Releases
+from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.policy.weight_servers import NodeTransport, WeightServers
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
@@ -101,7 +101,7 @@ class ServingService:
         self._lent_slots = LentSlots(self._records.path.with_name(LENT_SLOTS_FILE))
         self.lending = Lending(self.pool.slots, self._shared, self._lent_slots)
         self.weight_servers = WeightServers(servers, self._shared) if servers else None
-        self.releases = Releases(self._shared, self.pool, self.weight_servers)
+        self.versions = PublishedVersions(self._shared, self.pool, self.weight_servers)
         self.gateway = self._make_gateway(gateway_program) if rollout.router == "smg" else None
         self.sampler = Sampler(self.pool, self._shared, self.gateway, randomness)
 
@@ -132,7 +132,7 @@ class ServingService:
         """Adopt what an earlier serving role left, and start what is missing. `job_id` is the job
         that owns the session; devices that were lent to another job are taken back. Raises
         RecordsCorrupt, LentSlotsCorrupt."""
-        await self.releases.open()
+        await self.versions.open()
         self._frozen = [
             asyncio.create_task(require_checkpoint(g, self.pool, self._shared))
             for g in engine_groups(self._rollout)
@@ -146,12 +146,12 @@ class ServingService:
                 self._background.append(asyncio.create_task(part.run()))
         self._scaling.finish_removals(record.slot for record, _ in found.rejected)
         held = await highest_held(self._shared.http, found.adopted.values())
-        await self.releases.number_above(held)
+        await self.versions.number_above(held)
         if self._colocation is not None:
             self._colocation.open(found.memory_lent)
             self._background.append(asyncio.create_task(self._colocation.run()))
         self.pool.open(found.adopted, lent_slots=lent_slots)
-        self._background.append(asyncio.create_task(self.releases.restore()))
+        self._background.append(asyncio.create_task(self.versions.restore()))
         await self.lending.reclaim(job_id)
 
     async def _inherit(self, lent: Container[int]) -> Inheritance:
@@ -254,7 +254,7 @@ class ServingService:
     @property
     def version(self) -> int:
         """The version that engines must serve, or 0 before the first publish."""
-        return release.version if (release := self.releases.current) is not None else 0
+        return release.number if (release := self.versions.current) is not None else 0
 
     async def wait_version(self, after: int, timeout_s: float) -> dict[str, Any]:
         """The current version, once it is above `after` and served, or at the timeout."""
@@ -266,10 +266,10 @@ class ServingService:
         if self._shared.version > max(after, 0) and not served():
             self.pool.take_memory_back()  # the caller sends no request until an engine is back
         await self._changes.wait_until(served, timeout_s)
-        if (release := self.releases.current) is None:
+        if (release := self.versions.current) is None:
             return {"version": 0, "step": None, "token": None, "serving": 0}
-        serving = self.pool.answering(release.version)
-        return {"version": release.version, **release.weights.to_json(), "serving": serving}
+        serving = self.pool.answering(release.number)
+        return {"version": release.number, **release.version.to_json(), "serving": serving}
 
     async def check(self, timeout_s: float) -> dict[str, Any]:
         """Probe all serving engines now. This is the answer of `/v1/check`."""
@@ -277,12 +277,12 @@ class ServingService:
         return {"checked": checked, "retired": retired}
 
     def status(self) -> dict[str, Any]:
-        target, release, servers = self.pool.target, self.releases.current, self.weight_servers
+        target, release, servers = self.pool.target, self.versions.current, self.weight_servers
         return {
             "version": self.version,
-            "step": release.weights.step if release is not None else None,
+            "step": release.version.step if release is not None else None,
             "proof": target.proof.kind if target is not None else None,
-            "dtype": self.releases.dtype,
+            "dtype": self.versions.dtype,
             "groups": self.pool.groups(),
             "gateway": self.gateway.to_json() if self.gateway is not None else None,
             "transport": "disk" if servers is None else "nixl",

@@ -9,7 +9,11 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from torchtitan_rl_ft.weights.proof import Checksums, Proof
-from torchtitan_rl_ft.weights.transports.base import Release, TransportFailed, WeightTransport
+from torchtitan_rl_ft.weights.transports.base import (
+    NumberedVersion,
+    TransportFailed,
+    WeightTransport,
+)
 
 WEIGHTS = "weights"
 """SGLang's tag for the memory that holds the weights."""
@@ -32,7 +36,9 @@ class WeightTarget(Protocol):
 
     async def abort_all(self, timeout_s: float) -> None: ...
 
-    async def load(self, path: str, version: int, flush_cache: bool, timeout_s: float) -> None: ...
+    async def load(
+        self, path: str, version_number: int, flush_cache: bool, timeout_s: float
+    ) -> None: ...
 
     async def flush(self, timeout_s: float) -> None: ...
 
@@ -60,43 +66,49 @@ class Installer:
         self.flushes = pause_mode != "in_place"
 
     async def install(
-        self, engine: WeightTarget, release: Release, proof: Proof, digest_before: str | None
+        self,
+        engine: WeightTarget,
+        numbered: NumberedVersion,
+        proof: Proof,
+        digest_before: str | None,
     ) -> Installed:
         """Pause, load, prove, resume. An engine that has freed its memory first takes back that of
         the weights, and the rest after the load.
 
-        Raises InstallFailed, WeightsInvalid (the release is damaged, not the engine), and the
+        Raises InstallFailed, WeightsInvalid (the version is damaged, not the engine), and the
         errors of the engine and the transport. If the engine was paused by then, it stays paused
         and its weights are unknown.
         """
         left_s = self._countdown()
-        path = await self._transport.fetch(release, left_s())
+        path = await self._transport.fetch(numbered, left_s())
         fetched = time.monotonic()
         has_cache = not engine.released
         await engine.resume_memory((WEIGHTS,), left_s())
         await engine.pause(self._pause_mode, left_s())
         paused = time.monotonic()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
-        await engine.load(str(path), release.version, self.flushes and has_cache, left_s())
+        await engine.load(str(path), numbered.number, self.flushes and has_cache, left_s())
         await engine.resume_memory(tuple(engine.released), left_s())
         if self.flushes:
             await engine.flush(left_s())
         loaded = time.monotonic()
         try:
-            await _prove(engine, release.version, proof, before, digest_before, left_s)
+            await _prove(engine, numbered.number, proof, before, digest_before, left_s)
         except InstallFailed:
-            await self._transport.verify(release, left_s())  # raises if the bytes are to blame
+            await self._transport.verify(numbered, left_s())  # raises if the bytes are to blame
             raise
         proved = time.monotonic()
         await engine.resume(left_s())
         return Installed(loaded - paused, proved - loaded, time.monotonic() - fetched)
 
-    async def verify(self, release: Release) -> None:
-        """Raises WeightsInvalid or TransportFailed if the release's bytes are damaged."""
-        await self._transport.verify(release, self._timeout_s)
+    async def verify(self, numbered: NumberedVersion) -> None:
+        """Raises WeightsInvalid or TransportFailed if the version's bytes are damaged."""
+        await self._transport.verify(numbered, self._timeout_s)
 
-    async def prove(self, engine: WeightTarget, release: Release, proof: Proof) -> Installed:
-        """Check that an adopted engine already holds `release`, and resume it. Its previous owner
+    async def prove(
+        self, engine: WeightTarget, numbered: NumberedVersion, proof: Proof
+    ) -> Installed:
+        """Check that an adopted engine already holds `numbered`, and resume it. Its previous owner
         may have died during an update; that owner's requests are aborted.
 
         Raises as `install`, also if the expected checksums are not known yet.
@@ -110,7 +122,7 @@ class Installer:
             raise InstallFailed("no engine has reported the checksums of this version yet")
         if self.flushes:
             await engine.flush(left_s())
-        await _prove(engine, release.version, proof, [], None, left_s)
+        await _prove(engine, numbered.number, proof, [], None, left_s)
         proved = time.monotonic()
         await engine.resume(left_s())
         return Installed(0.0, proved - paused, time.monotonic() - start)

@@ -87,7 +87,7 @@ def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
 
 
 class Proof:
-    """Checks the checksums of the engines that claim to hold one release."""
+    """Checks the checksums of the engines that claim to hold one version."""
 
     def __init__(self, model_digest: str, exact: dict[str, str] | None) -> None:
         self.model_digest = model_digest

@@ -40,7 +40,7 @@ class Answer:
 
 
 async def sample_answers(
-    rollout: GroupRollout, sets: Sequence[EvaluationSet], version: int, config: Sections
+    rollout: GroupRollout, sets: Sequence[EvaluationSet], version_number: int, config: Sections
 ) -> list[Answer]:
     """In no fixed order. A prompt's k answers are split into groups of the size that training
     uses, so that no request, reward call or number of open episodes grows with k."""
@@ -56,8 +56,8 @@ async def sample_answers(
 
     async def work(groups: Iterator[list[Answer]], sampling: Sampling) -> None:
         for group in groups:
-            evaluated = Evaluated(version, sampling, group[0].eval_set, group[0].sample)
-            await _fill(group, rollout, f"eval-{version}-{next(numbers)}", evaluated)
+            evaluated = Evaluated(version_number, sampling, group[0].eval_set, group[0].sample)
+            await _fill(group, rollout, f"eval-{version_number}-{next(numbers)}", evaluated)
             answers.extend(group)
 
     # A greedy request changes what SGLang draws for the seeds in its batch.

@@ -107,7 +107,7 @@ def _mean_of_means(prompts: Sequence[Sequence[float]]) -> float | None:
     return _mean([sum(values) / len(values) for values in prompts])
 
 
-def _line(answer: Answer, of: EvaluationSet, version: int) -> dict[str, Any]:
+def _line(answer: Answer, of: EvaluationSet, version_number: int) -> dict[str, Any]:
     prompt = answer.prompt
     line = {"question": prompt.question, "prompt": prompt.text, "answer": prompt.answer}
     if of.name:
@@ -119,5 +119,5 @@ def _line(answer: Answer, of: EvaluationSet, version: int) -> dict[str, Any]:
     if answer.transcript:  # a message may hold NaN, which eval.json may not
         line["episode"] = json_text.parse(json_text.text_of(asdict(answer.transcript)).encode())
     if answer.response is not None:
-        line |= {"response": answer.response, "reward": answer.reward, "version": version}
+        line |= {"response": answer.response, "reward": answer.reward, "version": version_number}
     return line

@@ -32,7 +32,7 @@ class GatewayRoute(EngineClient):
         self,
         http: aiohttp.ClientSession,
         gateway: GatewayClient,
-        version: int,
+        version_number: int,
         group: EngineGroup,
         engines: Callable[[], Iterable[Engine]],
         unrouted: set[GatewayRoute],
@@ -40,7 +40,7 @@ class GatewayRoute(EngineClient):
     ) -> None:
         """The route is in `unrouted` while its request runs on an engine that is not known yet."""
         super().__init__(http, gateway.url, NAME)
-        self.version, self.group, self._engines = version, group, engines
+        self.version, self.group, self._engines = version_number, group, engines
         self.stream_headers |= {**gateway.headers, ROUTING_KEY: routing_key}
         self.gone = asyncio.Event()
         """Set when the chosen engine is retired."""

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.samples import FROZEN_VERSION
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid, checkpoint_manifest
 from torchtitan_rl_ft.weights.proof import derive_proof
 from torchtitan_rl_ft.weights.reading import read_in_thread
-from torchtitan_rl_ft.weights.transports.base import Release
+from torchtitan_rl_ft.weights.transports.base import NumberedVersion
 
 
 async def require_checkpoint(group: EngineGroup, pool: EnginePool, shared: Shared) -> None:
@@ -28,5 +28,5 @@ async def require_checkpoint(group: EngineGroup, pool: EnginePool, shared: Share
         raise PoolFailed(f"{reason} (rollout.engine_start_timeout_s)", never_up=True) from None
     except (WeightsInvalid, OSError, ValueError) as e:
         raise PoolFailed(f"group {group.name}: {e}", never_up=True) from e
-    release = Release(FROZEN_VERSION, manifest.version, str(path), manifest.digest)
-    pool.require({group.name: Target(release, proof)})
+    numbered = NumberedVersion(FROZEN_VERSION, manifest.version, str(path), manifest.digest)
+    pool.require({group.name: Target(numbered, proof)})

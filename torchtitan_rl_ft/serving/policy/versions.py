@@ -11,9 +11,9 @@ import msgspec
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
-from torchtitan_rl_ft.weights.transports.base import Release
+from torchtitan_rl_ft.weights.transports.base import NumberedVersion
 
-KEPT_RELEASES = 2
+KEPT_VERSIONS = 2
 VERSIONS_FILE = "versions.json"
 
 
@@ -21,7 +21,7 @@ class VersionsCorrupt(Exception):
     """`versions.json` cannot be read. Continuing could assign a number twice."""
 
 
-class _StoredRelease(msgspec.Struct):
+class _StoredVersion(msgspec.Struct):
     version: int
     step: int
     token: str
@@ -33,11 +33,11 @@ class _StoredRelease(msgspec.Struct):
 
 class _Stored(msgspec.Struct):
     next: int
-    releases: list[_StoredRelease]
+    releases: list[_StoredVersion]
 
 
 class VersionStore:
-    """The recent releases of a run, newest last. Raises VersionsCorrupt."""
+    """The recent versions of a run, newest last. Raises VersionsCorrupt."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._path = folder, folder / VERSIONS_FILE
@@ -48,10 +48,10 @@ class VersionStore:
         except msgspec.DecodeError as e:
             raise VersionsCorrupt(f"{self._path} cannot be read ({e}); restore or remove it") from e
         self.next = stored.next
-        """The number of the next release."""
+        """The number of the next version."""
 
-        self._releases = [
-            Release(number, Version(step, history_id), *rest)
+        self._recent = [
+            NumberedVersion(number, Version(step, history_id), *rest)
             for number, step, history_id, *rest in map(msgspec.structs.astuple, stored.releases)
         ]
 
@@ -61,35 +61,35 @@ class VersionStore:
         self._write()
 
     @property
-    def newest(self) -> Release | None:
-        return self._releases[-1] if self._releases else None
+    def newest(self) -> NumberedVersion | None:
+        return self._recent[-1] if self._recent else None
 
-    def find(self, weights: Version) -> Release | None:
-        """The newest release of these weights."""
-        return next((r for r in reversed(self._releases) if r.weights == weights), None)
+    def find(self, version: Version) -> NumberedVersion | None:
+        """The newest version of these weights."""
+        return next((r for r in reversed(self._recent) if r.version == version), None)
 
-    def of(self, number: int | None) -> Release | None:
-        return next((r for r in self._releases if r.version == number), None)
+    def of(self, number: int | None) -> NumberedVersion | None:
+        return next((r for r in self._recent if r.number == number), None)
 
-    def add(self, manifest: Manifest, path: str) -> Release:
+    def add(self, manifest: Manifest, path: str) -> NumberedVersion:
         """Assign the next number, durably. `path` is empty for weights in memory."""
         image = ("", 0) if path else (manifest.image.layout_digest, manifest.image.nbytes)
-        release = Release(self.next, manifest.version, path, manifest.digest, *image)
+        numbered = NumberedVersion(self.next, manifest.version, path, manifest.digest, *image)
         self.next += 1
-        self._releases.append(release)
+        self._recent.append(numbered)
         self._write()
-        return release
+        return numbered
 
-    def prune(self, needed: Iterable[int]) -> list[Release]:
-        """Forget the releases that are neither among the newest nor `needed`, and remove their
+    def prune(self, needed: Iterable[int]) -> list[NumberedVersion]:
+        """Forget the versions that are neither among the newest nor `needed`, and remove their
         folders. A folder outside the run's own weights folder is left alone."""
-        keep = {r.version for r in self._releases[-KEPT_RELEASES:]} | set(needed)
-        gone = [r for r in self._releases if r.version not in keep]
+        keep = {r.number for r in self._recent[-KEPT_VERSIONS:]} | set(needed)
+        gone = [r for r in self._recent if r.number not in keep]
         if not gone:
             return []
-        self._releases = [r for r in self._releases if r.version in keep]
+        self._recent = [r for r in self._recent if r.number in keep]
         self._write()
-        for path in map(Path, {r.path for r in gone} - {"", *(r.path for r in self._releases)}):
+        for path in map(Path, {r.path for r in gone} - {"", *(r.path for r in self._recent)}):
             if path.parent == self._folder:
                 # The manifest goes first, so that a half-removed folder counts as incomplete.
                 (path / MANIFEST_FILE).unlink(missing_ok=True)
@@ -97,17 +97,17 @@ class VersionStore:
         return gone
 
     def _write(self) -> None:
-        releases = [
-            _StoredRelease(
-                r.version,
-                r.weights.step,
-                r.weights.history_id,
+        versions = [
+            _StoredVersion(
+                r.number,
+                r.version.step,
+                r.version.history_id,
                 r.path,
                 r.manifest_digest,
                 r.layout_digest,
                 r.nbytes,
             )
-            for r in self._releases
+            for r in self._recent
         ]
-        data = msgspec.json.encode(_Stored(self.next, releases))
+        data = msgspec.json.encode(_Stored(self.next, versions))
         write_atomic(self._path, msgspec.json.format(data, indent=1))

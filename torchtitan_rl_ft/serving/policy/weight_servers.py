@@ -33,9 +33,9 @@ from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
 from torchtitan_rl_ft.weights.server.leftovers import LINKS, link, remove_leftovers
 from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Free, Reserve, Verify
 from torchtitan_rl_ft.weights.transports.base import (
-    Release,
-    ReleaseSuperseded,
+    NumberedVersion,
     TransportFailed,
+    VersionSuperseded,
     WeightsLost,
 )
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
@@ -255,17 +255,17 @@ class WeightServers:
         limit_s = scaled_s(WORK_LIMIT_S, commit.manifest.nbytes)
         return await server.call_across_restarts(lambda: commit, Committed, limit_s)
 
-    async def inherited(self, release: Release) -> Manifest:
-        """The manifest of a release that an earlier serving role left in memory. The caller bounds
+    async def inherited(self, numbered: NumberedVersion) -> Manifest:
+        """The manifest of a version that an earlier serving role left in memory. The caller bounds
         the wait. Raises WeightsLost."""
-        digest = release.manifest_digest
+        digest = numbered.manifest_digest
 
         def find() -> Manifest | None:
             return next((s.inherited[digest] for s in self.all if digest in s.inherited), None)
 
         await self._changes.wait_until(lambda: bool(find()) or self._set.settled, math.inf)
         if (manifest := find()) is None:
-            raise WeightsLost(f"no weight server has {release.weights}")
+            raise WeightsLost(f"no weight server has {numbered.version}")
         return manifest
 
     # Who holds what -------------------------------------------------------------------------
@@ -329,16 +329,16 @@ def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committ
 
 
 class NodeTransport:
-    """The `WeightTransport` of the engine in a slot. Releases on disk are loaded from there."""
+    """The `WeightTransport` of the engine in a slot. Versions on disk are loaded from there."""
 
     def __init__(self, servers: WeightServers, slot: int) -> None:
         self._servers, self._slot = servers, slot
 
-    async def fetch(self, release: Release, deadline_s: float) -> Path:
+    async def fetch(self, numbered: NumberedVersion, deadline_s: float) -> Path:
         """An engine takes one path for all of its nodes, so on several it gets a link."""
-        if release.path:
-            return await DiskTransport().fetch(release, deadline_s)
-        copies = await self._wait_for_copies(release, deadline_s)
+        if numbered.path:
+            return await DiskTransport().fetch(numbered, deadline_s)
+        copies = await self._wait_for_copies(numbered, deadline_s)
         if len(copies) == 1:
             return Path(copies[0][1].path)
         path = self._servers.setup.memory / LINKS / f"engine-{self._slot}"
@@ -348,24 +348,24 @@ class NodeTransport:
             raise TransportFailed(f"cannot create {path}: {e}") from e
         return path
 
-    async def verify(self, release: Release, deadline_s: float) -> None:
+    async def verify(self, numbered: NumberedVersion, deadline_s: float) -> None:
         """Damaged chunks are fetched again from another server, if there is one."""
-        if release.path:
-            return await DiskTransport().verify(release, deadline_s)
-        for server, copy in await self._wait_for_copies(release, deadline_s):
+        if numbered.path:
+            return await DiskTransport().verify(numbered, deadline_s)
+        for server, copy in await self._wait_for_copies(numbered, deadline_s):
             limit_s = scaled_s(WORK_LIMIT_S, copy.nbytes)
             try:
                 server.record(copy := await server.call(Verify(copy.id), Copy, limit_s))
             except ServerError as e:
                 raise TransportFailed(str(e)) from e
             if not copy.complete:
-                self._check_not_lost(release, copy.problem)
+                self._check_not_lost(numbered, copy.problem)
                 raise TransportFailed(copy.problem)
 
     async def _wait_for_copies(
-        self, release: Release, limit_s: float
+        self, numbered: NumberedVersion, limit_s: float
     ) -> list[tuple[WeightServer, Copy]]:
-        digest, end_s = release.manifest_digest, time.monotonic() + limit_s
+        digest, end_s = numbered.manifest_digest, time.monotonic() + limit_s
         while True:
             if not (servers := self._servers.of_engine(self._slot)):
                 raise TransportFailed("the engine's node was lost")
@@ -373,18 +373,18 @@ class NodeTransport:
             if (server := next((s for s in servers if s not in copies), None)) is None:
                 return list(copies.items())
             if not self._servers.is_coming(digest, server):
-                raise ReleaseSuperseded(f"{release.weights} is superseded")
-            self._check_not_lost(release)
+                raise VersionSuperseded(f"{numbered.version} is superseded")
+            self._check_not_lost(numbered)
             if server.node and server.policy.parked:  # no other server can stand in
                 raise TransportFailed(server.parked_reason)
             if time.monotonic() >= end_s:
                 why = server.problem or ("it is still arriving" if server.client else "it is down")
                 raise TransportFailed(
-                    f"{server.name} did not get {release.weights} within {limit_s:.3g} s: {why}"
+                    f"{server.name} did not get {numbered.version} within {limit_s:.3g} s: {why}"
                 )
             await server.changes.next(RECHECK_S)
 
-    def _check_not_lost(self, release: Release, why: str = "") -> None:
+    def _check_not_lost(self, numbered: NumberedVersion, why: str = "") -> None:
         current = self._servers.current
-        if current is not None and current.digest == release.manifest_digest:
+        if current is not None and current.digest == numbered.manifest_digest:
             self._servers.check_not_lost(current, why)

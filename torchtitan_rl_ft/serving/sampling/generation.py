@@ -37,15 +37,15 @@ class Generation:
         self.callers = 0
         task.add_done_callback(lambda _: progress.changes.notify())
 
-    def answers(self, digest: int, version: int) -> bool:
-        """Whether the result is, or will be, valid for that request under the current `version`."""
+    def answers(self, digest: int, version_number: int) -> bool:
+        """Whether the result is, or will be, valid for that request under the current `version_number`."""
         if digest != self._digest or self.task.cancelling():
             return False
         if not self.task.done():
             return True
         if self.task.cancelled() or self.task.exception() is not None:
             return False
-        return all(s.max_version in (version, FROZEN_VERSION) for s in self.task.result())
+        return all(s.max_version in (version_number, FROZEN_VERSION) for s in self.task.result())
 
     def result(self) -> list[Sample]:
         """The samples of the finished task. Raises RequestError."""

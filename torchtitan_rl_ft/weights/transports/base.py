@@ -11,15 +11,15 @@ from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 
 
 @dataclass(frozen=True)
-class Release:
-    """Published `weights` and the number that serving gave them, `version`.
+class NumberedVersion:
+    """A published version and the number that serving gave it.
 
-    `path` is their folder on disk. It is empty if they are in the memory of the weight servers;
+    `path` is its folder on disk. It is empty if the weights are in the memory of the weight servers;
     `layout_digest` and `nbytes` then describe their image.
     """
 
-    version: int
-    weights: Version
+    number: int
+    version: Version
     path: str
     manifest_digest: str
     layout_digest: str = ""
@@ -32,24 +32,24 @@ class Release:
 
 
 class TransportFailed(Exception):
-    """The release did not reach this node in time. Another attempt may succeed."""
+    """The version did not reach this node in time. Another attempt may succeed."""
 
 
-class ReleaseSuperseded(TransportFailed):
-    """A newer release exists, so this one is no longer transferred."""
+class VersionSuperseded(TransportFailed):
+    """A newer version exists, so this one is no longer transferred."""
 
 
 class WeightsLost(WeightsInvalid):
-    """No weight server holds the release. It has to be published again."""
+    """No weight server holds the version. It has to be published again."""
 
 
 class WeightTransport(Protocol):
-    """Provides a release as a folder that the engines of one node can load."""
+    """Provides a version as a folder that the engines of one node can load."""
 
-    async def fetch(self, release: Release, deadline_s: float) -> Path:
+    async def fetch(self, numbered: NumberedVersion, deadline_s: float) -> Path:
         """The complete folder. Cheap to call again. Raises TransportFailed, WeightsInvalid."""
         ...
 
-    async def verify(self, release: Release, deadline_s: float) -> None:
+    async def verify(self, numbered: NumberedVersion, deadline_s: float) -> None:
         """Compare every byte of the folder with its manifest. Raises as `fetch`."""
         ...

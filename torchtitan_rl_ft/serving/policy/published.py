@@ -30,13 +30,13 @@ from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location, Published, PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout, PendingProof, Proof
 from torchtitan_rl_ft.weights.server.client import ServerError
-from torchtitan_rl_ft.weights.transports.base import Release, WeightsLost
+from torchtitan_rl_ft.weights.transports.base import NumberedVersion, WeightsLost
 
 Permit = Callable[[], None]
 """Raises if the sender of a publish no longer owns the session."""
 
 
-class Releases:
+class PublishedVersions:
     """Lives in one event loop. Raises VersionsCorrupt."""
 
     def __init__(self, shared: Shared, pool: EnginePool, servers: WeightServers | None) -> None:
@@ -47,19 +47,19 @@ class Releases:
         self._groups = [g for g in engine_groups(shared.rollout) if takes_versions(g)]
         self._store = VersionStore(shared.folder.weights)
         self._numbering, self._moving = asyncio.Lock(), asyncio.Lock()
-        self._tasks: set[asyncio.Task[Release]] = set()
+        self._tasks: set[asyncio.Task[NumberedVersion]] = set()
         self._shapes: dict[str, tuple[str, list[int]]] = {}
         self._verified_senders: set[str | None] = set()
         """The job whose publish was verified last, if there is one."""
 
-        self._restoring: Release | None = None
+        self._restoring: NumberedVersion | None = None
         self._lost: int | None = None
 
     @property
-    def current(self) -> Release | None:
-        """The release that engines must serve, or the one that is being restored."""
+    def current(self) -> NumberedVersion | None:
+        """The version that engines must serve, or the one that is being restored."""
         target = self._pool.target
-        return target.release if target is not None else self._restoring
+        return target.numbered if target is not None else self._restoring
 
     @property
     def awaits_publish(self) -> str | None:
@@ -74,62 +74,64 @@ class Releases:
         external = bool(self._shared.rollout.external_urls)
         return common_dtype((layout.dtype for layout in self._layouts()), external=external)
 
-    def locate(self, weights: Version) -> Location | None:
+    def locate(self, version: Version) -> Location | None:
         """Where these weights are. None while no weight server holds the newest ones; raises
         WeightsLost for older ones that are gone."""
-        release = self._store.find(weights)
-        if release is not None and release.path:
-            return Location(release.path)
-        found = self._servers.locate(weights) if self._servers is not None else None
-        if found is None and (release is None or release != self._store.newest):
-            raise WeightsLost(f"serving no longer has the weights of step {weights.step}")
+        numbered = self._store.find(version)
+        if numbered is not None and numbered.path:
+            return Location(numbered.path)
+        found = self._servers.locate(version) if self._servers is not None else None
+        if found is None and (numbered is None or numbered != self._store.newest):
+            raise WeightsLost(f"serving no longer has the weights of step {version.step}")
         return found
 
     def _in_use(self) -> list[str]:
-        releases = [self.current, *(self._store.of(e.loading) for e in self._pool.engines)]
-        return [release.manifest_digest for release in releases if release is not None]
+        versions = [self.current, *(self._store.of(e.loading) for e in self._pool.engines)]
+        return [numbered.manifest_digest for numbered in versions if numbered is not None]
 
     # Continuing after an earlier serving role or job ----------------------------------------
 
     async def open(self) -> None:
-        """Restore the newest release if it is on disk. One in memory waits for `restore`."""
+        """Restore the newest version if it is on disk. One in memory waits for `restore`."""
         self._restoring = self._store.newest
         if self._restoring is not None and self._restoring.path:
             await self.restore()
 
     async def restore(self) -> None:
-        """Require the newest release of an earlier serving role again."""
-        if (release := self._restoring) is None:
+        """Require the newest version of an earlier serving role again."""
+        if (numbered := self._restoring) is None:
             return
         limit_s = self._shared.rollout.engine_start_timeout_s
         try:
-            async with asyncio.timeout(limit_s), self._reread(release) as (manifest, proofs):
-                if self._restoring is release:
+            async with asyncio.timeout(limit_s), self._reread(numbered) as (manifest, proofs):
+                if self._restoring is numbered:
                     self._check_shapes(manifest)
-                    self._require(release, manifest, proofs)
+                    self._require(numbered, manifest, proofs)
         except (WeightsInvalid, ServerError, OSError) as e:
-            if self._restoring is not release:
+            if self._restoring is not numbered:
                 return
-            if release.path:
+            if numbered.path:
                 self._restoring = None
             else:
-                self._lost = release.version
+                self._lost = numbered.number
             why = str(e) or f"it was not read within {limit_s:g} s"
-            cause = f"version {release.version} of an earlier serving role cannot be used: {why}"
-            ev.emit(self._events, ev.Warn, cause=cause, version=release.version)
+            cause = f"version {numbered.number} of an earlier serving role cannot be used: {why}"
+            ev.emit(self._events, ev.Warn, cause=cause, version=numbered.number)
             self._shared.changes.notify()
 
     @contextlib.asynccontextmanager
-    async def _reread(self, release: Release) -> AsyncIterator[tuple[Manifest, list[Proof]]]:
-        if release.path:
-            manifest, proofs = await prove_folder(Path(release.path), self._layouts())
-            if manifest.digest != release.manifest_digest:
-                raise WeightsInvalid(f"{release.path} holds another policy")
+    async def _reread(
+        self, numbered: NumberedVersion
+    ) -> AsyncIterator[tuple[Manifest, list[Proof]]]:
+        if numbered.path:
+            manifest, proofs = await prove_folder(Path(numbered.path), self._layouts())
+            if manifest.digest != numbered.manifest_digest:
+                raise WeightsInvalid(f"{numbered.path} holds another policy")
             yield manifest, proofs
         elif self._servers is None:
             raise WeightsLost("it was only in memory, and this serving has no weight servers")
         else:
-            manifest = await self._servers.inherited(release)
+            manifest = await self._servers.inherited(numbered)
             with self._servers.publishing(manifest):
                 yield manifest, await self._servers.prove(manifest, self._layouts())
 
@@ -163,50 +165,50 @@ class Releases:
     async def publish(self, request: PublishRequest, permit: Permit) -> Published:
         """See `PublishRequest`. Raises PublishRefused, PublishLate, and what `permit` raises."""
         end_s = time.monotonic() + request.deadline_s
-        numbered: asyncio.Future[Release] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[NumberedVersion] = asyncio.get_running_loop().create_future()
         # A separate task, so that a file system that hangs does not block the caller. The task
         # continues after the deadline, and a repeated request finds its result.
-        work = self._release(request, permit, self._store, self._numbering, numbered)
+        work = self._number(request, permit, self._store, self._numbering, answer)
         self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._released)
+        task.add_done_callback(self._number_ended)
         await asyncio.wait(
-            {task, numbered}, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED
+            {task, answer}, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED
         )
-        if not task.done() and not numbered.done():
+        if not task.done() and not answer.done():
             raise PublishLate(
                 f"step {request.step} is not published after {request.deadline_s:g} s: serving is "
                 f"still waiting for {request.path or 'the weight servers'}"
             )
-        release = (task if task.done() else numbered).result()
+        numbered = (task if task.done() else answer).result()
         servers = None if request.path else self._servers
         if servers is not None and request.wait_relays == "all":
-            await servers.wait_for_all(release.manifest_digest, end_s - time.monotonic())
-        number, pool = release.version, self._pool
+            await servers.wait_for_all(numbered.manifest_digest, end_s - time.monotonic())
+        number, pool = numbered.number, self._pool
         reached = {
             "none": lambda: True,
             "first": lambda: bool(pool.serving(number)),
             "all": lambda: self._shared.version > number or pool.all_current(number),
         }
         await self._shared.changes.wait_until(reached[request.wait], end_s - time.monotonic())
-        holders = servers.holders(release.manifest_digest) if servers is not None else None
+        holders = servers.holders(numbered.manifest_digest) if servers is not None else None
         return Published(number, sorted(e.slot for e in pool.serving(number)), holders)
 
-    def _released(self, task: asyncio.Task[Release]) -> None:
+    def _number_ended(self, task: asyncio.Task[NumberedVersion]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             ev.emit(
                 self._events, ev.Warn, cause=f"not published: {error}"
             )  # its caller may be gone
 
-    async def _release(
+    async def _number(
         self,
         request: PublishRequest,
         permit: Permit,
         store: VersionStore,
         lock: asyncio.Lock,
-        numbered: asyncio.Future[Release],
-    ) -> Release:
-        """Sets `numbered` only if the sender need not wait for the verification. The lock keeps
+        answer: asyncio.Future[NumberedVersion],
+    ) -> NumberedVersion:
+        """Sets `answer` only if the sender need not wait for the verification. The lock keeps
         versions in order: the next one gets no number until this one is verified."""
 
         def check_sender() -> None:
@@ -216,55 +218,55 @@ class Releases:
                     f"step {step} not published: another job has taken over serving"
                 )
 
-        async def number() -> Release:
+        async def number() -> NumberedVersion:
             check_sender()
             known = store.find(request.version)
-            release = await asyncio.to_thread(store.add, manifest, request.path)
+            numbered = await asyncio.to_thread(store.add, manifest, request.path)
             check_sender()
             if known is not None:
-                cause = f"step {step} was version {known.version}; it is current again"
-                ev.emit(self._events, ev.Warn, cause=cause, step=step, version=release.version)
-            return release
+                cause = f"step {step} was version {known.number}; it is current again"
+                ev.emit(self._events, ev.Warn, cause=cause, step=step, version=numbered.number)
+            return numbered
 
-        def announce(release: Release, proofs: Sequence[Proof]) -> None:
+        def announce(numbered: NumberedVersion, proofs: Sequence[Proof]) -> None:
             check_sender()
             self._verified_senders = {request.attempt}
             ev.emit(
                 self._events,
                 ev.Publish,
                 step=step,
-                version=release.version,
+                version=numbered.number,
                 path=incoming.path,
                 proof=proofs[0].kind,
-                transport=release.transport,
+                transport=numbered.transport,
             )
-            self._require(release, manifest, proofs)
+            self._require(numbered, manifest, proofs)
 
         step = request.step
-        if (release := self._already_current(request.version, store)) is not None:
-            return release
+        if (numbered := self._already_current(request.version, store)) is not None:
+            return numbered
         async with lock:
-            if (release := self._already_current(request.version, store)) is not None:
-                return release
+            if (numbered := self._already_current(request.version, store)) is not None:
+                return numbered
             with self._incoming(request) as incoming:
                 manifest = await incoming.manifest()
                 self._check_manifest(manifest, request.version)
                 # A job's first publish opens serving to it, so that version has to be current.
                 if request.verify_later and self._verified_senders == {request.attempt}:
                     await incoming.accept()
-                    numbered.set_result(release := await number())
+                    answer.set_result(numbered := await number())
                     if request.wait_relays == "all" and self._will_be_exact(manifest):
                         pending = [PendingProof(manifest.model_digest) for _ in self._groups]
-                        announce(release, pending)
-                        await self._derive(incoming, release, pending)
+                        announce(numbered, pending)
+                        await self._derive(incoming, numbered, pending)
                     else:
-                        announce(release, await self._verify_numbered(incoming, release))
+                        announce(numbered, await self._verify_numbered(incoming, numbered))
                 else:
                     proofs = await incoming.verify(self._layouts())
-                    announce(release := await number(), proofs)
+                    announce(numbered := await number(), proofs)
             held = {v for e in self._pool.engines for v in (e.version, e.loading) if v is not None}
             await asyncio.to_thread(store.prune, held)
-        return release
+        return numbered
 
     def _incoming(self, request: PublishRequest) -> AbstractContextManager[Incoming]:
         """Raises PublishRefused."""
@@ -272,13 +274,13 @@ class Releases:
             return contextlib.nullcontext(IncomingFolder(request))
         return incoming_uploads(request, self._servers)
 
-    async def _verify_numbered(self, incoming: Incoming, release: Release) -> list[Proof]:
+    async def _verify_numbered(self, incoming: Incoming, numbered: NumberedVersion) -> list[Proof]:
         """The sender has its answer, so after a failure it is asked to publish again."""
         try:
             return await incoming.verify(self._layouts())
         except (PublishRefused, PublishLate):
-            if release.version >= self._shared.version:  # else another job has published since
-                self._lost = release.version
+            if numbered.number >= self._shared.version:  # else another job has published since
+                self._lost = numbered.number
                 self._verified_senders = set()  # if it fails again, the sender gets the error
                 self._shared.changes.notify()
             raise
@@ -293,10 +295,10 @@ class Releases:
         )
 
     async def _derive(
-        self, incoming: Incoming, release: Release, pending: list[PendingProof]
+        self, incoming: Incoming, numbered: NumberedVersion, pending: list[PendingProof]
     ) -> None:
         try:
-            proofs = await self._verify_numbered(incoming, release)
+            proofs = await self._verify_numbered(incoming, numbered)
         except (PublishRefused, PublishLate) as e:
             for proof in pending:
                 proof.end(None, str(e))
@@ -304,11 +306,11 @@ class Releases:
         for proof, derived in zip(pending, proofs, strict=True):
             proof.end(derived.exact)
 
-    def _already_current(self, weights: Version, store: VersionStore) -> Release | None:
-        known, target = store.find(weights), self._pool.target
-        if known is None or target is None or known != target.release:
+    def _already_current(self, version: Version, store: VersionStore) -> NumberedVersion | None:
+        known, target = store.find(version), self._pool.target
+        if known is None or target is None or known != target.numbered:
             return None
-        return known if known.version not in (self._shared.damaged, self._lost) else None
+        return known if known.number not in (self._shared.damaged, self._lost) else None
 
     def _layouts(self) -> list[EngineLayout]:
         return [self._shared.commands.layout(group) for group in self._groups]
@@ -323,7 +325,7 @@ class Releases:
         self._check_shapes(manifest)
 
     def _check_shapes(self, manifest: Manifest) -> None:
-        """Every release must have the tensors of the first one, in any dtype: engines cast what
+        """Every version must have the tensors of the first one, in any dtype: engines cast what
         they load. Raises PublishRefused."""
         shapes = _specs(manifest)
         known = self._shapes or shapes
@@ -334,16 +336,20 @@ class Releases:
                     f"{shapes.get(name)}, in earlier versions {known.get(name)}"
                 )
 
-    def _require(self, release: Release, manifest: Manifest, proofs: Sequence[Proof]) -> None:
+    def _require(
+        self, numbered: NumberedVersion, manifest: Manifest, proofs: Sequence[Proof]
+    ) -> None:
         self._restoring = self._lost = None
         self._shapes = _specs(manifest)
         if self._servers is not None:
-            self._servers.current = None if release.path else manifest
-        if (target := self._pool.target) is not None and target.release.weights == release.weights:
+            self._servers.current = None if numbered.path else manifest
+        if (
+            target := self._pool.target
+        ) is not None and target.numbered.version == numbered.version:
             for proof in proofs:  # the same weights in another dtype change no engine's checksums
                 proof.model_digest = target.proof.model_digest
         pairs = zip(self._groups, proofs, strict=True)
-        self._pool.require({group.name: Target(release, proof) for group, proof in pairs})
+        self._pool.require({group.name: Target(numbered, proof) for group, proof in pairs})
 
 
 def _specs(manifest: Manifest) -> dict[str, tuple[str, list[int]]]:
