@@ -35,7 +35,7 @@ from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.commands.target import Target
+    from torchtitan_rl_ft.commands.target import CommandTarget
     from torchtitan_rl_ft.models.size import ModelSize
 
 __all__ = ["ROLES", "main", "role_module"]
@@ -316,16 +316,16 @@ def _default_run_folder() -> RunFolder:
     return RunFolder(os.environ.get(RUN_ENV) or JobSection().dump_folder)
 
 
-def _target(name: str | None, overrides: list[Override]) -> Target | None:
+def _target(name: str | None, overrides: list[Override]) -> CommandTarget | None:
     """The target of `status` or `stop`. None if none is named and the default folder has no job."""
-    from torchtitan_rl_ft.commands.target import Target
+    from torchtitan_rl_ft.commands.target import CommandTarget
 
     if name is not None:
-        return Target.of(name)
+        return CommandTarget.of(name)
     if overrides:
-        return Target.of_job(resolve_overrides(overrides))
+        return CommandTarget.of_job(resolve_overrides(overrides))
     default = _default_run_folder()
-    return Target.of(str(default.path)) if default.resolved_config.exists() else None
+    return CommandTarget.of(str(default.path)) if default.resolved_config.exists() else None
 
 
 def _help(args: argparse.Namespace, overrides: list[Override]) -> int:

@@ -9,7 +9,7 @@ from benchmarks.simulator.parameters import INSPECTION_S, Cause, Symptom
 from torchtitan_rl_ft.engines import verdict
 from torchtitan_rl_ft.engines.prober import REFUSED_DELAY_S
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.engines.verdict import Health, Observation
+from torchtitan_rl_ft.engines.verdict import Health, HealthObservation
 from torchtitan_rl_ft.host import phase_limits
 from torchtitan_rl_ft.host.phase_file import PhaseRecord
 
@@ -17,14 +17,14 @@ POLL_S = 1.0
 """The polling interval of the hang detector."""
 
 
-def engine_s(limits: verdict.Limits, *, reachable: bool) -> float:
+def engine_s(limits: verdict.HealthLimits, *, reachable: bool) -> float:
     """The time from a long-running engine's last token until it is declared dead.
 
     If `reachable`, it accepts probes and never answers. Otherwise it refuses them at once.
     """
     now_s = checked_s = 0.0
     while True:
-        seen = Observation(
+        seen = HealthObservation(
             state=EngineState.SERVING,
             in_state_s=limits.first_wait_s + now_s,
             watched_s=limits.first_wait_s + now_s,
@@ -44,7 +44,7 @@ def engine_s(limits: verdict.Limits, *, reachable: bool) -> float:
             return now_s
 
 
-def trainer_s(limits: phase_limits.Limits, symptom: Symptom) -> float:
+def trainer_s(limits: phase_limits.PhaseLimits, symptom: Symptom) -> float:
     """The time from a trainer's fault until the supervisor ends its process."""
     if symptom is Symptom.EXIT:
         return 0.0  # an exit is noticed at once

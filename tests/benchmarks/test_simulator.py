@@ -227,10 +227,10 @@ def test_the_policies_are_ours(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_detection_takes_what_the_detectors_limits_say() -> None:
-    limits = verdict.Limits(first_wait_s=5.0, interval_s=60.0, timeout_s=20.0)
+    limits = verdict.HealthLimits(first_wait_s=5.0, interval_s=60.0, timeout_s=20.0)
     assert detection.engine_s(limits, reachable=True) == pytest.approx(80.0)
     assert detection.engine_s(limits, reachable=False) == pytest.approx(70.0)
-    ranks = phase_limits.Limits(default_s=600.0, silence_s=60.0)
+    ranks = phase_limits.PhaseLimits(default_s=600.0, silence_s=60.0)
     assert detection.trainer_s(ranks, p.Symptom.EXIT) == 0
     assert detection.trainer_s(ranks, p.Symptom.SILENT) == pytest.approx(60, abs=1.5)
     assert detection.trainer_s(ranks, p.Symptom.STUCK) == pytest.approx(600, abs=1.5)

@@ -148,7 +148,7 @@ def test_status_names_trainers_and_why_nothing_is_admitted(home, sleeper):
         Trainer(*at(dead, earlier_s=9.0), "a", "trainer-1"),
     ]
     session(owner=Owner(*at(living), "a", "/runs/a"), trainers=tuple(trainers))
-    found = show_status.status(target.Target.of("s"))
+    found = show_status.status(target.CommandTarget.of("s"))
     assert [(t["name"], t["alive"]) for t in found["trainers"]] == [
         ("trainer-0", True), ("trainer-1", False)
     ]  # fmt: skip

@@ -11,7 +11,7 @@ from job_run import COMMAND
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.smoke import checks
 from torchtitan_rl_ft.commands.smoke.checks import CHECKS
-from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, MODEL, Layout
+from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, MODEL, SmokeLayout
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.loading.command_line import Override
@@ -66,7 +66,7 @@ def test_a_job_that_fails_shows_its_error_and_keeps_its_files(tmp_path):
 @pytest.mark.parametrize("count", range(10))
 def test_the_job_is_valid_and_fits_any_number_of_gpus(tmp_path, count):
     model = make_tiny_model(tmp_path / "model", seed=0, spec=MODEL)
-    keys = Layout.for_gpus(count).keys() | {"model.hf_assets_path": str(model)}
+    keys = SmokeLayout.for_gpus(count).keys() | {"model.hf_assets_path": str(model)}
     keys |= {"job.config_file": BASE_FILE, "job.dump_folder": str(tmp_path / "run")}
     with assume_gpus([Gpu(str(i)) for i in range(count)]):
         job = resolve_overrides([Override(*item) for item in keys.items()])
@@ -80,7 +80,7 @@ def test_a_job_without_gpus_gets_the_cpu_layout_on_a_host_with_gpus(tmp_path, mo
     given = {"job.use_gpus": False, "job.dump_folder": str(tmp_path)}
     with assume_gpus([Gpu("0")]):
         list(checks.run_smoke_test([Override(*item) for item in given.items()]))
-    assert Layout.for_gpus(0).keys().items() - jobs[0].keys.items() == {("job.use_gpus", True)}
+    assert SmokeLayout.for_gpus(0).keys().items() - jobs[0].keys.items() == {("job.use_gpus", True)}
 
 
 def test_a_job_file_is_refused(capsys):

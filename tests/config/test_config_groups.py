@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.placement import engine_devices
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules.groups import placement
-from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 
 MACHINE = Machine(lambda module: True, lambda path: "missing" not in path, lambda name: name)
@@ -141,7 +141,7 @@ def test_colocated_trainers_do_not_exceed_the_devices_of_the_engines(
     argv = [f"--fault_tolerance.replica_groups={trainer}", f"--rollout.engines={engines}"]
     made = job(tmp_path, GOOD + 'placement = "colocated"\n', *argv)
     message = f"need {trainer} devices, but the engines have {engines}"
-    assert [message in p for p in placement(Job(made, MACHINE))] == [True] * refused
+    assert [message in p for p in placement(CheckedJob(made, MACHINE))] == [True] * refused
 
 
 @pytest.mark.parametrize(

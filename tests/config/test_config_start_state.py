@@ -12,7 +12,7 @@ from config_jobs import job
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.start_state import (
     FolderState,
-    Start,
+    JobStart,
     StartOptions,
     decide,
     observe,
@@ -20,7 +20,12 @@ from torchtitan_rl_ft.config.derived.start_state import (
 from torchtitan_rl_ft.journal import checkpoints, database
 from torchtitan_rl_ft.run_folder import RunFolder
 
-FRESH, RESUME, REATTACH, REFUSE = Start.FRESH, Start.RESUME, Start.REATTACH, Start.REFUSE
+FRESH, RESUME, REATTACH, REFUSE = (
+    JobStart.FRESH,
+    JobStart.RESUME,
+    JobStart.REATTACH,
+    JobStart.REFUSE,
+)
 
 # (checkpoint, journal, session alive) -> without and with auto_continue_train; the same table is
 # in docs/configuration.md.
@@ -45,7 +50,7 @@ def wish(auto: bool, must: bool = False, journaling: bool = True) -> StartOption
 
 
 @pytest.mark.parametrize(("state", "starts"), TABLE.items())
-def test_table(state: tuple[bool, bool, bool], starts: tuple[Start, Start]) -> None:
+def test_table(state: tuple[bool, bool, bool], starts: tuple[JobStart, JobStart]) -> None:
     for auto, start in zip((False, True), starts, strict=True):
         decision = decide(found(*state), wish(auto))
         assert decision.start is start

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
     journaling,
     template_problem,
 )
-from torchtitan_rl_ft.config.derived.start_state import FolderState, Start, StartOptions, decide
+from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
 from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.roles.job import role_specs
@@ -53,10 +53,10 @@ def test_a_journal_is_kept_unless_switched_off_or_in_a_debug_mode(storage, mode,
 def test_a_debug_mode_starts_only_where_no_earlier_run_is(mode):
     for auto in (False, True):
         wish = StartOptions(auto, False, journaling=False, debugging=True)
-        assert decide(FolderState("/r", False, False, False), wish).start is Start.FRESH
+        assert decide(FolderState("/r", False, False, False), wish).start is JobStart.FRESH
         for holds in ((True, False, False), (False, True, False), (False, False, True)):
             refused = decide(FolderState("/r", *holds), wish)
-            assert refused.start is Start.REFUSE and "another folder" in refused.reason
+            assert refused.start is JobStart.REFUSE and "another folder" in refused.reason
 
 
 def names(tmp_path: Path, *argv: str) -> list[str]:

@@ -8,7 +8,7 @@ from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.loading.data_defaults import REAL_SIZE_DEFAULTS
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
-from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.config.rules.replica_groups import timeouts
 from torchtitan_rl_ft.roles.hang_detector import job_limits
 
@@ -29,7 +29,7 @@ def job(words=""):
 
 
 def problems(resolved):
-    return list(timeouts(Job(resolved, Machine())))
+    return list(timeouts(CheckedJob(resolved, Machine())))
 
 
 @pytest.mark.parametrize("words", ["", "--data.path rows.jsonl", "--model.hf_assets_path ."])

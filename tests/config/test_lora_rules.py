@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules import lora, unused_keys
-from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles.model_identity import record_model
@@ -26,7 +26,7 @@ def job(*keys):
 
 
 def said(*keys, rule=lora.problems):
-    return list(rule(Job(job(*keys), Machine())))
+    return list(rule(CheckedJob(job(*keys), Machine())))
 
 
 def write_adapter(changed=(), folder="adapter", **options):

@@ -32,9 +32,9 @@ class Steps:
         self.away = False
         self.rollout = self.again()
 
-    def again(self) -> engine_profiles.EngineProfiles:
+    def again(self) -> engine_profiles.ProfileSchedule:
         """As after a restart of the rollout role."""
-        return engine_profiles.EngineProfiles(
+        return engine_profiles.ProfileSchedule(
             self, range(3, 5), self.folder, lambda: self.step, self.events
         )
 
@@ -121,7 +121,7 @@ async def test_the_end_of_a_run_waits_for_traces_within_its_limit(tmp_path: Path
             return [0]
 
     events = EventList()
-    profiles = engine_profiles.EngineProfiles(
+    profiles = engine_profiles.ProfileSchedule(
         Writing(), range(3, 5), tmp_path / "profiles", lambda: 4, events
     )
     await profiles.look()

@@ -15,11 +15,17 @@ from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.records import (
     EngineRecord,
     EngineRecords,
-    Memory,
+    MemoryState,
     ProcessRecord,
     RecordsCorrupt,
 )
-from torchtitan_rl_ft.engines.roles import EngineRole, Promotion, RefillGate, SlotView, promotions
+from torchtitan_rl_ft.engines.roles import (
+    EnginePromotion,
+    EngineRole,
+    RefillGate,
+    SlotView,
+    promotions,
+)
 from torchtitan_rl_ft.run_folder import ProcessId
 
 A, S, Q = EngineRole.ACTIVE, EngineRole.STANDBY, EngineRole.QUARANTINED
@@ -49,7 +55,7 @@ A, S, Q = EngineRole.ACTIVE, EngineRole.STANDBY, EngineRole.QUARANTINED
     ],
 )
 def test_promotions(slots: list[SlotView], promoted: list[tuple[int, int]]) -> None:
-    assert promotions(slots) == [Promotion(*p) for p in promoted]
+    assert promotions(slots) == [EnginePromotion(*p) for p in promoted]
 
 
 @st.composite
@@ -134,9 +140,9 @@ def test_living_engines_that_fit_are_adopted() -> None:
 def test_memory_that_engines_have_given_up_stays_the_trainers() -> None:
     """One that may still hold it, or not, is ended: no start can take it either."""
     me = ProcessId.current()
-    found = inherit([record(0, me, memory=Memory.RELEASED), record(1, me)], {0: "f", 1: "f"})
+    found = inherit([record(0, me, memory=MemoryState.RELEASED), record(1, me)], {0: "f", 1: "f"})
     assert sorted(found.adopted) == [0, 1] and found.memory_lent
-    found = inherit([record(0, me, memory=Memory.RELEASING)], {0: "f"})
+    found = inherit([record(0, me, memory=MemoryState.RELEASING)], {0: "f"})
     assert not found.adopted and found.memory_lent
     assert "the result is unknown" in found.rejected[0][1]
 

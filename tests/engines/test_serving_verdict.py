@@ -14,21 +14,21 @@ from torchtitan_rl_ft.engines.verdict import (
     PROBED,
     Figures,
     Health,
-    Limits,
-    Observation,
+    HealthLimits,
+    HealthObservation,
     computes,
     conclude,
     judge,
 )
 
-LIMITS = Limits(first_wait_s=10, interval_s=5, timeout_s=2, start_s=30, install_s=20)
+LIMITS = HealthLimits(first_wait_s=10, interval_s=5, timeout_s=2, start_s=30, install_s=20)
 S = EngineState
 FOREVER = float("inf")
 
 
-def seen(state: EngineState = S.SERVING, **fields: Any) -> Observation:
+def seen(state: EngineState = S.SERVING, **fields: Any) -> HealthObservation:
     defaults = {"in_state_s": 1e4, "watched_s": 1e4, "progress_s": 50.0, "checked_s": 1e4}
-    return Observation(state=state, **{**defaults, **fields})
+    return HealthObservation(state=state, **{**defaults, **fields})
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def seen(state: EngineState = S.SERVING, **fields: Any) -> Observation:
         (seen(S.SUSPECT, checked_s=0.25), Health.UNWATCHED, 0.75),
     ],
 )
-def test_between_checks(observation: Observation, health: Health, again_s: float) -> None:
+def test_between_checks(observation: HealthObservation, health: Health, again_s: float) -> None:
     verdict = judge(observation, LIMITS)
     assert (verdict.health, verdict.again_s) == (health, again_s)
     assert verdict.reason
@@ -76,7 +76,7 @@ def test_between_checks(observation: Observation, health: Health, again_s: float
 def test_only_a_passed_limit_kills_without_a_probe(
     state: EngineState, in_state_s: float, watched_s: float, progress_s: float, checked_s: float
 ) -> None:
-    verdict = judge(Observation(state, in_state_s, watched_s, progress_s, checked_s), LIMITS)
+    verdict = judge(HealthObservation(state, in_state_s, watched_s, progress_s, checked_s), LIMITS)
     if verdict.health is Health.DEAD:
         assert state in (S.STARTING, S.INSTALLING)
     if verdict.health is Health.CHECK:

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.pool import NEVER_SUCCEEDS_CALLS, InstanceLost
 from torchtitan_rl_ft.environments.schemas import json_schema
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
-from torchtitan_rl_ft.rewards.conventions import Call, detect, uses_environments
+from torchtitan_rl_ft.rewards.conventions import RewardCall, detect, uses_environments
 from torchtitan_rl_ft.rewards.scores import Score
 
 CODE = '''
@@ -181,7 +181,9 @@ def test_rewards_that_read_environments_are_recognized():
 
 def test_verl_and_slime_rewards_get_the_whole_episode():
     def result(function):
-        return detect(function).call(function, Call(Prompt("Go."), [], [RESPONSE], 0, 0, {}, {}))
+        return detect(function).call(
+            function, RewardCall(Prompt("Go."), [], [RESPONSE], 0, 0, {}, {})
+        )
 
     assert result(lambda solution_str: solution_str) == "all"
     assert result(lambda extra_info: extra_info["num_turns"]) == 4

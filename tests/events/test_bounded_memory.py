@@ -7,7 +7,7 @@ from run_events import Log
 
 from torchtitan_rl_ft.events import accounts, bounded, model
 from torchtitan_rl_ft.events.ettr import measure
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.events.types import decode_all
 
 
@@ -22,7 +22,7 @@ def small_limits(monkeypatch):
 
 
 def test_size_and_figures_of_a_long_run(small_limits):
-    log, live, sizes, fed = Log(groups=2, engines=2), RunModel(Job(ettr_sample_s=20.0)), [], 0
+    log, live, sizes, fed = Log(groups=2, engines=2), RunModel(JobRecord(ettr_sample_s=20.0)), [], 0
     log.start()
     for step in range(1, 601):
         log.rollout(2.0 + step % 50 / 1000)
@@ -48,7 +48,7 @@ def test_size_and_figures_of_a_long_run(small_limits):
 
 def test_short_steps_are_summed_up_before_they_are_old(monkeypatch):
     monkeypatch.setattr(model, "MAX_DETAILED_STEPS", 20)
-    log, live = Log(groups=2, engines=2), RunModel(Job(ettr_sample_s=1e6))
+    log, live = Log(groups=2, engines=2), RunModel(JobRecord(ettr_sample_s=1e6))
     log.start()
     for step in range(1, 201):
         log.rollout(2.0)

@@ -7,7 +7,7 @@ from run_events import Log
 
 from torchtitan_rl_ft.events.ettr import measure, samples
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.events.slot_time import CAUSES
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows
@@ -203,7 +203,7 @@ def test_summing_up_old_details_changes_no_figure():
             log.rollout(2.0)
             log.kill_trainer(i % 2, after_s=0.5, restart_s=4.0, reconnect_s=2.0)
             log.train(3.0)
-    model = RunModel(Job(ettr_sample_s=30.0))
+    model = RunModel(JobRecord(ettr_sample_s=30.0))
     for event in decode_all(log.events):
         model.add(event)
     found, expected = model.balance(), measure(log.events)

@@ -11,7 +11,7 @@ from run_events import Log, followed, summary
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.model import Job, RunModel, fold
+from torchtitan_rl_ft.events.model import JobRecord, RunModel, fold
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.health import activity
 from torchtitan_rl_ft.reports.notices import Notices
@@ -208,7 +208,7 @@ def test_events_that_a_network_drop_delayed_change_no_figure(tmp_path):
     live.poll()
     write(tmp_path, log.events[during:])
     live.poll()
-    report = RunFollower(RunFolder(tmp_path), RunModel(Job(0, 2, 2)), late_s=10.0)
+    report = RunFollower(RunFolder(tmp_path), RunModel(JobRecord(0, 2, 2)), late_s=10.0)
     report.poll()
     assert live.model.measure().ettr == report.model.measure().ettr == measure(log.events)
 

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.events.json_text import text_of
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Kind, first_line, read_event, read_events
 from torchtitan_rl_ft.events.metric_rows import read_metrics
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports import prometheus
 from torchtitan_rl_ft.reports.notices import Notices
@@ -77,7 +77,7 @@ def test_each_is_counted_and_all_others_are_read(folder: RunFolder) -> None:
     unread: list[bytes] = []
     found = list(read_events(folder.events, unread.append))
     assert len(unread) == len(ODD)
-    follower = RunFollower(folder, RunModel(Job(2 * STEPS, 2, 2)))
+    follower = RunFollower(folder, RunModel(JobRecord(2 * STEPS, 2, 2)))
     told: list[Any] = []
     follower.listen(told.append, lambda row: None)
     follower.poll()

@@ -6,7 +6,7 @@ from run_events import Log
 from torchtitan_rl_ft.events.bounded import MAX_DURATIONS, Durations
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.events.types import decode_all
 
 
@@ -44,7 +44,7 @@ def test_a_live_model_charges_a_long_outage_like_a_report():
     log.spawn("engine-1", by="serving")
     log.engine("engine-1", "serving", version=1)
     steps(log, 5, 0.05)
-    back, on = measure(log.events), RunModel(Job(ettr_sample_s=20.0))
+    back, on = measure(log.events), RunModel(JobRecord(ettr_sample_s=20.0))
     for event in decode_all(log.events):
         on.add(event)
     assert on.measure().ettr.paper.ratio == pytest.approx(back.paper.ratio, abs=0.005)

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.events.model import (
     DROP_LABELS,
     MAX_NOTABLE,
     MAX_ROUTINE,
-    Job,
+    JobRecord,
     Measured,
     RunModel,
 )
@@ -42,7 +42,7 @@ def about(kind, subject, at_s=0.0, name="supervisor", **fields):
 
 
 def state(*lines, groups=2, engines=2):
-    made = RunModel(Job(8, groups, engines))
+    made = RunModel(JobRecord(8, groups, engines))
     for one in lines:
         made.add(one)
     return made

@@ -8,7 +8,7 @@ from run_events import Log, outages, summary
 
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.notices import Notices
 from torchtitan_rl_ft.reports.summary import render
@@ -99,7 +99,7 @@ def test_turns_before_a_restart_of_rollout_are_not_lost(log):
 def test_a_live_model_keeps_the_sums_of_old_calls(log):
     for i in range(20):
         step(log, replay_s=5 * (i % 5 == 0))
-    model = RunModel(Job(ettr_sample_s=10.0))
+    model = RunModel(JobRecord(ettr_sample_s=10.0))
     for event in decode_all(log.events):
         model.add(event)
     ettr = model.measure().ettr

@@ -17,8 +17,8 @@ from torchtitan_rl_ft.host.phase_file import (
 )
 from torchtitan_rl_ft.host.phase_limits import (
     UNLIMITED,
-    Limits,
     Observed,
+    PhaseLimits,
     calculate,
     judge,
     parse_phase_timeouts,
@@ -27,7 +27,7 @@ from torchtitan_rl_ft.host.phase_limits import (
 from torchtitan_rl_ft.host.regroup import RESTARTING
 
 WAITING = waiting_limits(batch_wait_timeout_s=600, quorum_timeout_s=300, manager_timeout_s=60)
-LIMITS = Limits(
+LIMITS = PhaseLimits(
     default_s=600,
     silence_s=60,
     waiting_s=WAITING,

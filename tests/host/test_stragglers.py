@@ -3,10 +3,10 @@ from dataclasses import replace
 import pytest
 
 from torchtitan_rl_ft.host.phase_file import PhaseRecord
-from torchtitan_rl_ft.host.phase_limits import Limits, Observed
+from torchtitan_rl_ft.host.phase_limits import Observed, PhaseLimits
 from torchtitan_rl_ft.host.stragglers import Stragglers
 
-LIMITS = Limits(default_s=600, silence_s=60, sum_s=100)
+LIMITS = PhaseLimits(default_s=600, silence_s=60, sum_s=100)
 COMPUTE = "forward_backward"
 
 

@@ -377,7 +377,7 @@ class World:
                 continue
             self.commit(group, batch, proof, quorum)
 
-    def prove(self, quorum: list[Group], answers: list[Any]) -> list[coverage.Outcome | None]:
+    def prove(self, quorum: list[Group], answers: list[Any]) -> list[coverage.StepTotals | None]:
         """What each group finds in the sum of all groups' coverage vectors; None: no proof."""
         claims, total = [], torch.zeros(coverage.HEAD + SAMPLES, dtype=torch.float64)
         for rank, (group, answer) in enumerate(zip(quorum, answers, strict=True)):
@@ -386,7 +386,7 @@ class World:
                 total += coverage.abstain(len(total), leader=True)
                 continue
             state = group.state
-            claims.append(coverage.Claim(state, answer.batch.digest, SAMPLES))
+            claims.append(coverage.StepClaim(state, answer.batch.digest, SAMPLES))
             lengths = self.sealed[answer.batch.batch_id].lengths()
             total += coverage.fill(
                 claims[-1],
@@ -401,8 +401,8 @@ class World:
         return [self.proof(total, claim, len(quorum)) for claim in claims]
 
     def proof(
-        self, total: torch.Tensor, claim: coverage.Claim | None, participants: int
-    ) -> coverage.Outcome | None:
+        self, total: torch.Tensor, claim: coverage.StepClaim | None, participants: int
+    ) -> coverage.StepTotals | None:
         if claim is None:
             return None
         try:
@@ -443,7 +443,7 @@ class World:
                 continue
 
     def commit(
-        self, group: Group, batch: Any, proof: coverage.Outcome, quorum: list[Group]
+        self, group: Group, batch: Any, proof: coverage.StepTotals, quorum: list[Group]
     ) -> None:
         prev = group.state
         token = next_token(prev.token, batch.digest, proof.nonce)

@@ -11,7 +11,7 @@ from commands.test_session_status import session
 from config_jobs import GOOD, job
 from journal_cases import make_ledger, member, record, seal
 
-from torchtitan_rl_ft.config.derived.start_state import FolderState, Start, StartOptions, decide
+from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.client import LedgerClient, Stop
 from torchtitan_rl_ft.journal.errors import JournalWriteError
@@ -34,9 +34,9 @@ def test_a_cold_start_takes_nothing_of_a_stale_journal(tmp_path: Path) -> None:
     """It is refused where it would be the run's own, and left alone where the run keeps none."""
     stale = FolderState("/run", checkpoint=False, journal=True, session_alive=False)
     cold = StartOptions(auto_continue=False, exit_on_missing_checkpoint=False, journaling=True)
-    assert decide(stale, cold).start is Start.REFUSE
+    assert decide(stale, cold).start is JobStart.REFUSE
     without = StartOptions(auto_continue=True, exit_on_missing_checkpoint=False, journaling=False)
-    assert decide(stale, without).start is Start.FRESH
+    assert decide(stale, without).start is JobStart.FRESH
 
     with Journal.open(tmp_path, events=EventList()) as journal:
         seal(journal)

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.config.rules.model import model_directory
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.export.dcp import checkpoint_weights
@@ -34,7 +34,7 @@ def folder(tmp_path):
 
 def problems(folder, *more):
     resolved = resolve([f"--model.hf_assets_path={folder}", *more])
-    return list(model_directory(Job(resolved, Machine(), starting=True)))
+    return list(model_directory(CheckedJob(resolved, Machine(), starting=True)))
 
 
 def edit_config(folder, fields):

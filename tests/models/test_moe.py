@@ -10,7 +10,7 @@ from moe_models import make_moe
 from test_model_families import edit_config, problems
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.config.rules.sizes import expert_parallelism
 from torchtitan_rl_ft.export import dcp as export_dcp
 from torchtitan_rl_ft.export.writer import write_export
@@ -119,7 +119,7 @@ def test_expert_parallelism_needs_experts_and_ranks(folder, tmp_path):
     assert "has no experts" in problems(make_tiny_model(tmp_path / "dense", 0), f"{DEGREE}=2")[0]
     for degree, named in ((2, "ranks_per_group = 1"), (0, "positive")):
         job = resolve([f"--model.hf_assets_path={folder}", f"{DEGREE}={degree}"])
-        (problem,) = expert_parallelism(Job(job, Machine()))
+        (problem,) = expert_parallelism(CheckedJob(job, Machine()))
         assert named in problem
 
 

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.jsonl import JsonlTail, read_jsonl
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, read_events
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.host.writable import writable
 from torchtitan_rl_ft.reports.console import REPEAT_ACTIVITY_S, ProgressConsole, step_line
 from torchtitan_rl_ft.reports.health import activity
@@ -37,7 +37,7 @@ line = typed
 
 
 def view(*lines):
-    made = RunModel(Job(8, 2, 2))
+    made = RunModel(JobRecord(8, 2, 2))
     for one in lines:
         made.add(one)
     return made
@@ -255,7 +255,7 @@ def test_events_that_arrive_while_the_history_is_read_are_shown(tmp_path, capsys
     for step in range(100):
         log.emit(Kind.COMMIT, step=step, cause="of an earlier life")
     log.emit(Kind.RUN, phase="resume")
-    follower = RunFollower(folder, RunModel(Job(200)))
+    follower = RunFollower(folder, RunModel(JobRecord(200)))
     reading = follower.read()
     for _ in range(20):
         next(reading)
@@ -315,7 +315,7 @@ def test_step_line_leaves_out_what_is_not_known():
 def test_a_run_without_trainers_shows_its_rollouts(tmp_path, capsys):
     log = EventLog(tmp_path / "events.jsonl", run="r", role="rollout", name="rollout")
     log.emit(Kind.RUN, phase="start")
-    made = RunModel(Job(2, groups=0))
+    made = RunModel(JobRecord(2, groups=0))
     follower = RunFollower(RunFolder(tmp_path), made)
     follower.poll()
     console = ProgressConsole(follower, Console())
@@ -336,7 +336,7 @@ def test_a_run_without_trainers_shows_its_rollouts(tmp_path, capsys):
 
 
 def test_a_run_without_engines_shows_none():
-    made = RunModel(Job(2, engines=0))
+    made = RunModel(JobRecord(2, engines=0))
     made.add(RUN)
     assert activity(made) == "loading the first dump"
     made.add(line(Kind.SEAL, step=1))

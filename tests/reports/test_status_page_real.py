@@ -22,7 +22,7 @@ from transcripts import played
 
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import EventList, Kind
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.reports.health import HealthLimits
 from torchtitan_rl_ft.reports.status_page import StatusPage
@@ -77,7 +77,7 @@ class Served:
 
     async def _serve(self) -> None:
         folder = self.run.folder
-        follower = RunFollower(folder, RunModel(Job(2 * STEPS, 2, 2, 30.0, 2.0)))
+        follower = RunFollower(folder, RunModel(JobRecord(2 * STEPS, 2, 2, 30.0, 2.0)))
         page = StatusPage(follower, HealthLimits(600.0, 600.0), self.problems)
         self.url, runner = await server.start(page.app(), port=self._port, grace_s=0.1)
         self._loop = asyncio.get_running_loop()

@@ -10,7 +10,7 @@ from test_episode_recovery import lose, never, until
 
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.events.model import Job, Measured, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, Measured, RunModel
 from torchtitan_rl_ft.events.types import GroupTrace
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.reports.eval_samples import eval_samples
@@ -49,7 +49,7 @@ async def test_a_dropped_group_is_written_and_counted(tmp_path):
     found = {key: batch.meta[f"episodes/{key}"] for key in expected}
     assert found == pytest.approx(expected, abs=1e-5)
 
-    model = RunModel(Job())
+    model = RunModel(JobRecord())
     for kind in (Kind.DROP, Kind.ACCEPT):
         model.add(typed(kind, "rollout", data=events(kind)[0]))
     text = exposition(model, Measured(), run="r", healthy=True, now_mono_s=0).decode()

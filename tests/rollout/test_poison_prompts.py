@@ -21,7 +21,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import Crash, died_in_call
 from torchtitan_rl_ft.plugins.history import PluginHistory
-from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, Limits, RewardBroken
+from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits, RewardBroken
 from torchtitan_rl_ft.rewards.functions import InProcessReward, RewardFailed
 from torchtitan_rl_ft.rollout.judging import open_judge
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response
@@ -227,7 +227,7 @@ def test_editing_the_function_ends_the_quarantine(tmp_path, monkeypatch, spec):
 @pytest.fixture
 def limit(tmp_path):
     history = PluginHistory(tmp_path / "history.json", "")
-    return FailureLimit(history, Limits(initial=2, later=4, tries=2, grace_s=60))
+    return FailureLimit(history, FailureLimits(initial=2, later=4, tries=2, grace_s=60))
 
 
 async def outcome(limit, error, delay_s=0, **options):

@@ -17,8 +17,8 @@ from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import host_check
 from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage, survey
-from torchtitan_rl_ft.roles.preflight.layout import Layout
-from torchtitan_rl_ft.roles.preflight.node_facts import Member
+from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
@@ -46,7 +46,7 @@ def started_before(resolved):
 def member(name, logical=0, real=0, cpus=0, address="10.0.0.1", **facts):
     devices = {key: n for key, n in (("GPU", logical), ("CPU", cpus)) if n}
     gpus = tuple(Gpu(str(n)) for n in range(real))
-    return Member(Node(name, name, address, devices, devices), gpus, **facts)
+    return SurveyedNode(Node(name, name, address, devices, devices), gpus, **facts)
 
 
 class Cluster(PretendRay):
@@ -73,7 +73,7 @@ class Cluster(PretendRay):
 )
 def test_the_nodes_decide_the_devices(use_gpus, logical, real, resource, on_gpus):
     members = [member("head"), member("a", logical, real, cpus=4)]
-    layout = Layout.of(job(f"--job.use_gpus={use_gpus}"), members, {})
+    layout = ClusterLayout.of(job(f"--job.use_gpus={use_gpus}"), members, {})
     assert (layout.resource, layout.resolved.sections.job.use_gpus) == (resource, on_gpus)
     assert layout.room_problem() is None
 
@@ -86,7 +86,7 @@ def test_every_role_gets_the_nodes_defaults_whatever_its_host_has(tmp_path, on_n
     )
     with assume_gpus([] if on_nodes else [Gpu("0")]):
         members = [member("head"), member("a", 8, 8 * on_nodes)]
-        decided = started_before(Layout.of(job(file="job.toml"), members, {}).resolved)
+        decided = started_before(ClusterLayout.of(job(file="job.toml"), members, {}).resolved)
         role = Resolved.read("run").with_overrides([])
         assert check_trainer_host(role) == []
     for resolved in (decided, role):
@@ -97,21 +97,23 @@ def test_every_role_gets_the_nodes_defaults_whatever_its_host_has(tmp_path, on_n
 
 def test_a_job_that_needs_or_had_gpus_does_not_start_on_the_cpus_of_a_lone_head():
     head = [member("head", cpus=64)]
-    assert "needs 8 GPUs" in Layout.of(job(file="qwen3_8b_math.toml"), head, {}).room_problem()
+    assert (
+        "needs 8 GPUs" in ClusterLayout.of(job(file="qwen3_8b_math.toml"), head, {}).room_problem()
+    )
     resolved = started_before(job("--job.use_gpus"))
-    assert Layout.of(resolved, head, {}).room_problem() is None
+    assert ClusterLayout.of(resolved, head, {}).room_problem() is None
     ClusterPlan(head_address="", resource="GPU").write(resolved.run_folder)
-    assert "needs 4 GPUs" in Layout.of(resolved, head, {}).room_problem(resuming=True)
+    assert "needs 4 GPUs" in ClusterLayout.of(resolved, head, {}).room_problem(resuming=True)
 
 
 def test_nccl_is_refused_on_logical_gpus():
-    layout = Layout.of(job(file="qwen3_8b_math.toml"), [member("head", 8)], {})
+    layout = ClusterLayout.of(job(file="qwen3_8b_math.toml"), [member("head", 8)], {})
     assert "nccl needs GPUs" in check_trainer_host(layout.resolved)[0]
 
 
 def test_a_group_that_must_span_nodes_cannot_restart_in_process():
     resolved = job("--fault_tolerance.ranks_per_group=2", "--recovery.inprocess_restart")
-    problem = Layout.of(resolved, [member(name, 1) for name in "abcdef"], {}).room_problem()
+    problem = ClusterLayout.of(resolved, [member(name, 1) for name in "abcdef"], {}).room_problem()
     assert "spans 2 nodes" in problem and "recovery.inprocess_restart" in problem
 
 

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.roles.regrouping import JOIN_TIMEOUT_S, RankState, decide
 from torchtitan_rl_ft.supervisor.escalation import (
     FIRST_RUNG,
-    Fault,
+    RoleFault,
     Rung,
     fault_of_exit,
     retry_at,
@@ -26,26 +26,26 @@ ALL = (Rung.IN_PROCESS, Rung.ROLE, Rung.GROUP)
 
 
 def test_every_fault_has_a_first_rung():
-    assert set(FIRST_RUNG) == set(Fault)
+    assert set(FIRST_RUNG) == set(RoleFault)
 
 
 @pytest.mark.parametrize(
     ("fault", "used", "rung"),
     [
-        (Fault.STEP, {}, Rung.IN_PROCESS),
-        (Fault.STEP, {Rung.IN_PROCESS: [950.0]}, Rung.IN_PROCESS),
-        (Fault.STEP, {Rung.IN_PROCESS: [950.0, 960.0]}, Rung.ROLE),
-        (Fault.STEP, {Rung.IN_PROCESS: [850.0, 960.0]}, Rung.IN_PROCESS),  # one is too old
-        (Fault.STEP, dict.fromkeys((Rung.IN_PROCESS, Rung.ROLE), [950.0, 960.0]), Rung.GROUP),
-        (Fault.STEP, dict.fromkeys(ALL, [950.0, 960.0]), None),
-        (Fault.PEER_RANK, {}, Rung.IN_PROCESS),
-        (Fault.PROCESS, {}, Rung.ROLE),
-        (Fault.WEDGED, {}, Rung.ROLE),
-        (Fault.MEMORY, {}, Rung.ROLE),
-        (Fault.DEVICE, {}, Rung.ROLE),
-        (Fault.STARVED, {}, Rung.ROLE),
-        (Fault.CONFIG, {}, None),
-        (Fault.NUMERIC, {}, None),
+        (RoleFault.STEP, {}, Rung.IN_PROCESS),
+        (RoleFault.STEP, {Rung.IN_PROCESS: [950.0]}, Rung.IN_PROCESS),
+        (RoleFault.STEP, {Rung.IN_PROCESS: [950.0, 960.0]}, Rung.ROLE),
+        (RoleFault.STEP, {Rung.IN_PROCESS: [850.0, 960.0]}, Rung.IN_PROCESS),  # one is too old
+        (RoleFault.STEP, dict.fromkeys((Rung.IN_PROCESS, Rung.ROLE), [950.0, 960.0]), Rung.GROUP),
+        (RoleFault.STEP, dict.fromkeys(ALL, [950.0, 960.0]), None),
+        (RoleFault.PEER_RANK, {}, Rung.IN_PROCESS),
+        (RoleFault.PROCESS, {}, Rung.ROLE),
+        (RoleFault.WEDGED, {}, Rung.ROLE),
+        (RoleFault.MEMORY, {}, Rung.ROLE),
+        (RoleFault.DEVICE, {}, Rung.ROLE),
+        (RoleFault.STARVED, {}, Rung.ROLE),
+        (RoleFault.CONFIG, {}, None),
+        (RoleFault.NUMERIC, {}, None),
     ],
 )
 def test_the_lowest_rung_that_restarts(fault, used, rung):
@@ -57,16 +57,16 @@ def test_the_lowest_rung_that_restarts(fault, used, rung):
 @pytest.mark.parametrize(
     ("error", "fault"),
     [
-        (HealFailed("x"), Fault.STEP),
-        (TooManyRefusals("x"), Fault.STEP),
-        (TimeoutError("quorum"), Fault.STEP),
-        (RuntimeError("Connection closed by peer"), Fault.STEP),
-        (PeerRankFailed("x"), Fault.PEER_RANK),
-        (dist.DistNetworkError("x"), Fault.PEER_RANK),
-        (NumericStop("x"), Fault.NUMERIC),
-        (torch.OutOfMemoryError("x"), Fault.MEMORY),
-        (torch.AcceleratorError("x"), Fault.DEVICE),
-        (BatchWaitTimeout("x"), Fault.STARVED),
+        (HealFailed("x"), RoleFault.STEP),
+        (TooManyRefusals("x"), RoleFault.STEP),
+        (TimeoutError("quorum"), RoleFault.STEP),
+        (RuntimeError("Connection closed by peer"), RoleFault.STEP),
+        (PeerRankFailed("x"), RoleFault.PEER_RANK),
+        (dist.DistNetworkError("x"), RoleFault.PEER_RANK),
+        (NumericStop("x"), RoleFault.NUMERIC),
+        (torch.OutOfMemoryError("x"), RoleFault.MEMORY),
+        (torch.AcceleratorError("x"), RoleFault.DEVICE),
+        (BatchWaitTimeout("x"), RoleFault.STARVED),
     ],
 )
 def test_what_an_error_out_of_training_is(error, fault):
@@ -76,11 +76,11 @@ def test_what_an_error_out_of_training_is(error, fault):
 @pytest.mark.parametrize(
     ("returncode", "fault"),
     [
-        (ExitCode.CONFIG, Fault.CONFIG),
-        (ExitCode.NUMERIC, Fault.NUMERIC),
-        (1, Fault.PROCESS),
-        (-9, Fault.PROCESS),
-        (None, Fault.PROCESS),
+        (ExitCode.CONFIG, RoleFault.CONFIG),
+        (ExitCode.NUMERIC, RoleFault.NUMERIC),
+        (1, RoleFault.PROCESS),
+        (-9, RoleFault.PROCESS),
+        (None, RoleFault.PROCESS),
     ],
 )
 def test_what_an_exit_is(returncode, fault):

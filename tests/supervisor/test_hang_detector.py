@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
-from torchtitan_rl_ft.host.phase_limits import Limits
+from torchtitan_rl_ft.host.phase_limits import PhaseLimits
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits
 from torchtitan_rl_ft.roles.job import role_specs
@@ -28,7 +28,7 @@ from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
 FAKE = Path(__file__).parents[1] / "fakes" / "watched_rank.py"
-LIMITS = Limits(
+LIMITS = PhaseLimits(
     default_s=2.0, silence_s=4.0, waiting_s={"waiting_for_batch": 600.0, "standby": 600.0}
 )
 

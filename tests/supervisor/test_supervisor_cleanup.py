@@ -9,7 +9,7 @@ import pytest
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
-from torchtitan_rl_ft.supervisor.outcome import Outcome, with_leftovers
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome, with_leftovers
 
 BUDGET_S = 1.0
 
@@ -71,5 +71,5 @@ async def test_what_is_late_and_what_fails_is_told():
 async def test_the_jobs_own_error_comes_first(exit_code, cause):
     cleanup = Cleanup(1.0, 1)
     await cleanup.step("step", fails)
-    told = with_leftovers(Outcome(exit_code, "trainer-0: killed"), cleanup, [], kept=False)
+    told = with_leftovers(JobOutcome(exit_code, "trainer-0: killed"), cleanup, [], kept=False)
     assert (told.exit_code, told.cause) == (exit_code or ExitCode.FAILED, cause)

@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from torchtitan_rl_ft.config.derived.start_state import Start
+from torchtitan_rl_ft.config.derived.start_state import JobStart
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import Kind, read_events
@@ -190,10 +190,10 @@ def test_prepare_clears_dead_roles_and_keeps_the_model(home):
     file = folder.path / "roles" / "serving.json"
     address = json.loads(file.read_text()) | {"pid": gone.pid, "start_time": gone.start_time}
     file.write_text(json.dumps(address))
-    assert job.prepare(resolved, Session(resolved)) is Start.FRESH
+    assert job.prepare(resolved, Session(resolved)) is JobStart.FRESH
     assert folder.roles() == []
     before = (folder.model / "model.safetensors").stat().st_mtime_ns
-    assert job.prepare(resolved, Session(resolved)) is Start.FRESH
+    assert job.prepare(resolved, Session(resolved)) is JobStart.FRESH
     assert (folder.model / "model.safetensors").stat().st_mtime_ns == before
 
 
@@ -222,7 +222,7 @@ def test_what_roles_of_a_lost_host_have_registered_is_asked_by_nobody(home):
     (folder.path / "roles" / "serving.json").write_text('{"torn')
     assert folder.role("serving") is None
     folder.announce(dataclasses.replace(at, name="serving"))
-    assert job.prepare(resolved, Session(resolved)) is Start.FRESH
+    assert job.prepare(resolved, Session(resolved)) is JobStart.FRESH
     assert folder.roles() == []
 
 
@@ -235,7 +235,7 @@ def test_a_copy_of_a_living_run_has_no_part_in_that_ones_roles(home):
     )
     for name in ("lighthouse", "serving", "rollout"):
         resolved.run_folder.register(name, "http://127.0.0.1:9")
-    assert job.prepare(resolved, Session(resolved)) is Start.FRESH
+    assert job.prepare(resolved, Session(resolved)) is JobStart.FRESH
     assert resolved.run_folder.roles() == []
 
 

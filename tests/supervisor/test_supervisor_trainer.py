@@ -216,7 +216,7 @@ def regroup_run(folder, max_restarts, deaths=(("1", 0),), script=REGROUPING):
     command = [sys.executable, "-c", script]
     group = RankGroup(folder, "trainer-1", command, env_of(folder, 2), regrouping=regrouping)
     folder.phases.mkdir()
-    regroup.write(folder.phases, "trainer-1", regroup.Generation(0, 0))
+    regroup.write(folder.phases, "trainer-1", regroup.Regrouping(0, 0))
     code = asyncio.run(group.run())
     lines = [line.split() for line in (folder.path / "told").read_text().splitlines()]
     return code, lines, events.events

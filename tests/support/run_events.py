@@ -4,7 +4,7 @@ import math
 
 from torchtitan_rl_ft.events.follower import RunFollower
 from torchtitan_rl_ft.events.log import Event, Kind
-from torchtitan_rl_ft.events.model import Job, RunModel, fold
+from torchtitan_rl_ft.events.model import JobRecord, RunModel, fold
 from torchtitan_rl_ft.events.order import in_order
 from torchtitan_rl_ft.events.types import decode, decode_all
 from torchtitan_rl_ft.reports.summary import summarise
@@ -24,7 +24,7 @@ def outages(events):
 
 
 def summary(events, rows=(), *, total_steps=0, outcome="", transport=""):
-    model = RunModel(Job(total_steps), detail_s=math.inf)
+    model = RunModel(JobRecord(total_steps), detail_s=math.inf)
     for event in in_order(decode_all(events)):
         model.add(event)
     for row in rows:
@@ -33,8 +33,8 @@ def summary(events, rows=(), *, total_steps=0, outcome="", transport=""):
 
 
 def followed(folder, *job, **more):
-    """A follower that has read the folder. The other arguments are those of `Job`."""
-    follower = RunFollower(RunFolder(folder), RunModel(Job(*job, **more)))
+    """A follower that has read the folder. The other arguments are those of `JobRecord`."""
+    follower = RunFollower(RunFolder(folder), RunModel(JobRecord(*job, **more)))
     follower.poll()
     return follower
 

@@ -5,10 +5,10 @@ import pytest
 import torch
 
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
+from torchtitan_rl_ft.trainer.step.coverage import CoverageError, StepClaim
 from torchtitan_rl_ft.version import Version
 
-CLAIM = Claim(Version(7, "ab" * 16), digest="cd" * 32, n_samples=10)
+CLAIM = StepClaim(Version(7, "ab" * 16), digest="cd" * 32, n_samples=10)
 
 
 def vector(samples, claim=CLAIM, rank=0, nonce=5, leader=True, nonfinite=False, loss=0.5):
@@ -52,18 +52,21 @@ def test_ranks_of_a_group_count_as_one_group():
         (vector(range(10)), 2, "1 of 2 groups"),
         (
             vector(range(5))
-            + vector(range(5, 10), Claim(Version(8, CLAIM.version.history_id), CLAIM.digest, 10)),
+            + vector(
+                range(5, 10), StepClaim(Version(8, CLAIM.version.history_id), CLAIM.digest, 10)
+            ),
             2,
             "disagree on the step",
         ),
         (
-            vector(range(5)) + vector(range(5, 10), Claim(Version(7, "ef" * 16), CLAIM.digest, 10)),
+            vector(range(5))
+            + vector(range(5, 10), StepClaim(Version(7, "ef" * 16), CLAIM.digest, 10)),
             2,
             "disagree on the history",
         ),
         (
             vector(range(5))
-            + vector(range(5, 10), Claim(Version(7, CLAIM.version.history_id), "ee" * 32, 10)),
+            + vector(range(5, 10), StepClaim(Version(7, CLAIM.version.history_id), "ee" * 32, 10)),
             2,
             "disagree on the batch",
         ),
@@ -83,7 +86,7 @@ def test_nonfinite_numbers_are_flagged_and_do_not_spread():
 
 
 def test_hash_sums_are_exact_for_many_groups():
-    claim = Claim(Version(2**20, "ff" * 16), "ff" * 32, 1)
+    claim = StepClaim(Version(2**20, "ff" * 16), "ff" * 32, 1)
     groups = 4096
     total = vector([0], claim) + (groups - 1) * vector([], claim)
     coverage.check(total, claim, groups)

@@ -21,7 +21,7 @@ from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.step import ledger as ledger_module
 from torchtitan_rl_ft.trainer.step import recovery as recovery_module
 from torchtitan_rl_ft.trainer.step.attempt import Result, Work
-from torchtitan_rl_ft.trainer.step.coverage import Claim, Outcome
+from torchtitan_rl_ft.trainer.step.coverage import StepClaim, StepTotals
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.publish import WeightPublisher
@@ -31,7 +31,7 @@ from torchtitan_rl_ft.version import Version
 
 REF = BatchRef(1, "cd" * 32)
 OWNERS = np.arange(len(SAMPLES)) % 2
-OUTCOME = Outcome(groups=2, nonce=11, nonfinite=0, loss=0.5, stats=np.ones(6), owners=OWNERS)
+OUTCOME = StepTotals(groups=2, nonce=11, nonfinite=0, loss=0.5, stats=np.ones(6), owners=OWNERS)
 COMMITTED = Result(True, "", False, OUTCOME, 0.25)
 REFUSED = Result(False, "a peer died", False, None, 0.25)
 NOT_FINITE = Result(False, "not finite", True, OUTCOME, float("nan"))
@@ -65,7 +65,7 @@ class Script:
 
 
 def plan(version, batch, digest, quorum, nonce):
-    return Work(Claim(version, digest, batch.n_samples), batch, quorum, nonce)
+    return Work(StepClaim(version, digest, batch.n_samples), batch, quorum, nonce)
 
 
 def build(monkeypatch, participants=2, max_refusals=3, **answers):

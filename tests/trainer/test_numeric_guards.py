@@ -13,10 +13,10 @@ from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.guards.rerun import (
     Disputed,
-    Finding,
     Fingerprint,
     Rerun,
-    Verdict,
+    RerunFinding,
+    RerunVerdict,
     fingerprint,
     judge,
     read,
@@ -109,13 +109,13 @@ NAN = Fingerprint(math.nan, math.nan, math.nan, finite=False)
     ("first", "again", "verdicts"),
     [
         # share 0 computed by groups 0 and 1, then by all
-        ((RIGHT, WRONG), (RIGHT, RIGHT, RIGHT), [(Verdict.TRANSIENT, (1,))]),
-        ((WRONG, RIGHT), (RIGHT, RIGHT), [(Verdict.TRANSIENT, (0,))]),
-        ((WRONG, RIGHT), (WRONG, RIGHT, RIGHT), [(Verdict.PERSISTENT, (0,))]),
-        ((RIGHT, WRONG), (RIGHT, OTHER, RIGHT), [(Verdict.PERSISTENT, (1,))]),
-        ((NAN, RIGHT), (NAN, RIGHT, RIGHT), [(Verdict.PERSISTENT, (0,))]),
-        ((NAN, RIGHT), (RIGHT, RIGHT), [(Verdict.TRANSIENT, (0,))]),
-        ((WRONG, RIGHT), (WRONG, RIGHT), [(Verdict.UNDECIDED, (0, 1))]),
+        ((RIGHT, WRONG), (RIGHT, RIGHT, RIGHT), [(RerunVerdict.TRANSIENT, (1,))]),
+        ((WRONG, RIGHT), (RIGHT, RIGHT), [(RerunVerdict.TRANSIENT, (0,))]),
+        ((WRONG, RIGHT), (WRONG, RIGHT, RIGHT), [(RerunVerdict.PERSISTENT, (0,))]),
+        ((RIGHT, WRONG), (RIGHT, OTHER, RIGHT), [(RerunVerdict.PERSISTENT, (1,))]),
+        ((NAN, RIGHT), (NAN, RIGHT, RIGHT), [(RerunVerdict.PERSISTENT, (0,))]),
+        ((NAN, RIGHT), (RIGHT, RIGHT), [(RerunVerdict.TRANSIENT, (0,))]),
+        ((WRONG, RIGHT), (WRONG, RIGHT), [(RerunVerdict.UNDECIDED, (0, 1))]),
         ((RIGHT, RIGHT), (RIGHT, RIGHT), []),
     ],
 )
@@ -159,10 +159,10 @@ def test_each_share_is_computed_twice_and_disputed_ones_by_all():
     assert groups.attempt(1) == []
     assert "groups [1, 2] disagree" in groups.attempt(2, lambda g, s: (g, s) == (1, 1))
     (found,) = groups.attempt(2)
-    assert found == Finding(Verdict.TRANSIENT, 1, (1,))
+    assert found == RerunFinding(RerunVerdict.TRANSIENT, 1, (1,))
     assert "disagree" in groups.attempt(3, lambda g, s: g == 2)
     found = groups.attempt(3, lambda g, s: g == 2)
-    assert {(f.verdict, f.groups) for f in found} == {(Verdict.PERSISTENT, (2,))}
+    assert {(f.verdict, f.groups) for f in found} == {(RerunVerdict.PERSISTENT, (2,))}
 
 
 def test_reports_only_count_and_one_group_has_nobody_to_ask():
@@ -205,7 +205,7 @@ def guards():
 
 
 def test_the_group_that_is_wrong_goes_and_the_others_stay():
-    bad = [Finding(Verdict.PERSISTENT, 0, (1,))]
+    bad = [RerunFinding(RerunVerdict.PERSISTENT, 0, (1,))]
     w, events = guards()
     assert w.on_refusal(3, QUORUM, Comparison(findings=bad)) is False
     assert events.events[0]["verdict"] == "persistent_error"

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.journal.records import CommitRecord
 from torchtitan_rl_ft.journal.views import view
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.coverage import Claim
+from torchtitan_rl_ft.trainer.step.coverage import StepClaim
 from torchtitan_rl_ft.trainer.train_dumps import TrainDumps, load_train_dump
 from torchtitan_rl_ft.version import Version
 
@@ -65,7 +65,7 @@ def test_nothing_is_kept_unless_it_is_asked_for():
 
 @pytest.mark.parametrize("shards", [1, 2, 3])
 def test_the_proof_of_a_step_carries_every_sample_once_for_any_number_of_groups(shards):
-    claim = Claim(Version(2, "ab" * 16), "cd" * 32, BATCH.n_samples, BATCH.n_tokens)
+    claim = StepClaim(Version(2, "ab" * 16), "cd" * 32, BATCH.n_samples, BATCH.n_tokens)
     total = torch.zeros(coverage.HEAD + BATCH.n_samples + BATCH.n_tokens, dtype=torch.float64)
     for shard in range(shards):
         samples = view(BATCH.lengths(), shard, shards)

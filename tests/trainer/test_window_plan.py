@@ -9,13 +9,13 @@ import pytest
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.sections import FaultToleranceSection, RLSection
 from torchtitan_rl_ft.trainer.semi_sync import window_plan
-from torchtitan_rl_ft.trainer.semi_sync.window_plan import Status, inner_batches, plan
+from torchtitan_rl_ft.trainer.semi_sync.window_plan import WindowStatus, inner_batches, plan
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError
+from torchtitan_rl_ft.trainer.step.coverage import CoverageError, StepClaim
 from torchtitan_rl_ft.version import Version
 
 N = 24
-CLAIM = Claim(Version(7, "ab" * 16), "cd" * 32, N)
+CLAIM = StepClaim(Version(7, "ab" * 16), "cd" * 32, N)
 LENGTHS = np.random.default_rng(3).integers(3, 30, N)
 
 
@@ -51,9 +51,9 @@ def test_the_status_tells_all_groups_what_each_has_done():
 @pytest.mark.parametrize(
     ("other", "says"),
     [
-        (Claim(Version(8, CLAIM.version.history_id), CLAIM.digest, N), "disagree on the step"),
-        (Claim(Version(7, "ef" * 16), CLAIM.digest, N), "disagree on the history"),
-        (Claim(Version(7, CLAIM.version.history_id), "ee" * 32, N), "disagree on the batch"),
+        (StepClaim(Version(8, CLAIM.version.history_id), CLAIM.digest, N), "disagree on the step"),
+        (StepClaim(Version(7, "ef" * 16), CLAIM.digest, N), "disagree on the history"),
+        (StepClaim(Version(7, CLAIM.version.history_id), "ee" * 32, N), "disagree on the batch"),
     ],
 )
 def test_groups_that_stand_elsewhere_are_found_before_any_work(other, says):
@@ -70,7 +70,7 @@ def test_a_group_that_abstains_is_seen_before_any_work():
 
 
 def test_a_fresh_window_is_split_evenly_and_whole():
-    made = plan(Status(np.zeros((3, N), bool), np.zeros(3, bool)), LENGTHS)
+    made = plan(WindowStatus(np.zeros((3, N), bool), np.zeros(3, bool)), LENGTHS)
     assert made.keeps.all() and set(made.owner) == {0, 1, 2}
     tokens = [LENGTHS[made.owner == r].sum() for r in range(3)]
     assert max(tokens) <= 4 / 3 * min(tokens)
@@ -78,7 +78,7 @@ def test_a_fresh_window_is_split_evenly_and_whole():
 
 def test_survivors_do_only_what_the_lost_group_had_done():
     done = np.stack([mask(*range(8)), mask(*range(8, 16))])
-    made = plan(Status(done, np.zeros(2, bool)), LENGTHS)
+    made = plan(WindowStatus(done, np.zeros(2, bool)), LENGTHS)
     assert made.keeps.all()
     assert (made.owner[:16] == -1).all() and (made.owner[16:] >= 0).all()
     assert set(made.owner[16:]) == {0, 1}
@@ -86,20 +86,22 @@ def test_survivors_do_only_what_the_lost_group_had_done():
 
 def test_of_two_groups_with_a_common_sample_the_lower_rank_keeps_its_work():
     done = np.stack([mask(*range(12)), mask(*range(11, 20)), mask(20, 21)])
-    made = plan(Status(done, np.zeros(3, bool)), LENGTHS)
+    made = plan(WindowStatus(done, np.zeros(3, bool)), LENGTHS)
     assert made.keeps.tolist() == [True, False, True]
     assert (made.owner[12:20] >= 0).all() and (made.owner[20:22] == -1).all()
 
 
 def test_a_group_with_bad_numbers_gets_nothing_unless_all_have():
     nothing = np.zeros((2, N), bool)
-    assert set(plan(Status(nothing, np.array([False, True])), LENGTHS).owner) == {0}
-    assert set(plan(Status(nothing, np.array([True, True])), LENGTHS).owner) == {0, 1}
+    assert set(plan(WindowStatus(nothing, np.array([False, True])), LENGTHS).owner) == {0}
+    assert set(plan(WindowStatus(nothing, np.array([True, True])), LENGTHS).owner) == {0, 1}
 
 
 @pytest.mark.parametrize(("participants", "sync_steps"), [(1, 4), (2, 4), (3, 2), (8, 1)])
 def test_a_whole_share_takes_sync_steps_inner_steps(participants, sync_steps):
-    made = plan(Status(np.zeros((participants, N), bool), np.zeros(participants, bool)), LENGTHS)
+    made = plan(
+        WindowStatus(np.zeros((participants, N), bool), np.zeros(participants, bool)), LENGTHS
+    )
     for rank in range(participants):
         share = np.flatnonzero(made.owner == rank)
         batches = inner_batches(share, LENGTHS, participants=participants, sync_steps=sync_steps)

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.server import launch
 from torchtitan_rl_ft.weights.server.leftovers import user_memory
 from torchtitan_rl_ft.weights.transports import choice, node_check
-from torchtitan_rl_ft.weights.transports.choice import Choice, TransportUnavailable, choose
+from torchtitan_rl_ft.weights.transports.choice import TransportChoice, TransportUnavailable, choose
 from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_problem
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
@@ -41,14 +41,16 @@ def nixl_is_not_tried(monkeypatch):
 
 
 def test_one_node_needs_no_nixl():
-    assert choose(job()) == choose(job("nixl")) == Choice("nixl", "through shared memory")
+    assert choose(job()) == choose(job("nixl")) == TransportChoice("nixl", "through shared memory")
     assert choose(job(), Probe("not installed")).transport == "nixl"
-    assert choose(job("disk")) == Choice("disk", "as configured")
+    assert choose(job("disk")) == TransportChoice("disk", "as configured")
 
 
 def test_several_nodes_need_nixl():
-    assert choose(job(weights__holders=2), Probe(None)) == Choice("nixl", "NIXL works here")
-    assert choose(job(weights__holders=2), Probe("broken")) == Choice("disk", "broken")
+    assert choose(job(weights__holders=2), Probe(None)) == TransportChoice(
+        "nixl", "NIXL works here"
+    )
+    assert choose(job(weights__holders=2), Probe("broken")) == TransportChoice("disk", "broken")
     with pytest.raises(TransportUnavailable, match="broken"):
         choose(job("nixl", weights__holders=2), Probe("broken"))
 

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.weights.shard_writer import finite_copy, write_shards
 from torchtitan_rl_ft.weights.shards import (
     Placed,
     ShardsUnclear,
-    Survey,
+    ShardSurvey,
     check_cover,
     make_plan,
     placed_on,
@@ -58,10 +58,10 @@ def local(tensor, mesh, placements, rank):
 
 def plans_of(held, ranks):
     """`held`: by rank, {name: Placed}."""
-    surveys = [Survey.of(held[r]) for r in ranks]
+    surveys = [ShardSurvey.of(held[r]) for r in ranks]
     if len({s.digest for s in surveys}) > 1:
         surveys = [
-            Survey(s.digest, s.meshes, s.on, specs_of(held[r]))
+            ShardSurvey(s.digest, s.meshes, s.on, specs_of(held[r]))
             for r, s in zip(ranks, surveys, strict=True)
         ]
     return [make_plan(held[r], surveys) for r in ranks]

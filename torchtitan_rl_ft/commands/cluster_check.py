@@ -15,8 +15,8 @@ from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.roles import cluster, plan
 from torchtitan_rl_ft.roles.plan import RolePlan
 from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.roles.preflight.layout import Layout
-from torchtitan_rl_ft.roles.preflight.node_facts import Member
+from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.roles.preflight.survey import Survey
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
@@ -58,8 +58,8 @@ def _described(job: Resolved, count: int) -> Survey:
     gpus = visible_gpus()
     devices = {"GPU": len(gpus), "CPU": devices_needed(job.sections)}
     names = ["head", *(f"node{n}" for n in range(1, count))]
-    members = [Member(Node(name, name, "", devices, devices), gpus) for name in names]
-    layout = Layout.of(job, members, kept={})
+    members = [SurveyedNode(Node(name, name, "", devices, devices), gpus) for name in names]
+    layout = ClusterLayout.of(job, members, kept={})
     if layout.resource == "GPU" and not gpus:
         raise ConfigError("the job needs GPUs: add --gpus N, the number on each node")
     return Survey(layout, {"room": layout.room_problem()}, list(layout.warnings()))
@@ -114,5 +114,5 @@ def findings(job: Resolved) -> Iterator[Finding]:
         yield Finding("placement", None, warning)
 
 
-def _nodes(layout: Layout) -> str:
+def _nodes(layout: ClusterLayout) -> str:
     return f"{len(layout.members)} node{'s' * (len(layout.members) > 1)}"

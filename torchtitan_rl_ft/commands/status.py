@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.commands.target import Target
+from torchtitan_rl_ft.commands.target import CommandTarget
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.records import EngineRecords
@@ -37,7 +37,7 @@ ANSWER_TIMEOUT_S = 5.0
 INSPECTOR = "inspector"
 
 
-def status(target: Target, run: Run | None = None) -> dict[str, Any]:
+def status(target: CommandTarget, run: Run | None = None) -> dict[str, Any]:
     """The output of `torchtitan status --json`. Raises SessionUnreadable."""
     record = target.session.read()
     folder = folder_of(target)
@@ -59,7 +59,7 @@ def _elsewhere(folder: RunFolder | None) -> str | None:
     return f"the job runs on host {host}; times are those of its last event"
 
 
-def folder_of(target: Target) -> RunFolder | None:
+def folder_of(target: CommandTarget) -> RunFolder | None:
     """The run folder of the session's owner, else the target's. Raises SessionUnreadable."""
     record = target.session.read()
     if record is not None and record.owner is not None:
@@ -299,13 +299,13 @@ def list_sessions() -> list[dict[str, Any]]:
     found = []
     for session in SessionFolder.all():
         try:
-            found.append(status(Target.of(session.id)))
+            found.append(status(CommandTarget.of(session.id)))
         except SessionUnreadable as e:
             found.append({"session": session.id, "state": f"unreadable: {e}"})
     return found
 
 
-def main_status(target: Target | None, as_json: bool) -> None:
+def main_status(target: CommandTarget | None, as_json: bool) -> None:
     """`torchtitan status`. Without a target, list all sessions. Raises SessionUnreadable."""
     if target is not None:
         run = Run.of(folder_of(target))

@@ -7,7 +7,7 @@ import signal
 import time
 from urllib.parse import urlsplit
 
-from torchtitan_rl_ft.commands.target import Target
+from torchtitan_rl_ft.commands.target import CommandTarget
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
@@ -23,7 +23,7 @@ from torchtitan_rl_ft.session_folder import (
 HURRY_S = 10.0
 
 
-def main_stop(target: Target) -> int:
+def main_stop(target: CommandTarget) -> int:
     """`torchtitan stop`: end a running job like Ctrl-C, then the rest of its session. Running it
     twice is harmless. Raises ConfigError, SessionUnreadable."""
     if target.run_folder is not None:
@@ -62,7 +62,7 @@ def _require_servings_host(folder: RunFolder) -> None:
         )
 
 
-def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:
+def _stop_job(target: CommandTarget) -> tuple[list[str], list[ProcessId]]:
     """Returns lines that say what was done, and the processes that are still alive."""
     supervisor = _supervisor(target)
     if supervisor is None:
@@ -81,7 +81,7 @@ def _stop_job(target: Target) -> tuple[list[str], list[ProcessId]]:
     return [], [supervisor]
 
 
-def _supervisor(target: Target) -> ProcessId | None:
+def _supervisor(target: CommandTarget) -> ProcessId | None:
     """The running `torchtitan run`. Raises SessionUnreadable if it is on another host."""
     record = target.session.read()
     owner = record.owner if record is not None and not record.by_hand else None

@@ -19,7 +19,7 @@ CLEANUP_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
-class Target:
+class CommandTarget:
     """The serving session and the run folder that a command refers to."""
 
     session: SessionFolder
@@ -30,7 +30,7 @@ class Target:
     note: str | None = None  # a warning about its configuration
 
     @classmethod
-    def of(cls, name: str) -> Target:
+    def of(cls, name: str) -> CommandTarget:
         """`name` is a run folder or a session id. Raises ConfigError."""
         session = SessionFolder(name)
         is_session = "/" not in name and session.path.is_dir()
@@ -52,7 +52,7 @@ class Target:
         return cls(session, folder, record.rule, *_end_of(job), job.version_note)
 
     @classmethod
-    def of_job(cls, job: Resolved) -> Target:
+    def of_job(cls, job: Resolved) -> CommandTarget:
         identity = identify(job)
         session = SessionFolder(identity.id)
         return cls(session, job.run_folder, identity.rule, *_end_of(job), job.version_note)

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.config.rules import (
     unused_keys,
     weights,
 )
-from torchtitan_rl_ft.config.rules.job import Job, Machine
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 
 INPUT_RULES = (
     learning.plug_ins,
@@ -36,7 +36,7 @@ INPUT_RULES = (
 )
 
 RULES = (
-    Job.declared_ranges,
+    CheckedJob.declared_ranges,
     replica_groups.torchft_installed,
     replica_groups.replica_groups,
     replica_groups.timeouts,
@@ -79,37 +79,39 @@ RULES = (
 
 
 @dataclass(frozen=True)
-class Report:
+class CheckReport:
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
 def check_weights(resolved: Resolved) -> list[str]:
     """The problems in [weights], for `torchtitan doctor`."""
-    job = Job(resolved, Machine())
+    job = CheckedJob(resolved, Machine())
     return [*job.declared_ranges("weights"), *weights.holders(job)]
 
 
 def check_trainer_host(resolved: Resolved) -> list[str]:
     """The problems of starting the job's trainers on this machine, or on its nodes."""
-    return list(replica_groups.nccl_devices(Job(resolved, Machine())))
+    return list(replica_groups.nccl_devices(CheckedJob(resolved, Machine())))
 
 
-def check_inputs(resolved: Resolved) -> Report:
+def check_inputs(resolved: Resolved) -> CheckReport:
     """Checks the model, the data, the environment and the plug-ins, for `torchtitan preview`."""
-    job = Job(resolved, Machine())
+    job = CheckedJob(resolved, Machine())
     ranges = job.declared_ranges("data", "rl", "environment")
     problems = [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
-    return Report(problems, [*environment.warnings(job), *evaluation.warnings(job)])
+    return CheckReport(problems, [*environment.warnings(job), *evaluation.warnings(job)])
 
 
-def check(resolved: Resolved, machine: Machine | None = None, *, starting: bool = False) -> Report:
+def check(
+    resolved: Resolved, machine: Machine | None = None, *, starting: bool = False
+) -> CheckReport:
     """All problems and warnings. With `starting`, the job's input files must exist."""
-    job = Job(resolved, machine or Machine(), starting)
+    job = CheckedJob(resolved, machine or Machine(), starting)
     problems = [problem for rule in RULES for problem in rule(job)]
     warnings = [
         w
         for rules in (suspicious, unused_keys, evaluation, cluster, environment, lora)
         for w in rules.warnings(job)
     ]
-    return Report(problems, warnings)
+    return CheckReport(problems, warnings)

@@ -34,7 +34,7 @@ _ENTRY = struct.Struct("<6Q2I?")
 
 
 @dataclass(frozen=True)
-class Summary:
+class DataSummary:
     rows: int
     layout: Layout
     columns: list[str]
@@ -46,7 +46,7 @@ class Summary:
     """The rows in which a column or an argument of the chat template first has a value."""
 
 
-def scan(name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes]) -> Summary:
+def scan(name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes]) -> DataSummary:
     """Write the rows and then their INDEX to `out`. Raises DataError."""
     sample = _first_rows(name, files, options)
     layout = detect_layout(name, sample, options)
@@ -97,7 +97,7 @@ class _Scan:
         self._first_values: dict[str, int] = {}
         self._unusable: dict[str, list[int]] = {}
 
-    def run(self, name: str, out: IO[bytes]) -> Summary:
+    def run(self, name: str, out: IO[bytes]) -> DataSummary:
         index, digest, start = bytearray(), xxhash.xxh3_128(), 0
         for data, fields in self._good_rows():
             index += _ENTRY.pack(start, len(data), *fields)
@@ -115,7 +115,7 @@ class _Scan:
             for column, rows in self._unusable.items()
         ]
         columns, notable = list(self._columns), sorted(set(self._first_values.values()))
-        return Summary(
+        return DataSummary(
             self._good, self._layout, columns, digest.hexdigest(), self._warnings, notable
         )
 

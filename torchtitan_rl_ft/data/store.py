@@ -23,7 +23,7 @@ import numpy as np
 import xxhash
 
 from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions
-from torchtitan_rl_ft.data.scan import INDEX, Summary, scan
+from torchtitan_rl_ft.data.scan import INDEX, DataSummary, scan
 
 logger = logging.getLogger(__name__)
 
@@ -32,13 +32,13 @@ KEEP_UNUSED_S = 14 * 24 * 3600
 _FOOTER = struct.Struct("<Q16s")
 
 
-class Store(NamedTuple):
+class RowStore(NamedTuple):
     data: mmap.mmap
     entries: np.ndarray
-    summary: Summary
+    summary: DataSummary
 
 
-def open_store(name: str, files: list[DataFile], options: ReadOptions) -> Store:
+def open_store(name: str, files: list[DataFile], options: ReadOptions) -> RowStore:
     """A snapshot of the rows, unaffected by later changes to the files. Raises DataError."""
     try:
         if sum(file.path.stat().st_size for file in files) >= CACHE_FROM_BYTES:
@@ -60,7 +60,7 @@ def cache_path(request: object, suffix: str) -> Path:
     return Path(home, "torchtitan_rl_ft", "data", name + suffix)
 
 
-def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> Store:
+def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
     path = cache_path((name, [(f.name, f.path.absolute()) for f in files], options), ".rows")
     folder = path.parent
     with contextlib.suppress(OSError, ValueError, struct.error), open(path, "rb") as f:
@@ -93,23 +93,23 @@ def _input_hash(files: list[DataFile]) -> bytes:
     return digest.digest()
 
 
-def _finish(out: IO[bytes], summary: Summary, key: bytes) -> Store:
+def _finish(out: IO[bytes], summary: DataSummary, key: bytes) -> RowStore:
     size = out.write(json.dumps(asdict(summary)).encode())
     out.write(_FOOTER.pack(size, key))
     out.flush()
     return _map(out, key)
 
 
-def _map(file: IO[bytes], key: bytes) -> Store:
+def _map(file: IO[bytes], key: bytes) -> RowStore:
     """Raises ValueError if the file is incomplete or was made from other input."""
     data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     size, stored_key = _FOOTER.unpack(data[-_FOOTER.size :])
     if stored_key != key:
         raise ValueError("stale cache entry")
     start = len(data) - _FOOTER.size - size
-    summary = msgspec.convert(json.loads(data[start : start + size]), Summary)
+    summary = msgspec.convert(json.loads(data[start : start + size]), DataSummary)
     entries = np.frombuffer(data, INDEX, summary.rows, start - summary.rows * INDEX.itemsize)
-    return Store(data, entries, summary)
+    return RowStore(data, entries, summary)
 
 
 def _remove_unused(folder: Path) -> None:

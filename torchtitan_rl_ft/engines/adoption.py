@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.engines.groups import SlotPlan
-from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState
 from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole
 from torchtitan_rl_ft.supervisor.launchers.base import Place
 
@@ -38,7 +38,7 @@ def inherit(
     found, places = Inheritance(), {place.id: place for place in kept}
     for record in records:
         reason = LENT if record.slot in lent else _objection(record, fingerprints, places)
-        found.memory_lent |= record.memory is not Memory.HELD
+        found.memory_lent |= record.memory is not MemoryState.HELD
         if reason is None:
             found.adopted[record.slot] = record
             found.places[record.slot] = [places[p.place] for p in record.processes if p.place]
@@ -58,7 +58,7 @@ def _objection(
         return "there is no such slot any more"
     if record.fingerprint != fingerprints[record.slot]:
         return "it would be started with another command line now"
-    if record.memory is Memory.RELEASING:
+    if record.memory is MemoryState.RELEASING:
         return "it was releasing its memory, and the result is unknown"
     return None
 

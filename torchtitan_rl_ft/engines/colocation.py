@@ -14,7 +14,7 @@ import time
 
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.memory import ReleaseFailed, release
-from torchtitan_rl_ft.engines.records import Memory
+from torchtitan_rl_ft.engines.records import MemoryState
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
@@ -108,7 +108,7 @@ class Colocation:
         if not _is_leaving(engine):
             try:
                 # Stored before and after, so that a restarted serving role knows the state.
-                await self._record(engine, Memory.RELEASING)
+                await self._record(engine, MemoryState.RELEASING)
                 await release(engine, limit_s)
                 await self._record(engine)
             except ReleaseFailed as e:
@@ -117,7 +117,7 @@ class Colocation:
             await shared.changes.wait_until(lambda: engine not in shared.engines(), math.inf)
         return failure
 
-    async def _record(self, engine: Engine, memory: Memory | None = None) -> None:
+    async def _record(self, engine: Engine, memory: MemoryState | None = None) -> None:
         await asyncio.to_thread(self._shared.records.put, engine.record(memory))
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.process import EngineProcess
-from torchtitan_rl_ft.engines.records import EngineRecord, Memory
+from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate
 from torchtitan_rl_ft.engines.states import EngineState, StateMachine
 from torchtitan_rl_ft.events.log import EventSink
@@ -169,9 +169,9 @@ class Engine:
         self.in_flight -= samples
         self.changes.notify()
 
-    def record(self, memory: Memory | None = None) -> EngineRecord:
+    def record(self, memory: MemoryState | None = None) -> EngineRecord:
         """The engine's stored form. `memory` overrides its current memory state."""
-        now = Memory.RELEASED if self.client.released else Memory.HELD
+        now = MemoryState.RELEASED if self.client.released else MemoryState.HELD
         known = self.process.record(self.slot, self.group.name, str(self.role))
         return replace(known, up=self.was_up or self.up.is_set(), memory=memory or now)
 

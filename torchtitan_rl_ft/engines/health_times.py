@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.verdict import LONGEST_GPU_PASS_S, LONGEST_PASS_S, Limits
+from torchtitan_rl_ft.engines.verdict import LONGEST_GPU_PASS_S, LONGEST_PASS_S, HealthLimits
 
 
 @dataclass(frozen=True)
@@ -22,8 +22,8 @@ class HealthTimes:
         return cls(**{f.name: getattr(rollout, f.name) for f in fields(cls)})
 
 
-def limits_of(rollout: RolloutSection, *, on_cpu: bool) -> Limits:
-    return Limits(
+def limits_of(rollout: RolloutSection, *, on_cpu: bool) -> HealthLimits:
+    return HealthLimits(
         first_wait_s=rollout.health_check_first_wait,
         interval_s=rollout.health_check_interval,
         timeout_s=rollout.health_check_timeout,

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.engines.groups import SlotPlan, chosen, shortage, slot_pla
 from torchtitan_rl_ft.engines.lent_slots import LentSlot
 from torchtitan_rl_ft.engines.pair import Server, pairs
 from torchtitan_rl_ft.engines.records import EngineRecord
-from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole, Promotion, promotions
+from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EnginePromotion, EngineRole, promotions
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
@@ -141,7 +141,7 @@ class EnginePool:
                 if new.engine is not None:
                     await asyncio.to_thread(self._shared.records.put, new.engine.record())
 
-    def _promotions(self) -> list[Promotion]:
+    def _promotions(self) -> list[EnginePromotion]:
         return promotions([slot.view for slot in self.members])
 
     def on_deregister(self, hook: Hook) -> None:

@@ -15,9 +15,9 @@ from torchtitan_rl_ft.engines.verdict import (
     PROBED,
     Figures,
     Health,
-    Limits,
-    Observation,
-    Verdict,
+    HealthLimits,
+    HealthObservation,
+    HealthVerdict,
     computes,
     conclude,
     judge,
@@ -44,7 +44,7 @@ a stopped server costs no extra time."""
 class Prober:
     """Runs at most one check per engine at a time, and marks failed engines as dead."""
 
-    def __init__(self, limits: Limits, events: EventSink) -> None:
+    def __init__(self, limits: HealthLimits, events: EventSink) -> None:
         self._limits, self._events = limits, events
         self._awake_s = AwakeClock()
 
@@ -52,7 +52,7 @@ class Prober:
         """For how long so far serving itself could neither send a probe nor read an answer."""
         return time.monotonic() - self._awake_s()
 
-    def judge_by(self, limits: Limits) -> None:
+    def judge_by(self, limits: HealthLimits) -> None:
         """Use `limits` for all later checks."""
         self._limits = limits
 
@@ -75,27 +75,29 @@ class Prober:
             if engine.checking is not None:
                 engine.checking.cancel()
 
-    async def check(self, engine: Engine) -> Verdict:
+    async def check(self, engine: Engine) -> HealthVerdict:
         """Check the engine now. Concurrent callers share one check."""
         if engine.checking is None or engine.checking.done():
             engine.checking = asyncio.create_task(self._check(engine))
         checking = engine.checking
         await asyncio.wait({checking})
         if checking.cancelled():
-            return Verdict(Health.UNWATCHED, "was retired meanwhile")
+            return HealthVerdict(Health.UNWATCHED, "was retired meanwhile")
         return checking.result()
 
-    async def _check(self, engine: Engine) -> Verdict:
+    async def _check(self, engine: Engine) -> HealthVerdict:
         """The lock keeps installs and checks apart. Nothing can pause the engine during the check,
         so the verdict holds even if the engine became STALE meanwhile."""
         async with engine.lock:
             if engine.state not in PROBED or engine.dead_reason:
-                return Verdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
+                return HealthVerdict(Health.UNWATCHED, f"{engine.state} engines are not probed")
             before_s = self._stalled_s()
             verdict = await _Check(engine, self._limits).run()
             stalled_s = self._stalled_s() - before_s
             if verdict.health is Health.DEAD and stalled_s > self._limits.timeout_s / 4:
-                verdict = Verdict(Health.BUSY, f"serving itself stalled for {stalled_s:.3g} s")
+                verdict = HealthVerdict(
+                    Health.BUSY, f"serving itself stalled for {stalled_s:.3g} s"
+                )
             engine.history.checked_mono_s = time.monotonic()
             if verdict.health is Health.ALIVE:
                 engine.clear_suspicion(verdict.reason)
@@ -107,9 +109,9 @@ class Prober:
         if engine.mark_dead(reason):
             ev.emit(self._events, ev.Fault, cause=reason, subject=engine.name)
 
-    def _observe(self, engine: Engine) -> Observation:
+    def _observe(self, engine: Engine) -> HealthObservation:
         now, history = time.monotonic(), engine.history
-        return Observation(
+        return HealthObservation(
             state=engine.state,
             in_state_s=now - history.moved_mono_s,
             watched_s=now - history.watched_mono_s,
@@ -122,7 +124,7 @@ class Prober:
 class _Check:
     """Probes that start one after the other and share one deadline."""
 
-    def __init__(self, engine: Engine, limits: Limits) -> None:
+    def __init__(self, engine: Engine, limits: HealthLimits) -> None:
         self._engine, self._limits = engine, limits
         self._began = time.monotonic()
         self._probes: list[asyncio.Task[str]] = []
@@ -130,7 +132,7 @@ class _Check:
         self._before: Figures | None = None
         self._before_mono_s = self._began
 
-    async def run(self) -> Verdict:
+    async def run(self) -> HealthVerdict:
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
         figures = asyncio.create_task(self._first_figures())
@@ -140,7 +142,7 @@ class _Check:
                 if number == self._limits.failures:
                     until = self._began + self._limits.timeout_s
                 if (sign := await self._probe(progress, until)) is not None:
-                    return Verdict(Health.ALIVE, sign)
+                    return HealthVerdict(Health.ALIVE, sign)
                 self._engine.suspect(self._failures()[-1])
             return await self._conclude()
         finally:
@@ -200,7 +202,7 @@ class _Check:
         self._before = await self._figures(timeout_s - delay_s)
         self._before_mono_s = time.monotonic()
 
-    async def _conclude(self) -> Verdict:
+    async def _conclude(self) -> HealthVerdict:
         after = None
         if self._before is not None:
             after = await self._figures(min(LONGEST_FIGURES_S, self._limits.timeout_s))

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
 
-class Memory(StrEnum):
+class MemoryState(StrEnum):
     """The state of a colocated engine's memory."""
 
     HELD = "held"
@@ -63,7 +63,7 @@ class EngineRecord:
     up: bool = False
     """It has finished starting."""
 
-    memory: Memory = Memory.HELD
+    memory: MemoryState = MemoryState.HELD
     admin_key: str = field(default="", repr=False)
     """The key of its admin routes. Empty for an engine of release 5b6c6ea, which needs none."""
 
@@ -138,7 +138,7 @@ class EngineRecord:
             duty=str(given["duty"]),
             # Sessions of older versions lack these fields.
             up=bool(given.get("up", False)),
-            memory=Memory(given.get("memory", Memory.HELD)),
+            memory=MemoryState(given.get("memory", MemoryState.HELD)),
             admin_key=str(given.get("admin_key", "")),
             api_key=str(given.get("api_key", "")),
         )

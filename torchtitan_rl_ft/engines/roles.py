@@ -31,14 +31,14 @@ class SlotView:
 
 
 @dataclass(frozen=True)
-class Promotion:
+class EnginePromotion:
     """The standby slot `promoted` becomes active for `replaced`."""
 
     replaced: int
     promoted: int
 
 
-def promotions(slots: Sequence[SlotView]) -> list[Promotion]:
+def promotions(slots: Sequence[SlotView]) -> list[EnginePromotion]:
     """Pair each active slot that lost its engine with a ready standby, lowest index first. A parked
     slot also accepts a standby that is still starting."""
     standby = [p for p in slots if p.role is EngineRole.STANDBY and p.usable]
@@ -50,7 +50,7 @@ def promotions(slots: Sequence[SlotView]) -> list[Promotion]:
         if fit:
             chosen = min(fit, key=lambda s: (not s.ready, s.index))
             standby.remove(chosen)
-            found.append(Promotion(slot.index, chosen.index))
+            found.append(EnginePromotion(slot.index, chosen.index))
     return found
 
 

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.incarnation import Incarnation
 from torchtitan_rl_ft.engines.lent_slots import LentSlot
 from torchtitan_rl_ft.engines.process import EngineProcess
-from torchtitan_rl_ft.engines.records import EngineRecord, Memory, remove_files
+from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState, remove_files
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate, SlotView
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
@@ -186,7 +186,7 @@ class Slot(SupervisedProcess):
         if record is not None:
             engine = self._begin(await EngineProcess.adopt(self.launcher, record, self.places))
             engine.was_up = record.up
-            if record.memory is Memory.RELEASED:
+            if record.memory is MemoryState.RELEASED:
                 engine.client.released = set(MEMORY)
                 engine.unproved = False  # it holds no weights to verify
             self.attach(engine.process.main)

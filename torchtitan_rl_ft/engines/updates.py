@@ -12,7 +12,7 @@ from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout
 from torchtitan_rl_ft.engines.drain import NotIdle, drain_and_flush
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
-from torchtitan_rl_ft.engines.records import Memory
+from torchtitan_rl_ft.engines.records import MemoryState
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
@@ -44,7 +44,7 @@ async def update(engine: Engine, target: Target, shared: Shared) -> None:
     frozen = not engine.plan.takes_versions
     if engine.client.released:
         # Record this first: if serving dies now, its successor must not wait for the memory.
-        await asyncio.to_thread(shared.records.put, engine.record(Memory.HELD))
+        await asyncio.to_thread(shared.records.put, engine.record(MemoryState.HELD))
     if engine.state is not EngineState.STALE:
         wanted = "its checkpoint" if frozen else f"version {target.numbered.number}"
         engine.move(EngineState.STALE, f"{wanted} is required")

@@ -52,7 +52,7 @@ OWN_RUNS = 3
 
 
 @dataclass(frozen=True)
-class Limits:
+class HealthLimits:
     """All limits are in seconds, except `failures`, the number of probes that must fail."""
 
     first_wait_s: float
@@ -83,7 +83,7 @@ class Figures:
 
 
 @dataclass(frozen=True)
-class Observation:
+class HealthObservation:
     """An engine between checks."""
 
     state: EngineState
@@ -103,7 +103,7 @@ class Health(StrEnum):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class HealthVerdict:
     """`again_s` is the time until the next verdict is due, if nothing changes before."""
 
     health: Health
@@ -111,7 +111,7 @@ class Verdict:
     again_s: float = float("inf")
 
 
-def judge(seen: Observation, limits: Limits) -> Verdict:
+def judge(seen: HealthObservation, limits: HealthLimits) -> HealthVerdict:
     """Apply the first stage, or the time limit of a state that is not probed."""
     match seen.state:
         case EngineState.STARTING if seen.was_up:
@@ -127,38 +127,40 @@ def judge(seen: Observation, limits: Limits) -> Verdict:
         case EngineState.SUSPECT:
             if seen.checked_s < SUSPECT_DELAY_S:
                 again_s = SUSPECT_DELAY_S - seen.checked_s
-                return Verdict(Health.UNWATCHED, "checked just now", again_s)
-            return Verdict(Health.CHECK, "suspect")
+                return HealthVerdict(Health.UNWATCHED, "checked just now", again_s)
+            return HealthVerdict(Health.CHECK, "suspect")
         case EngineState.SERVING | EngineState.STANDBY:
             return _first_stage(seen, limits)
         case _:
-            return Verdict(Health.UNWATCHED, f"{seen.state} engines are not probed")
+            return HealthVerdict(Health.UNWATCHED, f"{seen.state} engines are not probed")
 
 
-def _within(spent_s: float, limit_s: float, why: str) -> Verdict:
+def _within(spent_s: float, limit_s: float, why: str) -> HealthVerdict:
     if spent_s >= limit_s:
-        return Verdict(Health.DEAD, why)
-    return Verdict(Health.UNWATCHED, "within its limit", limit_s - spent_s)
+        return HealthVerdict(Health.DEAD, why)
+    return HealthVerdict(Health.UNWATCHED, "within its limit", limit_s - spent_s)
 
 
-def _first_stage(seen: Observation, limits: Limits) -> Verdict:
+def _first_stage(seen: HealthObservation, limits: HealthLimits) -> HealthVerdict:
     first_s = limits.first_wait_s - seen.watched_s
     if first_s > 0:
-        return Verdict(Health.UNWATCHED, f"up for {seen.watched_s:.3g} s only", first_s)
+        return HealthVerdict(Health.UNWATCHED, f"up for {seen.watched_s:.3g} s only", first_s)
     due_s = limits.interval_s - min(seen.progress_s, seen.checked_s)
     if due_s > 0:
-        return Verdict(Health.ALIVE, f"a sign of life {seen.progress_s:.3g} s ago", due_s)
-    return Verdict(Health.CHECK, f"no token progress for {seen.progress_s:.3g} s")
+        return HealthVerdict(Health.ALIVE, f"a sign of life {seen.progress_s:.3g} s ago", due_s)
+    return HealthVerdict(Health.CHECK, f"no token progress for {seen.progress_s:.3g} s")
 
 
-def conclude(failures: Sequence[str], silent_s: float, computing: str, limits: Limits) -> Verdict:
+def conclude(
+    failures: Sequence[str], silent_s: float, computing: str, limits: HealthLimits
+) -> HealthVerdict:
     """Judge an engine after all probes failed and no token arrived. `silent_s` is the time since
     its last sign of life, and `computing` is the result of `computes`."""
     plural = "s" if len(failures) != 1 else ""
     counted = f"{len(failures)} probe{plural} failed: {'; '.join(dict.fromkeys(failures))}"
     if computing and silent_s < limits.busy_s:
-        return Verdict(Health.BUSY, f"{counted}; {computing}")
-    return Verdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {counted}")
+        return HealthVerdict(Health.BUSY, f"{counted}; {computing}")
+    return HealthVerdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {counted}")
 
 
 def computes(

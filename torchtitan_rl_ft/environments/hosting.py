@@ -1,4 +1,4 @@
-"""What a worker does for the pool. Each public method of `Host` is one request."""
+"""What a worker does for the pool. Each public method of `EnvironmentHost` is one request."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Setup:
     """The other arguments of `RewardWorker`."""
 
 
-class Host:
+class EnvironmentHost:
     _setup: Setup
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from torchtitan_rl_ft.environments import names, worker
-from torchtitan_rl_ft.environments.hosting import Host
+from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
 
 LOAD, FORK, DETACH = b"l", b"f", b"d"
@@ -31,7 +31,7 @@ def serve(control_fd: int) -> None:
     faulthandler.register(worker.DUMP_SIGNAL, file=2, chain=True)
     names.take(names.TEMPLATE)
     os.set_inheritable(control_fd, False)
-    control, host = socket.socket(fileno=control_fd), Host()
+    control, host = socket.socket(fileno=control_fd), EnvironmentHost()
     while True:
         request, fds, *_ = socket.recv_fds(control, 1, 1)
         # Dead workers stay zombies until now, so that the pool can read their exit codes.
@@ -80,7 +80,7 @@ def _descriptors() -> dict[int, str]:
     return found
 
 
-def _become_worker(host: Host, channel: socket.socket, detach: bool) -> NoReturn:
+def _become_worker(host: EnvironmentHost, channel: socket.socket, detach: bool) -> NoReturn:
     try:
         if detach and os.fork():
             os._exit(0)

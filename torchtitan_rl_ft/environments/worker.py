@@ -1,4 +1,4 @@
-"""A worker process. It sends its pid, then answers each JSON line by calling a method of `Host`.
+"""A worker process. It sends its pid, then answers each JSON line by calling a method of `EnvironmentHost`.
 It ends with its subprocesses when the pool is gone."""
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import names
-from torchtitan_rl_ft.environments.hosting import Host
+from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
@@ -36,7 +36,7 @@ OVERTIME_S = 10.0
 """A worker that nobody has killed ends this long after a call's timeout."""
 
 
-def call(host: Host, request: dict[str, Any]) -> dict[str, Any]:
+def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
@@ -57,7 +57,7 @@ def encode(answer: dict[str, Any]) -> bytes:
     return line
 
 
-def serve(host: Host, channel: socket.socket) -> None:
+def serve(host: EnvironmentHost, channel: socket.socket) -> None:
     names.take(names.IDLE)
     pid, lines = os.getpid(), channel.makefile("rb")
     running: dict[str, Any] = {}

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import Durations
 from torchtitan_rl_ft.events.delay import Delay
 from torchtitan_rl_ft.events.outage import Outage
-from torchtitan_rl_ft.events.slot_time import CAUSES, IN_TOOLS, Entry, Verdict, judge
+from torchtitan_rl_ft.events.slot_time import CAUSES, IN_TOOLS, Entry, TimeUse, judge
 from torchtitan_rl_ft.events.slots import Slots
 from torchtitan_rl_ft.events.tracks import Interval, union
 
@@ -296,7 +296,7 @@ def _undisturbed(bounds_s: Sequence[float], disturbed: Sequence[Interval]) -> li
 
 def _summed(entries: Iterable[Entry], start_s: float, end_s: float) -> list[Entry]:
     """One entry per verdict, spread evenly over the period."""
-    slot_s: dict[Verdict, float] = defaultdict(float)
+    slot_s: dict[TimeUse, float] = defaultdict(float)
     for entry in entries:
         if (inside_s := min(entry.end_s, end_s) - max(entry.start_s, start_s)) > 0:
             slot_s[entry.verdict] += entry.weight * inside_s

@@ -29,7 +29,7 @@ SIGNAL_S = 5.0
 
 
 @dataclass(frozen=True)
-class Recovery:
+class RecoveryRecord:
     """One heal of a trainer group, from the fault to its first commit.
 
     `detection` lasts until the process exits, `start` until its successor asks for a quorum. Both
@@ -76,7 +76,7 @@ class Segment:
         self.transport: str | None = None
         self.drops: Counter[str] = Counter()  # by kind
         self.overload_refusals = self.heals_without_restart = 0
-        self.recoveries: list[Recovery] = []
+        self.recoveries: list[RecoveryRecord] = []
         self.wall_jumps_s: list[float] = []
         self._incidents: Counter[str] = Counter()
         self._incident_of: dict[str, str] = {}  # by process name, since its start
@@ -237,4 +237,6 @@ class Segment:
                     "first_step": at_s - heal.mono_s,
                 }
                 total_s = at_s - fault_s
-                self.recoveries.append(Recovery(heal.name, heal.step, heal.bytes, phase_s, total_s))
+                self.recoveries.append(
+                    RecoveryRecord(heal.name, heal.step, heal.bytes, phase_s, total_s)
+                )

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from torchtitan_rl_ft.events import json_text
-from torchtitan_rl_ft.events.parts import STRIDE, Part, parts_of
+from torchtitan_rl_ft.events.parts import STRIDE, LogPart, parts_of
 
 BLOCK_BYTES = 2**17
 """A block is decoded at once, and its events take about 15 times its size."""
@@ -103,7 +103,7 @@ def log_blocks(
             yield block, (offset := part.base + start)
 
 
-def _lines_of(part: Part, start: int, until: int | None = None) -> Iterator[bytes]:
+def _lines_of(part: LogPart, start: int, until: int | None = None) -> Iterator[bytes]:
     """Only the lines that start before the limit belong to a part."""
     for block in whole_lines(part.path, start, until) if start < part.limit else ():
         if len(block) >= part.limit - start:

@@ -62,7 +62,7 @@ _FREQUENT = (ev.Phase, ev.Issue, ev.Partial, ev.Accept, ev.Seal, ev.Begin, ev.Co
 
 
 @dataclass(frozen=True)
-class Job:
+class JobRecord:
     """What the model needs to know of the configuration."""
 
     total_steps: int = 0
@@ -90,7 +90,9 @@ class RunModel:
     spans all run segments.
     """
 
-    def __init__(self, job: Job, *, detail_s: float | None = None, whole_run: bool = False) -> None:
+    def __init__(
+        self, job: JobRecord, *, detail_s: float | None = None, whole_run: bool = False
+    ) -> None:
         self.job, self._detail_s, self._whole_run = job, detail_s, whole_run
         self.measures_ettr = job.groups > 0  # read at the start of each run segment
         self.processes, self.nodes = Processes(), Nodes()
@@ -334,7 +336,7 @@ class RunModel:
 
 def fold(events: Iterable[Event], *, whole_run: bool = False) -> RunModel:
     """The exact model of a list of events. Nothing is summed up."""
-    model = RunModel(Job(), detail_s=math.inf, whole_run=whole_run)
+    model = RunModel(JobRecord(), detail_s=math.inf, whole_run=whole_run)
     for event in in_order(ev.decode_all(events), math.inf):
         model.add(event)
     return model

@@ -28,7 +28,7 @@ STRIDE = 2**44
 """Byte B of part N has the offset N * STRIDE + B in the log. events.jsonl is part 0."""
 
 
-class Part(NamedTuple):
+class LogPart(NamedTuple):
     number: int
     path: Path
     limit: int
@@ -48,20 +48,20 @@ def part_path(log: Path, number: int, suffix: str = "jsonl") -> Path:
     return log.with_suffix(".recent") / f"{number}.{suffix}" if number else log
 
 
-def parts_of(log: Path) -> list[Part]:
+def parts_of(log: Path) -> list[LogPart]:
     """Oldest first. A file that was never cut is its own only part."""
     try:
         names = [name.partition(".") for name in os.listdir(log.with_suffix(".recent"))]
     except (FileNotFoundError, NotADirectoryError):
-        return [Part(0, log, sys.maxsize)]
+        return [LogPart(0, log, sys.maxsize)]
     numbers = sorted(int(n) for n, _, suffix in names if n.isdigit() and suffix == "jsonl")
-    later = [Part(n, part_path(log, n), PART_BYTES) for n in numbers]
+    later = [LogPart(n, part_path(log, n), PART_BYTES) for n in numbers]
     for i, number in enumerate(numbers or [1]):
         try:
-            return [Part(0, log, int(part_path(log, number, "start").read_bytes())), *later[i:]]
+            return [LogPart(0, log, int(part_path(log, number, "start").read_bytes())), *later[i:]]
         except (FileNotFoundError, ValueError):  # it has just been removed, or is damaged
             continue
-    return [Part(0, log, sys.maxsize)]
+    return [LogPart(0, log, sys.maxsize)]
 
 
 def limit_details(log: Path, keep_bytes: int, read_until: int) -> None:

@@ -26,7 +26,7 @@ def reason_of(event: ev.TypedEvent) -> str:
 
 
 @dataclass
-class Process:
+class ProcessRecord:
     """A role or an engine, across its incarnations."""
 
     name: str
@@ -64,8 +64,8 @@ class Processes:
     """The part of the run model that follows processes. Counters span all run segments."""
 
     def __init__(self) -> None:
-        self.roles: dict[str, Process] = {}
-        self.engines: dict[str, Process] = {}
+        self.roles: dict[str, ProcessRecord] = {}
+        self.engines: dict[str, ProcessRecord] = {}
         self.restarts: Counter[str] = Counter()  # by role
         self.faults = 0
         self._parked: dict[str, str] = {}  # process -> the role that parked it
@@ -128,11 +128,11 @@ class Processes:
                 engine.enter("lent" if event.phase == "lend" else "restarting", event)
                 engine.reason = reason_of(event)
 
-    def _process(self, name: str, event: ev.TypedEvent) -> Process:
+    def _process(self, name: str, event: ev.TypedEvent) -> ProcessRecord:
         name = name.partition(".")[0]  # a rank counts as its group
         known = self.engines if role_of(name) == "engine" else self.roles
         if name not in known:
-            known[name] = Process(name)
+            known[name] = ProcessRecord(name)
         if name != event.name:
             known[name].parent = event.name
         return known[name]
@@ -146,7 +146,7 @@ class Processes:
                 if role.state != "ended" and role.name not in kept:
                     role.enter("ended", event)
             return
-        self.roles = {event.name: Process(event.name, "up", event.mono_s, event.writer_pid)}
+        self.roles = {event.name: ProcessRecord(event.name, "up", event.mono_s, event.writer_pid)}
         if event.phase == "reattach":
             self.roles |= kept
         else:
@@ -165,7 +165,7 @@ class Processes:
             process.reason = ""
         process.enter("starting", event)
 
-    def _restarted(self, event: ev.TypedEvent) -> Process:
+    def _restarted(self, event: ev.TypedEvent) -> ProcessRecord:
         self._condemned.discard(event.subject)
         self.restarts[role_of(event.subject)] += 1
         process = self._process(event.subject, event)

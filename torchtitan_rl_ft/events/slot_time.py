@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torchtitan_rl_ft.events.bounded import Durations, round_up
 from torchtitan_rl_ft.events.outage import PHASES, Outage
-from torchtitan_rl_ft.events.slots import Generation, Slot, Slots
+from torchtitan_rl_ft.events.slots import EngineWork, SlotRecord, Slots
 from torchtitan_rl_ft.events.tracks import (
     Interval,
     Track,
@@ -31,7 +31,7 @@ USUAL_PAUSES = 0.95
 """A pause of the whole job is a stall if it exceeds this quantile of undisturbed pauses."""
 
 
-class Verdict(NamedTuple):
+class TimeUse(NamedTuple):
     """Whether time counts by each definition. If not, the role and cause that it is charged to."""
 
     strict: bool
@@ -40,10 +40,10 @@ class Verdict(NamedTuple):
     cause: str = ""
 
 
-IN_TOOLS = Verdict(True, True, "environment")
+IN_TOOLS = TimeUse(True, True, "environment")
 """An engine has nothing to generate, because its episodes are in their environment."""
 
-REPLAYS = Verdict(False, False, "environment", "redo")
+REPLAYS = TimeUse(False, False, "environment", "redo")
 
 
 class Entry(NamedTuple):
@@ -52,7 +52,7 @@ class Entry(NamedTuple):
     start_s: float
     end_s: float
     weight: float
-    verdict: Verdict
+    verdict: TimeUse
 
     @property
     def slot_s(self) -> float:
@@ -143,32 +143,32 @@ def judge(
     return entries, usual
 
 
-def _verdict(slot: Slot, now: _Moment) -> Verdict:
+def _verdict(slot: SlotRecord, now: _Moment) -> TimeUse:
     own = now.own
     if now.startup:
-        return Verdict(False, False, slot.role, "wait")
+        return TimeUse(False, False, slot.role, "wait")
     if own is not None and own.outage.injected not in PARTIAL_FAULTS and own.phase != "redo":
         return _charge(own)
     if (blocker := _blocks_step(now)) is not None:
         return _charge(blocker)
     if now.useful:
-        return Verdict(True, True)
+        return TimeUse(True, True)
     if now.in_tools:
         return IN_TOOLS
     if now.lost:
         down = own or now.newest
-        return Verdict(
+        return TimeUse(
             False, slot.role == "engine", down.outage.role if down else slot.role, "redo"
         )
     if (down := own or _keeps_idle(slot, now)) is not None:
         return _charge(down)
     if now.replays or (now.stalled and now.any_replays):
         return REPLAYS
-    return Verdict(False, True, slot.role, "wait")
+    return TimeUse(False, True, slot.role, "wait")
 
 
-def _charge(down: _Down) -> Verdict:
-    return Verdict(False, False, down.outage.role, down.phase)
+def _charge(down: _Down) -> TimeUse:
+    return TimeUse(False, False, down.outage.role, down.phase)
 
 
 def _blocks_step(now: _Moment) -> _Down | None:
@@ -183,7 +183,7 @@ def _blocks_step(now: _Moment) -> _Down | None:
     return None if down is None or down.outage.injected in PARTIAL_FAULTS else down
 
 
-def _keeps_idle(slot: Slot, now: _Moment) -> _Down | None:
+def _keeps_idle(slot: SlotRecord, now: _Moment) -> _Down | None:
     """The outage of a role that an idle slot depends on, or any outage while the job is stalled."""
     down = now.rollout
     if slot.role == "engine":
@@ -204,7 +204,7 @@ def _downs(outages: Iterable[Outage]) -> list[Interval]:
     return found
 
 
-def _undetected(outages: Iterable[Outage], slot: Slot) -> list[Interval]:
+def _undetected(outages: Iterable[Outage], slot: SlotRecord) -> list[Interval]:
     """When another trainer group was lost and nobody had noticed yet."""
     return newest(
         Interval(o.began_s, o.began_s + o.phase_s["detect"], _Down(o, "detect"))
@@ -213,7 +213,7 @@ def _undetected(outages: Iterable[Outage], slot: Slot) -> list[Interval]:
     )
 
 
-def _is_own(slot: Slot, outage: Outage) -> bool:
+def _is_own(slot: SlotRecord, outage: Outage) -> bool:
     """A promoted engine inherits the outage of the engine that it replaces."""
     return outage.name == slot.name or any(
         name == outage.name and outage.began_s <= at_s <= outage.until_s
@@ -224,7 +224,7 @@ def _is_own(slot: Slot, outage: Outage) -> bool:
 _ByEngine = defaultdict[str | None, list[Interval]]
 
 
-def _by_engine(generations: Iterable[Generation], unobserved: Track) -> _ByEngine:
+def _by_engine(generations: Iterable[EngineWork], unobserved: Track) -> _ByEngine:
     found: _ByEngine = defaultdict(list)
     for generation in generations:
         found[generation.engine].append(Interval(generation.start_s, generation.end_s))
@@ -232,7 +232,9 @@ def _by_engine(generations: Iterable[Generation], unobserved: Track) -> _ByEngin
     return found
 
 
-def _work(slots: Slots, slot: Slot, generated: Sequence[_ByEngine], end_s: float) -> list[Track]:
+def _work(
+    slots: Slots, slot: SlotRecord, generated: Sequence[_ByEngine], end_s: float
+) -> list[Track]:
     """The tracks of `_Moment` from `useful` to `replays`, and any work that advances the job."""
     if slot.role == "engine":
         active = [p for p in slot.phases_until(end_s) if p.value in HOLDS_REQUESTS]

@@ -24,7 +24,7 @@ WORK_PHASES = frozenset({"forward_backward", "reduce", "commit"}) | AFTER_VOTE |
 
 
 @dataclass
-class Attempt:
+class StepWork:
     """A trainer group's work on one step, from the forward pass until it waits again."""
 
     start_s: float
@@ -34,7 +34,7 @@ class Attempt:
 
 
 @dataclass
-class Generation:
+class EngineWork:
     """The work of one engine, or of all engines, on one prompt group."""
 
     start_s: float
@@ -45,7 +45,7 @@ class Generation:
 
 
 @dataclass
-class Slot:
+class SlotRecord:
     name: str
     role: str
     since_s: float
@@ -55,7 +55,7 @@ class Slot:
     away_s: float | None = None  # the start of the current absence
     took_over: list[tuple[str, float]] = field(default_factory=list)  # from which slot, and when
     phases: list[Interval] = field(default_factory=list)  # for an engine, its states
-    attempts: list[Attempt] = field(default_factory=list)
+    attempts: list[StepWork] = field(default_factory=list)
     current: tuple[str, float] | None = None  # the current phase, and its start
     writer: ev.ProcessKey | None = None
     last_s: float = 0.0
@@ -91,19 +91,19 @@ class Slots:
     """Records phases, attempts and generations. `slot_time.py` judges them."""
 
     def __init__(self, start_s: float) -> None:
-        self.slots: dict[str, Slot] = {}
-        self.accepted: list[Generation] = []
-        self.lost: list[Generation] = []
-        self.replays: list[Generation] = []  # and calls of the environment that were lost
+        self.slots: dict[str, SlotRecord] = {}
+        self.accepted: list[EngineWork] = []
+        self.lost: list[EngineWork] = []
+        self.replays: list[EngineWork] = []  # and calls of the environment that were lost
         self.steps = StepSet()  # committed and not superseded
         self._start_s: float | None = start_s  # until the first commit
         self._ranks: dict[str, float] = {}
         self._issued_s: dict[int, float] = {}  # prompt groups in flight
         self._moved: defaultdict[int, list[ev.Move]] = defaultdict(list)  # by prompt group
-        self._interrupted: dict[int, list[Generation]] = {}  # by prompt group; also in `lost`
-        self._unsealed: dict[int, list[Generation]] = {}  # by prompt group
-        self._sealed: dict[int, list[Generation]] = {}  # by step
-        self._trained: dict[int, list[Generation]] = {}  # by step
+        self._interrupted: dict[int, list[EngineWork]] = {}  # by prompt group; also in `lost`
+        self._unsealed: dict[int, list[EngineWork]] = {}  # by prompt group
+        self._sealed: dict[int, list[EngineWork]] = {}  # by step
+        self._trained: dict[int, list[EngineWork]] = {}  # by step
         self._trained_by: dict[int, set[str]] = {}  # by step
 
     def restarted(self, at_s: float) -> Slots:
@@ -115,7 +115,7 @@ class Slots:
             new.slots[name] = replace(slot, phases=[], attempts=[], current=current)
         return new
 
-    def kept(self, slot: Slot, attempt: Attempt) -> bool:
+    def kept(self, slot: SlotRecord, attempt: StepWork) -> bool:
         """Whether the attempt contributed to the committed history."""
         groups = self._trained_by.get(attempt.step) or {slot.name}
         return attempt.voted and attempt.step in self.steps and slot.name in groups
@@ -125,12 +125,12 @@ class Slots:
         if (role := slot_role(name)) is not None:
             if name not in self.slots:
                 since_s = event.mono_s if self._start_s is None else self._start_s
-                self.slots[name] = Slot(name, role, since_s, self._ranks.get(role, 1.0))
+                self.slots[name] = SlotRecord(name, role, since_s, self._ranks.get(role, 1.0))
             self._add_to_slot(self.slots[name], event)
         else:
             self._add_to_job(event)
 
-    def _add_to_slot(self, slot: Slot, event: ev.TypedEvent) -> None:
+    def _add_to_slot(self, slot: SlotRecord, event: ev.TypedEvent) -> None:
         at_s = event.mono_s
         match event:
             case ev.Scale(phase="added") | ev.Lend(phase="return"):
@@ -158,7 +158,7 @@ class Slots:
             case _ if event.role == "trainer" and isinstance(event, FROM_RANK):
                 self._add_from_rank(slot, event)
 
-    def _add_from_rank(self, slot: Slot, event: ev.TypedEvent) -> None:
+    def _add_from_rank(self, slot: SlotRecord, event: ev.TypedEvent) -> None:
         at_s = event.mono_s
         if slot.current is not None and event.writer != slot.writer:
             slot.stop(slot.last_s)  # no exit was reported
@@ -174,9 +174,9 @@ class Slots:
             if event.phase not in WORK_PHASES:
                 last.end_s = at_s
         elif event.phase == "forward_backward":
-            slot.attempts.append(Attempt(at_s, math.inf, event.step or 0))
+            slot.attempts.append(StepWork(at_s, math.inf, event.step or 0))
         elif event.phase in AFTER_COMMIT and last is not None:  # assigned while the group waited
-            slot.attempts.append(Attempt(at_s, math.inf, last.step, last.voted))
+            slot.attempts.append(StepWork(at_s, math.inf, last.step, last.voted))
 
     def _add_to_job(self, event: ev.TypedEvent) -> None:
         match event:
@@ -202,7 +202,7 @@ class Slots:
                 self._supersede(event.to_step)
             case ev.Exit(subject="rollout"):  # the groups in flight are generated again
                 for group, issued_s in self._issued_s.items():
-                    self.lost.append(Generation(issued_s, event.mono_s))
+                    self.lost.append(EngineWork(issued_s, event.mono_s))
                     self._interrupted.setdefault(group, []).append(self.lost[-1])
                 self._issued_s = dict.fromkeys(self._issued_s, event.mono_s)
             case ev.Exit(subject="serving"):
@@ -223,15 +223,15 @@ class Slots:
                 end_s = asked_s + max(leg.sent_ms, leg.end_ms) / 1e3
                 spans[leg.engine, bool(leg.tokens)].append(Interval(start_s, end_s))
             for (engine, has_tokens), of_engine in spans.items():  # a group's samples overlap
-                merged = (Generation(a, b, engine) for a, b, _ in union(of_engine))
+                merged = (EngineWork(a, b, engine) for a, b, _ in union(of_engine))
                 (useful if has_tokens else self.lost).extend(merged)
             for (engine, lost), of_engine in _calls_by_engine(trace).items():
-                merged = (Generation(a, b, engine, in_tool=True) for a, b, _ in union(of_engine))
+                merged = (EngineWork(a, b, engine, in_tool=True) for a, b, _ in union(of_engine))
                 (self.replays if lost else useful).extend(merged)
         else:
             start_s = issued_s if event.took_s is None else at_s - event.took_s
-            useful.append(Generation(min(start_s, at_s), at_s))
-            self.lost += [Generation(min(start_s, m.mono_s), m.mono_s, m.subject) for m in moves]
+            useful.append(EngineWork(min(start_s, at_s), at_s))
+            self.lost += [EngineWork(min(start_s, m.mono_s), m.mono_s, m.subject) for m in moves]
         earlier = self._interrupted.pop(event.group, [])
         if earlier and event.episodes and not event.episodes.get("restarts"):  # turns are kept
             self.lost = [g for g in self.lost if not any(g is kept for kept in earlier)]
@@ -246,7 +246,7 @@ class Slots:
             self._moved.pop(group, None)
             self._interrupted.pop(group, None)
             if (issued_s := self._issued_s.pop(group, None)) is not None:
-                self.lost.append(Generation(issued_s, event.mono_s))
+                self.lost.append(EngineWork(issued_s, event.mono_s))
             self.lost += self._unsealed.pop(group, [])
 
     def _supersede(self, to_step: int) -> None:

@@ -23,7 +23,7 @@ UNLIMITED = float("inf")
 
 
 @dataclass(frozen=True)
-class Limits:
+class PhaseLimits:
     """Time limits by phase. The precedence is: configured, learned, waiting, `default_s`."""
 
     default_s: float
@@ -129,7 +129,7 @@ class Overdue:
     reason: str
 
 
-def judge(observed: Observed, limits: Limits) -> Overdue | None:
+def judge(observed: Observed, limits: PhaseLimits) -> Overdue | None:
     record = observed.record
     if observed.silent_s > limits.silence_s:
         reason = (

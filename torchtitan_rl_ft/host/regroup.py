@@ -20,19 +20,19 @@ RESTARTING = "restarting"
 
 
 @dataclass(frozen=True)
-class Generation:
+class Regrouping:
     generation: int
     master_port: int
 
 
-def write(folder: Path, group: str, found: Generation) -> None:
+def write(folder: Path, group: str, found: Regrouping) -> None:
     """Raises OSError."""
     write_atomic(_path(folder, group), json.dumps(asdict(found)).encode())
 
 
-def read(folder: Path, group: str) -> Generation | None:
+def read(folder: Path, group: str) -> Regrouping | None:
     try:
-        return Generation(**json.loads(_path(folder, group).read_bytes()))
+        return Regrouping(**json.loads(_path(folder, group).read_bytes()))
     except FileNotFoundError:
         return None
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from torchtitan_rl_ft.host.phase_file import PhaseRecord
-from torchtitan_rl_ft.host.phase_limits import LEARNED_FLOOR_S, Limits, Observed, Overdue
+from torchtitan_rl_ft.host.phase_limits import LEARNED_FLOOR_S, Observed, Overdue, PhaseLimits
 
 ORIGIN = "fault_tolerance.process_group_timeout_ms"
 STEP_PHASES = ("forward_backward", "reduce", "commit", "optimizer")
@@ -28,7 +28,7 @@ class Stragglers:
         self._longest_pause_s = 0.0
 
     def overdue(
-        self, seen: Iterable[Observed], limits: Limits, passed_s: float
+        self, seen: Iterable[Observed], limits: PhaseLimits, passed_s: float
     ) -> Iterator[tuple[Observed, Overdue]]:
         """The ranks of hung groups, in a poll that came `passed_s` after the last."""
         groups: dict[str, list[Observed]] = defaultdict(list)
@@ -57,7 +57,7 @@ class Stragglers:
                 )
                 yield from ((o, Overdue(record.key, limit_s, ORIGIN, reason)) for o in ranks)
 
-    def _limit_s(self, phase: str, limits: Limits) -> float:
+    def _limit_s(self, phase: str, limits: PhaseLimits) -> float:
         limit_s = max(limits.sum_s, LEARNED_FLOOR_S, PAUSE_FACTOR * self._longest_pause_s)
         return limit_s + (limits.sum_s if phase == "reduce" else 0.0)  # it may wait that long
 

@@ -19,7 +19,7 @@ OFFER_AGAIN_S = 5.0  # the shortest time between two offers of a duty to one mem
 DutyKey = tuple[str, Version, int]  # kind, version, era (see `_key`)
 
 
-class Lease(NamedTuple):
+class DutyLease(NamedTuple):
     holder: str
     until_mono_s: float
 
@@ -34,7 +34,7 @@ class Duties:
         self._granted: set[tuple[str, DutyKey]] = set()  # for the latest version
         self._lease_s, self._mono_s = lease_s, mono_s
         self._opened_mono_s = mono_s()
-        self._leases: dict[DutyKey, Lease] = {}
+        self._leases: dict[DutyKey, DutyLease] = {}
         self._offered: dict[tuple[str, Version], float] = {}
 
     def view(self, kind: str, version: Version) -> DutyView | None:
@@ -59,7 +59,7 @@ class Duties:
             self._members.set_busy(uuid, True)
         now = self._mono_s()
         self._leases = {k: v for k, v in self._leases.items() if v.until_mono_s > now}
-        self._leases[key] = Lease(uuid, now + self._lease_s)
+        self._leases[key] = DutyLease(uuid, now + self._lease_s)
 
     def finish(self, kind: str, version: Version, uuid: str) -> None:
         key = self._key(kind, version)
@@ -73,7 +73,7 @@ class Duties:
 
     def expire(self, kind: str, version: Version) -> bool:
         """End the lease now, so that no heartbeat renews it. False if that was done before."""
-        key, ended = self._key(kind, version), Lease("", float("-inf"))
+        key, ended = self._key(kind, version), DutyLease("", float("-inf"))
         before, self._leases[key] = self._leases.get(key), ended
         return before != ended
 
@@ -82,7 +82,7 @@ class Duties:
         until = self._mono_s() + self._lease_s
         for key, lease in self._leases.items():
             if lease.holder == uuid:
-                self._leases[key] = Lease(uuid, until)
+                self._leases[key] = DutyLease(uuid, until)
 
     def offer(self, uuid: str, version: Version) -> bool:
         """Record an offer of a duty to `uuid`. False if the previous offer is too recent."""

@@ -38,7 +38,7 @@ from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.snapshot import Rows
 from torchtitan_rl_ft.journal.sweeper import Sweeper
-from torchtitan_rl_ft.journal.turns import Turns
+from torchtitan_rl_ft.journal.turns import TurnTable
 
 T = TypeVar("T")
 
@@ -108,7 +108,7 @@ class WrittenBatch:
     drops: Counter[str]  # by kind, those that `meta` counts
 
 
-class Journal(History, Partials, Turns):
+class Journal(History, Partials, TurnTable):
     """The only writer of a journal; create it with `Journal.open`.
 
     Each change is one durable transaction, and its event is emitted after the transaction. Methods

@@ -19,7 +19,7 @@ class TurnRow(NamedTuple):
     """The sample's partial tokens are deleted in the same transaction."""
 
 
-class Turns(Tables):
+class TurnTable(Tables):
     """The rows of a group are deleted when the group is accepted or dropped."""
 
     def keep_turns(self, rows: Sequence[tuple[int, int, TurnRow]]) -> None:

@@ -6,7 +6,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.follower import RunFollower
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 
 DETAIL_S = 2 * 3600.0
 """A report sums up older ETTR details, because a run can last for weeks."""
@@ -17,7 +17,7 @@ def follower_of(resolved: Resolved, detail_s: float | None = None) -> RunFollowe
     sections = resolved.sections
     mode = debug_mode(sections.rollout)
     trains, rolls_out = mode is not DebugMode.ROLLOUT_ONLY, mode is not DebugMode.TRAIN_ONLY
-    job = Job(
+    job = JobRecord(
         total_steps=resolved.get("training.steps"),
         groups=sections.fault_tolerance.replica_groups if trains else 0,
         engines=sum(g.engines for g in engine_groups(sections.rollout)) if rolls_out else 0,

@@ -41,7 +41,7 @@ def _waiting_for_nodes(model: RunModel) -> str:
 
 
 @dataclass(frozen=True)
-class Health:
+class JobHealth:
     ok: bool
     state: str  # starting, ok, degraded, stalled or ended
     reason: str
@@ -53,11 +53,11 @@ class HealthLimits:
     stall_s: float  # between two events that show progress
 
 
-def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> Health:
+def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealth:
     """Progress is an accepted prompt group, a sealed or dumped batch, a commit, a publish, a
     checkpoint or an evaluation."""
     if model.outcome is not None:
-        return Health(False, "ended", f"the job has ended: {model.outcome}")
+        return JobHealth(False, "ended", f"the job has ended: {model.outcome}")
     if model.progress_mono_s is None:
         idle_s, limit_s = model.elapsed_s(now_mono_s), limits.start_s
         reason = f"no progress in the {idle_s:.0f} s since the start: {activity(model)}"
@@ -65,9 +65,9 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> Health:
         idle_s, limit_s = now_mono_s - model.progress_mono_s, limits.stall_s
         reason = f"no progress for {idle_s:.0f} s, at step {model.step}"
     if idle_s > limit_s:
-        return Health(False, "stalled", "; ".join([reason, *_missing(model)]))
+        return JobHealth(False, "stalled", "; ".join([reason, *_missing(model)]))
     working = "degraded" if model.processes.parked else "ok"
-    return Health(True, working if model.under_way else "starting", activity(model))
+    return JobHealth(True, working if model.under_way else "starting", activity(model))
 
 
 def _missing(model: RunModel) -> list[str]:

@@ -45,7 +45,7 @@ from torchtitan_rl_ft.events.log import Event, EventLog, Kind, first_line, warn
 from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.types import decode_all
 from torchtitan_rl_ft.reports.metric_names import MetricNames
-from torchtitan_rl_ft.reports.spans import ProcessSpans, RecoverySpans, Span, ids_of
+from torchtitan_rl_ft.reports.spans import ProcessSpans, RecoverySpans, TimeSpan, ids_of
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.sections import OtelSection
@@ -246,7 +246,7 @@ class Exporter:
         if self._recoveries is not None:
             self._export_spans(self._recoveries.read())
 
-    def _export_spans(self, spans: Iterable[Span]) -> None:
+    def _export_spans(self, spans: Iterable[TimeSpan]) -> None:
         for span in spans:
             error = span.error and self._redact(span.error)
             readable = ReadableSpan(

@@ -21,7 +21,7 @@ from typing import Any
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.bounded import Recent
 from torchtitan_rl_ft.events.jsonl import JsonlTail
-from torchtitan_rl_ft.events.model import Job, RunModel
+from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.events.order import in_order
 from torchtitan_rl_ft.events.outage import Outage
 
@@ -31,7 +31,7 @@ def _random_id() -> int:
 
 
 @dataclass(frozen=True)
-class Span:
+class TimeSpan:
     name: str
     trace_id: int
     began_s: float  # Unix time
@@ -60,7 +60,7 @@ class ProcessSpans:
         self._phase: ev.Phase | None = None
         self._train: tuple[ev.Phase, int] | None = None  # its first phase and its span id
 
-    def add(self, event: ev.TypedEvent) -> Iterator[Span]:
+    def add(self, event: ev.TypedEvent) -> Iterator[TimeSpan]:
         now_s, run = event.wall_s, event.raw.run
         if self._step_began_s is None or isinstance(event, ev.Supersede):
             self._step_began_s = now_s
@@ -76,14 +76,14 @@ class ProcessSpans:
                 trace_id, span_id = ids_of(run, "step", event.step)
                 about = {"step": event.step, "of": event.name, "batch": event.batch}
                 about["participants"] = event.participants
-                yield Span("step", trace_id, self._step_began_s, now_s, about, span_id=span_id)
+                yield TimeSpan("step", trace_id, self._step_began_s, now_s, about, span_id=span_id)
                 self.committed_s[event.step] = self._step_began_s = now_s
             case ev.Issue():
                 self._issued_s.update(dict.fromkeys(event.group_ids, now_s))
             case ev.Accept(group=int(group)) | ev.Drop(group=int(group)):
                 trace_id, began_s = ids_of(run, "group", group)[0], self._issued_s.pop(group, now_s)
                 about = {"group": group, "version": event.version}
-                yield Span("rollout", trace_id, began_s, now_s, about, error=event.cause)
+                yield TimeSpan("rollout", trace_id, began_s, now_s, about, error=event.cause)
             case ev.Publish():
                 self._published_s[event.version] = now_s
             case ev.Transition(old="starting"):
@@ -96,7 +96,7 @@ class ProcessSpans:
                 about = {"version": event.version, **event.raw.data}
                 yield _in_step("install", event, began_s, now_s, about)
 
-    def close(self, wall_s: float) -> Iterator[Span]:
+    def close(self, wall_s: float) -> Iterator[TimeSpan]:
         """End the current phase."""
         if self._phase is not None and self._train is not None:
             phase, self._phase = self._phase, None
@@ -111,10 +111,10 @@ def _in_step(
     about: dict[str, Any],
     parent_id: int | None = None,
     span_id: int | None = None,
-) -> Span:
+) -> TimeSpan:
     trace_id, step_id = ids_of(event.raw.run, "step", event.step or 0)
     about = {"step": event.step or 0, "of": event.name, **about}
-    return Span(
+    return TimeSpan(
         name, trace_id, began_s, ended_s, about, parent_id or step_id, span_id or _random_id()
     )
 
@@ -127,10 +127,10 @@ class RecoverySpans:
             JsonlTail(path, from_end=True, parse=ev.decode_line),
             path.parent.name,
         )
-        self._model = RunModel(Job(groups=0))  # no ETTR
+        self._model = RunModel(JobRecord(groups=0))  # no ETTR
         self._exported: set[tuple[str, float]] = set()
 
-    def read(self) -> Iterator[Span]:
+    def read(self) -> Iterator[TimeSpan]:
         for event in in_order(self._tail.read()):
             self._model.add(event)
         closed = {(o.name, o.until_s): o for o in self._model.outages.current() if o.closed}
@@ -139,7 +139,7 @@ class RecoverySpans:
             if key not in exported:
                 yield from self._spans(outage, time.time() - time.monotonic())
 
-    def _spans(self, outage: Outage, to_wall_s: float) -> Iterator[Span]:
+    def _spans(self, outage: Outage, to_wall_s: float) -> Iterator[TimeSpan]:
         trace_id, span_id = ids_of(self._run, "recovery", outage.name, outage.began_s)
         keys = (
             "role",
@@ -153,7 +153,7 @@ class RecoverySpans:
         about["nodes"] = ", ".join(outage.nodes) or None
         about |= {f"{phase}_s": round(s, 3) for phase, s in outage.phase_s.items()}
         began_s, ended_s = outage.began_s + to_wall_s, outage.until_s + to_wall_s
-        yield Span("recovery", trace_id, began_s, ended_s, about, None, span_id, outage.cause)
+        yield TimeSpan("recovery", trace_id, began_s, ended_s, about, None, span_id, outage.cause)
         for since_s, until_s, phase in outage.intervals:
             began_s, ended_s = since_s + to_wall_s, until_s + to_wall_s
-            yield Span(phase, trace_id, began_s, ended_s, {"of": outage.name}, span_id)
+            yield TimeSpan(phase, trace_id, began_s, ended_s, {"of": outage.name}, span_id)

@@ -10,7 +10,7 @@ from typing import Any
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
-from torchtitan_rl_ft.events.processes import MAX_REASON_CHARS, Process, reason_of, role_of
+from torchtitan_rl_ft.events.processes import MAX_REASON_CHARS, ProcessRecord, reason_of, role_of
 from torchtitan_rl_ft.reports.health import activity
 from torchtitan_rl_ft.reports.time_lost import TimeLost
 
@@ -22,7 +22,7 @@ def status_json(model: RunModel, measured: Measured, now_mono_s: float) -> dict[
     def age_s(mono_s: float | None) -> float | None:
         return None if mono_s is None else round(max(0.0, now_mono_s - mono_s), 1)
 
-    def listed(processes: Mapping[str, Process]) -> list[dict[str, Any]]:
+    def listed(processes: Mapping[str, ProcessRecord]) -> list[dict[str, Any]]:
         keys = ("name", "state", "pid", "phase", "step", "restarts", "reason", "version")
         return [
             {key: getattr(p, key) for key in keys}
@@ -110,7 +110,7 @@ def _measured_json(model: RunModel, measured: Measured) -> dict[str, Any]:
     return {"ettr": ettr, "samples": samples, "curve": curve, "outages": outages, "problem": None}
 
 
-def _start_order(process: Process) -> tuple[int, str, int, str]:
+def _start_order(process: ProcessRecord) -> tuple[int, str, int, str]:
     role = role_of(process.name)
     position = START_ORDER.index(role) if role in START_ORDER else len(START_ORDER)
     return position, role, len(process.name), process.name  # trainer-10 follows trainer-9

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.events.model import Measured
 from torchtitan_rl_ft.reports.episodes import episode_lines, recent_transcripts
 from torchtitan_rl_ft.reports.ettr_metrics import REST
 from torchtitan_rl_ft.reports.eval_samples import eval_samples
-from torchtitan_rl_ft.reports.health import Health, HealthLimits, health
+from torchtitan_rl_ft.reports.health import HealthLimits, JobHealth, health
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.reports.status_json import events_json, status_json
 from torchtitan_rl_ft.rpc import server
@@ -149,7 +149,7 @@ class StatusPage:
         verdict = self._check()
         return _json(dataclasses.asdict(verdict), status=200 if verdict.ok else 503)
 
-    def _check(self) -> Health:
+    def _check(self) -> JobHealth:
         self._follower.poll()
         return health(self._model, time.monotonic(), self._limits)
 

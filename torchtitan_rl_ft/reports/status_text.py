@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
-from torchtitan_rl_ft.events.processes import Process
+from torchtitan_rl_ft.events.processes import ProcessRecord
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import labeled
 from torchtitan_rl_ft.reports.health import activity
@@ -39,7 +39,7 @@ def run_rows(model: RunModel, measured: Measured, now_mono_s: float) -> list[tup
     return [row for row in rows if row[1]]
 
 
-def process_text(process: Process, now_mono_s: float) -> str:
+def process_text(process: ProcessRecord, now_mono_s: float) -> str:
     """What a role or an engine is doing."""
     text = process.phase.replace("_", " ") if process.phase else process.state
     if process.phase and process.step is not None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events.accounts import Ettr
 from torchtitan_rl_ft.events.episodes import EpisodeSums
-from torchtitan_rl_ft.events.history import Recovery, Segment
+from torchtitan_rl_ft.events.history import RecoveryRecord, Segment
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.model import RunModel
 from torchtitan_rl_ft.events.outage import Outage
@@ -50,7 +50,7 @@ class Summary:
     dropped: int
     dropped_by_kind: dict[str, int]
     overload_refusals: int
-    recoveries: list[Recovery]
+    recoveries: list[RecoveryRecord]
     dumps: list[str]
     # Of all run segments:
     steps: int
@@ -309,6 +309,6 @@ def _time_text(phase_s: Mapping[str, float]) -> str:
     return (f"{text} ({inside})" if inside else text) or "none"
 
 
-def _recovery_line(recovery: Recovery) -> str:
+def _recovery_line(recovery: RecoveryRecord) -> str:
     phases = ", ".join(f"{p.replace('_', ' ')} {s:.2f}" for p, s in recovery.phase_s.items())
     return f"{recovery.name} at step {recovery.step}: {recovery.total_s:.2f} s ({phases})"

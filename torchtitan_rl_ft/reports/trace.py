@@ -23,7 +23,14 @@ from torchtitan_rl_ft.events.order import in_order
 from torchtitan_rl_ft.events.outages import Outages
 from torchtitan_rl_ft.reports.sample_trace import SampleTrace
 from torchtitan_rl_ft.reports.timeline import Timeline
-from torchtitan_rl_ft.reports.trace_format import NO_ARGS, Args, Process, TraceFile, Track, writing
+from torchtitan_rl_ft.reports.trace_format import (
+    NO_ARGS,
+    Args,
+    TraceFile,
+    TraceProcess,
+    Track,
+    writing,
+)
 
 NOT_DRAWN = (Kind.ISSUE, Kind.BEGIN, Kind.CONFIRM, Kind.FETCH)
 """Every other kind without a drawing of its own is an instant on the track of its subject."""
@@ -57,7 +64,7 @@ class _Incarnation:
 
 @dataclass
 class _Role:
-    process: Process
+    process: TraceProcess
     incarnations: list[_Incarnation] = field(default_factory=list)
     installs: Track | None = None
 

@@ -48,17 +48,17 @@ class TraceFile:
         self._out.write(self._separator + event_json)
         self._separator = ",\n"
 
-    def process(self, name: str) -> Process:
+    def process(self, name: str) -> TraceProcess:
         """Processes are shown in the order in which they are made."""
         self._pids += 1
-        return Process(self, self._pids, name)
+        return TraceProcess(self, self._pids, name)
 
     def label(self, kind: str, where: str, name: str, index: int) -> None:
         for key, value in (("name", name), ("sort_index", index)):
             self.add(f'{{"ph":"M","name":"{kind}_{key}",{where},"args":{text({key: value})}}}')
 
 
-class Process:
+class TraceProcess:
     """A group of tracks, counters and asynchronous sample tracks."""
 
     def __init__(self, file: TraceFile, pid: int, name: str) -> None:
@@ -99,7 +99,7 @@ class Process:
 class Track:
     """A thread's track: nested slices, instants, and the ends of arrows."""
 
-    def __init__(self, process: Process, tid: int, name: str) -> None:
+    def __init__(self, process: TraceProcess, tid: int, name: str) -> None:
         self._file, self._where = process.file, f'"pid":{process.pid},"tid":{tid}'
         self.last_us = 0
         self.depth = 0  # open slices

@@ -27,7 +27,7 @@ SIGNATURES = (
 
 
 @dataclass(frozen=True)
-class Call:
+class RewardCall:
     """Everything that a convention may pass to a function."""
 
     prompt: Prompt
@@ -50,7 +50,7 @@ class Call:
 @dataclass(frozen=True)
 class Convention:
     name: str
-    call: Callable[[Function, Call], Any]
+    call: Callable[[Function, RewardCall], Any]
     """Returns the result (a list of them if `batched`), or an awaitable of it."""
 
     batched: bool = False
@@ -151,11 +151,11 @@ def _is_text(parameter: inspect.Parameter, default: bool) -> bool:
     return bool(re.search(r"\bstr\b", str(parameter.annotation)))
 
 
-def _native(function: Function, call: Call) -> Any:
+def _native(function: Function, call: RewardCall) -> Any:
     return native_caller(function)(call.prompt, call.responses[0], **call.options)
 
 
-def _verl(function: Function, call: Call) -> Any:
+def _verl(function: Function, call: RewardCall) -> Any:
     columns, response = dict(call.prompt.columns), call.responses[0]
     extra_info = columns.pop("extra_info", None) or {}
     if isinstance(extra_info, dict):
@@ -172,7 +172,7 @@ def _verl(function: Function, call: Call) -> Any:
     return function(**_keywords(function, arguments, on_demand=columns) | call.options)
 
 
-def _trl(function: Function, call: Call) -> Any:
+def _trl(function: Function, call: RewardCall) -> Any:
     """As in TRL, a text prompt gives text. A function that reads it as messages gets messages."""
 
     def again_with_messages(error: Exception) -> Any:
@@ -201,7 +201,7 @@ def _read_text_as_messages(error: Exception) -> bool:
     return uses_keys and str(error).startswith(("string ind", "'str' object"))
 
 
-def _call_trl(function: Function, call: Call) -> Any:
+def _call_trl(function: Function, call: RewardCall) -> Any:
     prompt, n = call.prompt, len(call.responses)
     chat = isinstance(prompt.raw, list)
     logged: dict[str, Any] = {}
@@ -244,7 +244,7 @@ class _Status(str, Enum):  # noqa: UP042 (an environment may run on Python 3.10)
     ABORTED = "aborted"
 
 
-def _slime(function: Function, call: Call) -> Any:
+def _slime(function: Function, call: RewardCall) -> Any:
     prompt, response = call.prompt, call.responses[0]
     # A function that imports slime compares the status with slime's own enum.
     slime = sys.modules.get("slime.utils.types")

@@ -25,7 +25,7 @@ class RewardBroken(ConfigError):
 
 
 @dataclass(frozen=True)
-class Limits:
+class FailureLimits:
     initial: int
     """Failed prompts for a function that has never succeeded. 0: `later` applies."""
 
@@ -47,7 +47,7 @@ class _Streak:
 
 
 class FailureLimit:
-    def __init__(self, history: PluginHistory, limits: Limits) -> None:
+    def __init__(self, history: PluginHistory, limits: FailureLimits) -> None:
         self._history, self._limits = history, limits
         self._streaks: defaultdict[str, _Streak] = defaultdict(_Streak)
         self._verdict = ""

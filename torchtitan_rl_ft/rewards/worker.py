@@ -20,7 +20,7 @@ from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import intercept_exit
-from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, Call, detect
+from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, RewardCall, detect
 from torchtitan_rl_ft.rewards.scores import Score
 
 MAX_ERROR_CHARS = 500
@@ -52,7 +52,7 @@ class RewardWorker:
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         request["prompt"] = Prompt.from_json(request["prompt"])
         request["responses"] = [Response(**response) for response in request["responses"]]
-        call = Call(**request, args=self._args, options=self._options)
+        call = RewardCall(**request, args=self._args, options=self._options)
         result = awaited(self.convention.call(self._function, call))
         results = result if self.convention.batched else [result]
         return {"scores": [asdict(Score.of(each)) for each in results]}

@@ -28,9 +28,9 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.phase_limits import (
-    Limits,
     Observed,
     Overdue,
+    PhaseLimits,
     calculate,
     judge,
 )
@@ -53,7 +53,7 @@ MIN_SILENCE_S = 30.0
 """A derived limit on silence is at least this long."""
 
 
-def job_limits(resolved: Resolved) -> Limits:
+def job_limits(resolved: Resolved) -> PhaseLimits:
     """The job's limits, without the learned ones."""
     recovery = resolved.sections.recovery
     limits = limits_of(recovery, resolved.sections.fault_tolerance)
@@ -147,7 +147,7 @@ class HangDetector:
         self,
         folder: RunFolder,
         events: EventSink,
-        limits: Limits,
+        limits: PhaseLimits,
         *,
         learned: LearnedLimits | None = None,
         only: str | None = None,
@@ -193,7 +193,7 @@ class HangDetector:
         # Concurrently: the ranks of a group wait for each other, so all of them are late.
         await asyncio.gather(*(self._end(o.record, late) for o, late in overdue))
 
-    def limits(self) -> Limits:
+    def limits(self) -> PhaseLimits:
         if self._learned is None:
             return self._limits
         return dataclasses.replace(self._limits, learned_s=self._learned.limits_s())

@@ -11,7 +11,7 @@ from collections import defaultdict
 from pathlib import Path
 from shutil import disk_usage
 
-from torchtitan_rl_ft.config.checks import Report
+from torchtitan_rl_ft.config.checks import CheckReport
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.disk import DiskUse, disk_uses
 from torchtitan_rl_ft.config.derived.groups import slot_groups
@@ -37,7 +37,7 @@ OTHER_FILES = 256
 """An allowance for a role's logs, pipes and control connections."""
 
 
-def require(report: Report, warnings: StartWarnings) -> None:
+def require(report: CheckReport, warnings: StartWarnings) -> None:
     """Raises ConfigError."""
     warnings.add(*report.warnings)
     if report.problems:
@@ -50,10 +50,10 @@ def admit(job: Resolved, warnings: StartWarnings) -> None:
     require(capacity_report(job, plan.policy_size(job)), warnings)
 
 
-def gpu_report(rollout: RolloutSection) -> Report:
+def gpu_report(rollout: RolloutSection) -> CheckReport:
     """Whether trainers and engines can use this host's visible GPUs, if there are any."""
     if not visible_gpus():
-        return Report([], [])
+        return CheckReport([], [])
     mode, python = debug_mode(rollout), rollout.engine_python
     has_engines = bool(slot_groups(rollout)) and mode is not DebugMode.TRAIN_ONLY
     problem = warning = None
@@ -65,7 +65,7 @@ def gpu_report(rollout: RolloutSection) -> Report:
             problem = problem and f"with rollout.engine_python = {python!r}, {problem}"
         elif not (problem := problem or environment.host_problem(python)) and cuda:
             warning = environment.toolkit_warning(cuda)
-    return Report([problem] if problem else [], [warning] if warning else [])
+    return CheckReport([problem] if problem else [], [warning] if warning else [])
 
 
 def _probe(python: str, *, colocated: bool) -> tuple[str | None, str | None]:
@@ -90,9 +90,9 @@ def _probe(python: str, *, colocated: bool) -> tuple[str | None, str | None]:
     return f"the trial of the GPUs failed ({failure}): check the installation and the driver", None
 
 
-def capacity_report(job: Resolved, model: ModelSize | None) -> Report:
+def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
     """Whether the job has enough disk space and open files."""
-    report = Report([], [warning] if (warning := open_files_warning(job.sections)) else [])
+    report = CheckReport([], [warning] if (warning := open_files_warning(job.sections)) else [])
     volumes: dict[int, list[DiskUse]] = defaultdict(list)
     for use in disk_uses(job, model) if model else ():
         volumes[_existing(use.folder).stat().st_dev].append(use)

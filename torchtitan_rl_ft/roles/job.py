@@ -97,14 +97,14 @@ def _say(line: str) -> None:
     print(f"torchtitan: {line}", file=sys.stderr, flush=True)
 
 
-def decide_start(resolved: Resolved) -> start_state.Start:
+def decide_start(resolved: Resolved) -> start_state.JobStart:
     """Raises ConfigError if the state of the folder or session forbids a start."""
     try:
         found = start_state.observe(resolved)
     except SessionUnreadable as e:
         raise ConfigError(str(e)) from None
     decision = start_state.decide(found, start_state.StartOptions.of(resolved))
-    if decision.start is start_state.Start.REFUSE:
+    if decision.start is start_state.JobStart.REFUSE:
         raise ConfigError(decision.reason)
     return decision.start
 
@@ -129,7 +129,7 @@ def admit(resolved: Resolved) -> None:
 
 def prepare(
     resolved: Resolved, session: Session, warnings: StartWarnings | None = None
-) -> start_state.Start:
+) -> start_state.JobStart:
     """Prepare the run folder, and take over or clean up an earlier job's session. The caller holds
     the folder's lock, and has admitted a job that resumes.
 
@@ -140,7 +140,7 @@ def prepare(
         raise ConfigError(problem)
     warnings.add(*mount_warnings(folder.path, resolved.sections.recovery.auto_continue_train))
     start = decide_start(resolved)
-    if start is start_state.Start.REATTACH:
+    if start is start_state.JobStart.REATTACH:
         session.take_over()
         _refuse_stranger(folder, session)
     else:

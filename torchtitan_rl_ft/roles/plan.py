@@ -27,8 +27,8 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.roles.preflight.layout import Layout
-    from torchtitan_rl_ft.roles.preflight.node_facts import Member
+    from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
+    from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
 
 OTHER_ROLES = Memory(host={"processes": 384 << 20})
 """The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""
@@ -63,7 +63,10 @@ def plan(job: Resolved, gpus: Sequence[Gpu], model: ModelSize | None) -> list[Ro
 
 
 def roles_on(
-    member: Member, layout: Layout, estimates: dict[str, Memory | None], model: ModelSize | None
+    member: SurveyedNode,
+    layout: ClusterLayout,
+    estimates: dict[str, Memory | None],
+    model: ModelSize | None,
 ) -> list[RolePlan]:
     job, spread, roles = layout.resolved, layout.spread, []
     assert spread is not None
@@ -157,7 +160,7 @@ def local_shortfalls(job: Resolved, roles: Sequence[RolePlan]) -> Iterator[str]:
     yield from _host_shortfalls(roles, psutil.virtual_memory().total, "this host")
 
 
-def cluster_shortfalls(layout: Layout, model: ModelSize | None) -> Iterator[str]:
+def cluster_shortfalls(layout: ClusterLayout, model: ModelSize | None) -> Iterator[str]:
     job = layout.resolved
     needs = estimates(job, model, on_gpu=job.sections.job.use_gpus)
     for member in layout.members:

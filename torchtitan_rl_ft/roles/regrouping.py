@@ -128,7 +128,7 @@ class Regrouping:
         self._since_s = None
         self._killed.clear()
         self.generation += 1
-        found = regroup.Generation(self.generation, self.free_port())
+        found = regroup.Regrouping(self.generation, self.free_port())
         regroup.write(self.folder.phases, self.name, found)
         return {
             "MASTER_PORT": str(found.master_port),

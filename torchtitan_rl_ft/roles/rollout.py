@@ -42,7 +42,7 @@ from torchtitan_rl_ft.rollout import plugins, service
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dump_writer import DumpWriter
-from torchtitan_rl_ft.rollout.engine_profiles import EngineProfiles
+from torchtitan_rl_ft.rollout.engine_profiles import ProfileSchedule
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
@@ -324,11 +324,11 @@ def _exit_code(ledger: Ledger) -> int:
 
 def _engine_profiles(
     resolved: Resolved, client: ServingClient, ledger: Ledger, events: EventLog
-) -> EngineProfiles | None:
+) -> ProfileSchedule | None:
     observing = resolved.sections.observability
     if not observing.profile_engines:
         return None
     steps = parse_steps(observing.profile_steps)
     folder = resolved.run_folder.profiles / f"engines_{steps[0]}-{steps[-1]}"
     journal = ledger.journal
-    return EngineProfiles(client, steps, folder, lambda: journal.tip.step + 1, events)
+    return ProfileSchedule(client, steps, folder, lambda: journal.tip.step + 1, events)

@@ -80,7 +80,7 @@ def kept_after(exit_code: int, resolved: Resolved) -> bool:
     return exit_code not in _NEVER_KEPT
 
 
-class Cluster(Protocol):
+class SessionCluster(Protocol):
     """What a session needs from `ray_cluster`."""
 
     def address(self) -> str: ...
@@ -101,7 +101,7 @@ class Session:
     def outlives_job(self) -> bool:
         return retain_ttl_s(self._resolved) > 0
 
-    def meet_cluster(self, cluster: Cluster) -> None:
+    def meet_cluster(self, cluster: SessionCluster) -> None:
         """Forget an earlier job's session if it was lost with its head or its cluster. Raises
         ConfigError if it runs on another cluster than this job's."""
         folder = self.folder
@@ -125,7 +125,7 @@ class Session:
         if moved or not (record.serving.alive() or self.kept_places(cluster)):
             self.forget_dead()
 
-    def kept_places(self, cluster: Cluster) -> list[Actor]:
+    def kept_places(self, cluster: SessionCluster) -> list[Actor]:
         return cluster.actors(f"{self.folder.places_owner}/")
 
     def take_over(self) -> None:

@@ -56,7 +56,7 @@ from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER, LocalLauncher
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums
-from torchtitan_rl_ft.supervisor.outcome import Outcome
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.supervisor.role import Job
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
@@ -109,7 +109,7 @@ def _with_transport(resolved: Resolved, session: Session, warnings: StartWarning
 
 def run_job(
     resolved: Resolved,
-    start: start_state.Start,
+    start: start_state.JobStart,
     specs: Sequence[RoleSpec],
     session: Session,
     warnings: StartWarnings,
@@ -126,7 +126,7 @@ def run_job(
         export_events(events, resolved.sections.otel, secret, all_events=folder.events)
         process.adopt_orphans()
         folder.register(NAME, "", start_number)
-        phase = "start" if start is start_state.Start.FRESH else start.value
+        phase = "start" if start is start_state.JobStart.FRESH else start.value
         ranks = slot_ranks(resolved.sections.fault_tolerance, resolved.sections.rollout)
         held = spare_groups(resolved.sections) * ranks["trainer"]
         held += resolved.sections.rollout.standby_engines * ranks["engine"]
@@ -153,7 +153,7 @@ def run_job(
 
 async def _supervise(
     resolved: Resolved, specs: Sequence[RoleSpec], session: Session, events: EventLog
-) -> Outcome:
+) -> JobOutcome:
     sections, folder = resolved.sections, resolved.run_folder
     recovery, ft = sections.recovery, sections.fault_tolerance
     env = job.role_env(folder, {**os.environ, **launchers.head_env(resolved)}, session)
@@ -224,7 +224,7 @@ def _lender(resolved: Resolved) -> RoleClient | None:
     return RoleClient("serving", lambda: folder.role_url("serving"), folder.secret())
 
 
-def _report(resolved: Resolved, outcome: Outcome) -> None:
+def _report(resolved: Resolved, outcome: JobOutcome) -> None:
     folder = resolved.run_folder
     summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
     if summary.steps or outcome.exit_code == ExitCode.DONE:

@@ -6,12 +6,12 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.roles.session import Session
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
-from torchtitan_rl_ft.weights.transports.choice import Choice, TransportUnavailable, choose
+from torchtitan_rl_ft.weights.transports.choice import TransportChoice, TransportUnavailable, choose
 
 KEY = "rollout.weight_transport"
 
 
-def decide(resolved: Resolved, session: Session) -> tuple[Resolved, Choice]:
+def decide(resolved: Resolved, session: Session) -> tuple[Resolved, TransportChoice]:
     """The job with "auto" replaced by a transport, and the reason for it. Raises ConfigError if
     "nixl" is configured and cannot be used."""
     wanted, on_ray = resolved.sections.rollout.weight_transport, resolved.sections.cluster.on_ray
@@ -21,9 +21,9 @@ def decide(resolved: Resolved, session: Session) -> tuple[Resolved, Choice]:
         if wanted == "nixl" or on_ray:
             remedy = f"stop it first, or use {'disk' if on_ray else 'auto'}"
             raise ConfigError(f"{resolved.where(KEY)}: {reason}: {remedy}")
-        choice = Choice("disk", reason)
+        choice = TransportChoice("disk", reason)
     elif in_use == "nixl":  # no checks: its servers already occupy the memory and the ports
-        choice = Choice("nixl", f"the kept session {session.folder.id} has weight servers")
+        choice = TransportChoice("nixl", f"the kept session {session.folder.id} has weight servers")
     else:
         if wanted != "disk":  # reclaim the memory of sessions that were killed as a whole
             remove_leftovers(user_memory(resolved.sections.weights.memory_folder))

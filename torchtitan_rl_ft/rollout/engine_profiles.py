@@ -18,7 +18,7 @@ from torchtitan_rl_ft.rollout.serving_client import (
 POLL_S = 5.0
 
 
-class EngineProfiles:
+class ProfileSchedule:
     """Profiles from the commit before the first step until the commit of the last. Steps that are
     repeated after a rewind are not profiled again if traces exist."""
 

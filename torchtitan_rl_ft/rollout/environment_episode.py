@@ -25,12 +25,12 @@ from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.episode_state import (
     End,
+    EpisodeRecovery,
+    EpisodeStart,
     EpisodeState,
     Observation,
     Record,
-    Recovery,
     Reply,
-    Start,
 )
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
@@ -161,11 +161,11 @@ class EnvironmentEpisode(Episode):
 
     async def _record(self, record: Record, snapshot: str | None = None) -> None:
         """Returns once it is durable."""
-        ends_reply = isinstance(record, Start | Reply)
+        ends_reply = isinstance(record, EpisodeStart | Reply)
         row = TurnRow(self.index, encode(record, packed=True), snapshot, ends_reply)
         self._state.apply(record, snapshot)
         gives_up = isinstance(record, End) and record.outcome in ("failed", "abandoned")
-        self.times.settle(lost=gives_up or isinstance(record, Recovery))
+        self.times.settle(lost=gives_up or isinstance(record, EpisodeRecovery))
         await self._partial.keep_turn(row)
 
     async def _connect(self) -> None:
@@ -179,7 +179,7 @@ class EnvironmentEpisode(Episode):
             return await self._begin(start)
         difference = await self._catch_up(instance, state.start, start)
         took_s, turns = self.times.unsettled_s, len(state.observations)
-        await self._record(Recovery(took_s))
+        await self._record(EpisodeRecovery(took_s))
         cause = f"{self._loss}, and {difference}" if difference else self._loss
         how = "restart" if difference else pool.recovery
         self._on_recovery(
@@ -198,22 +198,24 @@ class EnvironmentEpisode(Episode):
             instance = self._instance = await pool.acquire()
             await self._begin(await self._reset(instance))
 
-    async def _reset(self, instance: Instance) -> Start:
+    async def _reset(self, instance: Instance) -> EpisodeStart:
         prompt, chat = self._prompt, self._environment.chat
         columns = prompt.columns or ({} if prompt.answer is None else {"answer": prompt.answer})
         row = columns | {"prompt": chat.messages(prompt)}
         messages, tools = await self._call(instance.reset(row, self._seed))
         prompt_ids = chat.open(prompt, messages, tools).prompt_ids
-        return Start(secrets.token_hex(8), messages, tools, prompt_ids, 0.0)
+        return EpisodeStart(secrets.token_hex(8), messages, tools, prompt_ids, 0.0)
 
-    async def _begin(self, start: Start) -> None:
+    async def _begin(self, start: EpisodeStart) -> None:
         length, limit = len(start.prompt_ids), self._config.rollout.max_prompt_tokens
         if length > limit:
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
         start.took_s = self.times.unsettled_s
         await self._record(start)
 
-    async def _catch_up(self, instance: Instance, old: Start, new: Start) -> str | None:
+    async def _catch_up(
+        self, instance: Instance, old: EpisodeStart, new: EpisodeStart
+    ) -> str | None:
         """Returns what the new instance does differently, if anything."""
         state, resumes = self._state, self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:

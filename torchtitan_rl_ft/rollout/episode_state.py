@@ -20,7 +20,7 @@ from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.samples import NOT_SAMPLED, Column, Ids, Sample
 
 
-class Start(Struct, tag=True):
+class EpisodeStart(Struct, tag=True):
     """The result of `reset`."""
 
     id: str
@@ -52,7 +52,7 @@ class Observation(Struct, tag=True):
         return (self.ids, self.reward, self.done) == (other.ids, other.reward, other.done)
 
 
-class Recovery(Struct, tag=True):
+class EpisodeRecovery(Struct, tag=True):
     took_s: float
 
 
@@ -65,7 +65,7 @@ class End(Struct, tag=True):
     """Of the rewards that ran beside the environment, by spec."""
 
 
-Record = Start | Reply | Observation | Recovery | End
+Record = EpisodeStart | Reply | Observation | EpisodeRecovery | End
 
 
 @dataclass
@@ -77,11 +77,11 @@ class Turn:
 
 class EpisodeState:
     def __init__(
-        self, config: Sections, open_dialogue: Callable[[Start], Dialogue], held_out: bool
+        self, config: Sections, open_dialogue: Callable[[EpisodeStart], Dialogue], held_out: bool
     ) -> None:
         self._config, self._open_dialogue = config, open_dialogue
         self.max_tokens = config.rollout.response_limit(held_out)
-        self.start: Start | None = None
+        self.start: EpisodeStart | None = None
         self.dialogue: Dialogue
         self.turns: list[Turn] = []
         self.snapshot: str | None = None
@@ -91,7 +91,7 @@ class EpisodeState:
 
     def apply(self, record: Record, snapshot: str | None = None) -> None:
         match record:
-            case Start():
+            case EpisodeStart():
                 self.restarts += bool(self.turns)
                 self.start, self.dialogue = record, self._open_dialogue(record)
                 self.turns, self.snapshot = [], None
@@ -106,7 +106,7 @@ class EpisodeState:
             case Observation():
                 self.turns[-1].observation, self.snapshot = record, snapshot
                 self._tool_s += record.took_s
-            case Recovery():
+            case EpisodeRecovery():
                 self._recoveries += 1
                 self._recovery_s += record.took_s
             case End("failed" | "abandoned"):

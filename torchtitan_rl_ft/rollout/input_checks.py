@@ -28,7 +28,7 @@ from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_refere
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
     from torchtitan_rl_ft.data.prompt_source import DatasetSource
-    from torchtitan_rl_ft.rollout.episode_state import Start
+    from torchtitan_rl_ft.rollout.episode_state import EpisodeStart
 
 Warn = Callable[[str], None]
 
@@ -59,7 +59,7 @@ class Inputs:
     stand_in: bool = False
     """The tiny model stands in for one that is not on this machine."""
 
-    start: Start | None = None
+    start: EpisodeStart | None = None
     """The environment's reset on the first prompt, which a running job must not repeat."""
 
     @property

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_cras
 from torchtitan_rl_ft.plugins.guard import CallGuard
 from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.plugins.stacks import summarize
-from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, Limits
+from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards, open_rewards
 from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED, JobEnvironment
@@ -146,7 +146,7 @@ async def open_judge(
     ConfigError, OSError."""
     rl, timeout_s = resolved.sections.rl, resolved.sections.rollout.request_timeout_s
     silence_s = BLOCKED_SHARE * resolved.sections.recovery.rank_silence_timeout_s
-    limits = Limits(
+    limits = FailureLimits(
         initial=rl.max_reward_failures,
         later=rl.max_dropped_batches * rl.groups_per_step,
         tries=rl.max_prompt_failures,

@@ -22,7 +22,7 @@ class Rung(StrEnum):
     JOB = "job"  # save and exit; the next start resumes from checkpoint and journal
 
 
-class Fault(StrEnum):
+class RoleFault(StrEnum):
     STEP = "a step failed"
     PEER_RANK = "a rank of the same group is gone"
     PROCESS = "a process ended"
@@ -40,36 +40,36 @@ class Fault(StrEnum):
 
 
 FIRST_RUNG = {
-    Fault.STEP: Rung.IN_PROCESS,
-    Fault.PEER_RANK: Rung.IN_PROCESS,  # for the surviving ranks
-    Fault.PROCESS: Rung.ROLE,
-    Fault.WEDGED: Rung.ROLE,  # a hung process cannot restart itself
-    Fault.MEMORY: Rung.ROLE,  # the process would keep its fragmented or leaked memory
-    Fault.DEVICE: Rung.ROLE,  # every later call on the context would fail
-    Fault.STARVED: Rung.ROLE,
-    Fault.CONFIG: Rung.PARKED,  # retried only on request
-    Fault.WRONG_RESULT: Rung.PARKED,  # retried only on request
-    Fault.NUMERIC: Rung.JOB,  # every group would hit it again
+    RoleFault.STEP: Rung.IN_PROCESS,
+    RoleFault.PEER_RANK: Rung.IN_PROCESS,  # for the surviving ranks
+    RoleFault.PROCESS: Rung.ROLE,
+    RoleFault.WEDGED: Rung.ROLE,  # a hung process cannot restart itself
+    RoleFault.MEMORY: Rung.ROLE,  # the process would keep its fragmented or leaked memory
+    RoleFault.DEVICE: Rung.ROLE,  # every later call on the context would fail
+    RoleFault.STARVED: Rung.ROLE,
+    RoleFault.CONFIG: Rung.PARKED,  # retried only on request
+    RoleFault.WRONG_RESULT: Rung.PARKED,  # retried only on request
+    RoleFault.NUMERIC: Rung.JOB,  # every group would hit it again
 }
 
 NO_RESTART_HELPS = {
-    Fault.CONFIG: "the configuration is at fault, a restart would not help",
-    Fault.NUMERIC: "stopped on numeric grounds, a restart would not help",
-    Fault.WRONG_RESULT: "another group found its results wrong, so it is not restarted",
+    RoleFault.CONFIG: "the configuration is at fault, a restart would not help",
+    RoleFault.NUMERIC: "stopped on numeric grounds, a restart would not help",
+    RoleFault.WRONG_RESULT: "another group found its results wrong, so it is not restarted",
 }
 
 
-def fault_of_exit(returncode: int | None) -> Fault:
+def fault_of_exit(returncode: int | None) -> RoleFault:
     """Classify an unexpected exit. `returncode` is None if it is unknown."""
-    codes: dict[int, Fault] = {
-        ExitCode.CONFIG: Fault.CONFIG,
-        ExitCode.NUMERIC: Fault.NUMERIC,
-        ExitCode.WRONG_RESULT: Fault.WRONG_RESULT,
+    codes: dict[int, RoleFault] = {
+        ExitCode.CONFIG: RoleFault.CONFIG,
+        ExitCode.NUMERIC: RoleFault.NUMERIC,
+        ExitCode.WRONG_RESULT: RoleFault.WRONG_RESULT,
     }
-    return Fault.PROCESS if returncode is None else codes.get(returncode, Fault.PROCESS)
+    return RoleFault.PROCESS if returncode is None else codes.get(returncode, RoleFault.PROCESS)
 
 
-def retry_at(rung: Rung, fault: Fault, policy: RestartPolicy, now_s: float) -> Retry:
+def retry_at(rung: Rung, fault: RoleFault, policy: RestartPolicy, now_s: float) -> Retry:
     """Record `fault` in the `policy` of `rung`. A parked result means: escalate to the next
     rung."""
     rungs = list(Rung)

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums
-from torchtitan_rl_ft.supervisor.outcome import Outcome
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.supervisor.role import Job, Role, StandbyRole
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.shutdown import ServingSession, Shutdown
@@ -44,7 +44,7 @@ class JobSupervisor:
         self._shutdown = Shutdown(job.folder, session, job.cleanup_timeout_s, stop_signal)
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def run(self, specs: Sequence[RoleSpec]) -> Outcome:
+    async def run(self, specs: Sequence[RoleSpec]) -> JobOutcome:
         """Start the roles, wait for the job's end, and stop them. A role's fault never raises."""
         job, loop = self.job, asyncio.get_running_loop()
         for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -59,7 +59,7 @@ class JobSupervisor:
             self.add(spec)
         self.start_task(self._inspect_roles())
         self.start_task(self._end_when_stuck())
-        outcome = Outcome(ExitCode.FAILED, "the supervisor was cancelled")
+        outcome = JobOutcome(ExitCode.FAILED, "the supervisor was cancelled")
         try:
             outcome = await job.outcome
             if outcome.exit_code in COMPLETE:
@@ -97,7 +97,9 @@ class JobSupervisor:
     def _on_task_end(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.job.end(Outcome(ExitCode.FAILED, f"supervisor: {type(error).__name__}: {error}"))
+            self.job.end(
+                JobOutcome(ExitCode.FAILED, f"supervisor: {type(error).__name__}: {error}")
+            )
 
     async def _inspect_roles(self) -> None:
         """Record what the roles have started and what it holds, so that all of it is cleaned up."""
@@ -130,15 +132,15 @@ class JobSupervisor:
             job.graceful.on_sigterm(self._abandon_graceful_exit)
             return
         self._shutdown.hurry = job.outcome.done()  # a second signal ends the grace period
-        job.end(Outcome(ExitCode.INTERRUPTED, f"stopped by {signum.name}"))
+        job.end(JobOutcome(ExitCode.INTERRUPTED, f"stopped by {signum.name}"))
 
     def _abandon_graceful_exit(self, why: str) -> None:
         """The job can still resume from its journal and newest checkpoint, so it is requeued."""
         self._shutdown.hurry = True
         cause = f"{why}: the next start resumes from the newest checkpoint"
-        self.job.end(Outcome(ExitCode.REQUEUE, cause))
+        self.job.end(JobOutcome(ExitCode.REQUEUE, cause))
 
-    async def _let_workers_save(self, outcome: Outcome) -> None:
+    async def _let_workers_save(self, outcome: JobOutcome) -> None:
         """Groups that have committed a step save it and exit when they see the job's failure."""
         if fatal.declare(self.job.folder, outcome.exit_code, outcome.cause):
             phases = self.job.folder.phases
@@ -151,7 +153,7 @@ class JobSupervisor:
             await self._shutdown.grace(saved, self._worker_end_timeout_s)
             await self._shutdown.grace(lambda: not phase_file.anyone_saves(phases), math.inf)
 
-    async def _let_workers_finish(self, outcome: Outcome) -> Outcome:
+    async def _let_workers_finish(self, outcome: JobOutcome) -> JobOutcome:
         """Wait for the trainers after the driver's exit. One finished group is enough, because a
         group that was restarting at that moment cannot finish."""
         workers, shutdown = self.job.workers, self._shutdown
@@ -166,4 +168,4 @@ class JobSupervisor:
             return outcome
         logs = [w.log for w in late if w.log is not None]
         cause = "the run is done, but no trainer ended with exit code 0; logs: "
-        return Outcome(ExitCode.FAILED, cause + ", ".join(map(str, logs)), last_lines(logs[0]))
+        return JobOutcome(ExitCode.FAILED, cause + ", ".join(map(str, logs)), last_lines(logs[0]))

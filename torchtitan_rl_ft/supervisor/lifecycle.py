@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe
-from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, fault_of_exit, retry_at
+from torchtitan_rl_ft.supervisor.escalation import RoleFault, Rung, fault_of_exit, retry_at
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
 
 COMPLETE = (ExitCode.DONE, ExitCode.REQUEUE)
@@ -43,7 +43,7 @@ class Action(StrEnum):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class ExitVerdict:
     action: Action
     reason: str
     delay_s: float | None = 0.0
@@ -55,28 +55,28 @@ class Verdict:
 
 def after_exit(
     kind: RoleKind, returncode: int | None, policy: RestartPolicy, *, ending: bool, now_s: float
-) -> Verdict:
+) -> ExitVerdict:
     """Decide what follows a role's exit, and record a failure in its `policy`.
 
     `returncode` is negative for a signal, and None for an adopted role. `ending` means that the
     run's outcome is settled, or that the role is no longer wanted.
     """
     if ending and (returncode not in COMPLETE or kind is not RoleKind.WORKER):
-        return Verdict(Action.STOPPED, "the run is ending")
+        return ExitVerdict(Action.STOPPED, "the run is ending")
     if returncode == ExitCode.DONE and kind is RoleKind.DRIVER:
-        return Verdict(Action.DONE, "complete")
+        return ExitVerdict(Action.DONE, "complete")
     if returncode == ExitCode.DONE and kind is RoleKind.WORKER:
-        return Verdict(Action.FINISHED, "its part is complete")
+        return ExitVerdict(Action.FINISHED, "its part is complete")
     if returncode == ExitCode.REQUEUE and kind is RoleKind.DRIVER:
-        return Verdict(Action.DONE, "to be started again", exit_code=ExitCode.REQUEUE)
+        return ExitVerdict(Action.DONE, "to be started again", exit_code=ExitCode.REQUEUE)
     if returncode == ExitCode.REQUEUE and kind is RoleKind.WORKER:
-        return Verdict(Action.FINISHED, "it has left at a step boundary")
+        return ExitVerdict(Action.FINISHED, "it has left at a step boundary")
     fault = fault_of_exit(returncode)
     retry = retry_at(kind.rung, fault, policy, now_s)
     if not retry.parked:
         reason = "it exited before the end of the run" if returncode == 0 else describe(returncode)
-        return Verdict(Action.RESTART, reason, retry.delay_s)
-    code = ExitCode.FAILED if fault is Fault.PROCESS else ExitCode(returncode or 0)
-    restarts_off = policy.limits.max_restarts == 0 and fault is not Fault.WRONG_RESULT
-    fails = not kind.optional and (restarts_off or fault is Fault.NUMERIC)
-    return Verdict(Action.FAIL if fails else Action.PARK, retry.reason, retry.delay_s, code)
+        return ExitVerdict(Action.RESTART, reason, retry.delay_s)
+    code = ExitCode.FAILED if fault is RoleFault.PROCESS else ExitCode(returncode or 0)
+    restarts_off = policy.limits.max_restarts == 0 and fault is not RoleFault.WRONG_RESULT
+    fails = not kind.optional and (restarts_off or fault is RoleFault.NUMERIC)
+    return ExitVerdict(Action.FAIL if fails else Action.PARK, retry.reason, retry.delay_s, code)

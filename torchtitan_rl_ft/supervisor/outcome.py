@@ -10,7 +10,7 @@ from torchtitan_rl_ft.supervisor.cleanup import Cleanup
 
 
 @dataclass(frozen=True)
-class Outcome:
+class JobOutcome:
     """How a run ended. `detail` holds further lines to print, such as the end of a log."""
 
     exit_code: int
@@ -20,7 +20,9 @@ class Outcome:
     """Whether the serving session stays for another job."""
 
 
-def with_leftovers(outcome: Outcome, cleanup: Cleanup, left: Sequence[str], kept: bool) -> Outcome:
+def with_leftovers(
+    outcome: JobOutcome, cleanup: Cleanup, left: Sequence[str], kept: bool
+) -> JobOutcome:
     """Add the clean-up's results. They change the exit code only if the run itself succeeded."""
     exit_code, cause, detail = outcome.exit_code, outcome.cause, list(outcome.detail)
     if cleanup.errors and exit_code == ExitCode.DONE:
@@ -28,4 +30,4 @@ def with_leftovers(outcome: Outcome, cleanup: Cleanup, left: Sequence[str], kept
     if left:
         exit_code = exit_code or ExitCode.FAILED
         detail += ["left behind:", *(f"  {line}" for line in left)]
-    return Outcome(exit_code, cause, detail, kept)
+    return JobOutcome(exit_code, cause, detail, kept)

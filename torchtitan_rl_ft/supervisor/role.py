@@ -32,8 +32,14 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
 )
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.spanning import SpanningProcess
-from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, Action, RoleKind, Verdict, after_exit
-from torchtitan_rl_ft.supervisor.outcome import Outcome
+from torchtitan_rl_ft.supervisor.lifecycle import (
+    COMPLETE,
+    Action,
+    ExitVerdict,
+    RoleKind,
+    after_exit,
+)
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
 from torchtitan_rl_ft.supervisor.progress import FirstCommit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
@@ -81,7 +87,7 @@ class Job:
     """Starts replica groups and standbys on this host."""
 
     roles: dict[str, Role] = field(default_factory=dict)
-    outcome: asyncio.Future[Outcome] = field(default_factory=asyncio.Future)
+    outcome: asyncio.Future[JobOutcome] = field(default_factory=asyncio.Future)
 
     @property
     def workers(self) -> list[Role]:
@@ -97,7 +103,7 @@ class Job:
     def next_step(self, group: str = "") -> FirstCommit:
         return FirstCommit(self.folder.events, group, trainers=bool(self.workers))
 
-    def end(self, outcome: Outcome) -> None:
+    def end(self, outcome: JobOutcome) -> None:
         """End the job. The first outcome wins."""
         if not self.outcome.done():
             self.outcome.set_result(outcome)
@@ -107,7 +113,7 @@ class Job:
     def end_if_fatal(self) -> None:
         if not self.outcome.done() and (found := fatal.declared(self.folder)) is not None:
             cause, *detail = found.cause.splitlines()
-            self.end(Outcome(found.exit_code, cause, detail))
+            self.end(JobOutcome(found.exit_code, cause, detail))
             ev.emit(self.events, ev.Escalate, phase=Rung.JOB, cause=cause)
 
 
@@ -125,10 +131,10 @@ class Role(SupervisedProcess):
             spec.name, launcher, lambda: job.folder, job.events, lambda: job.limits, needs
         )
         self.spec, self.kind, self._job = spec, spec.kind, job
-        self._verdict: Verdict | None = None  # of the last exit
+        self._verdict: ExitVerdict | None = None  # of the last exit
         self.finished_s: float | None = None
         """When it completed its part or left at a step boundary."""
-        self.failure: tuple[float, Outcome] | None = None
+        self.failure: tuple[float, JobOutcome] | None = None
         """When it last failed, and the job's outcome if that failure ends the job."""
         self.leaving = False
         """Removed by `torchtitan scale`, so it is not restarted."""
@@ -210,7 +216,7 @@ class Role(SupervisedProcess):
         await super().wait_for_room()
 
     def no_room(self, cause: str) -> None:
-        self.failure = time.monotonic(), Outcome(ExitCode.FAILED, f"{self.name} {cause}")
+        self.failure = time.monotonic(), JobOutcome(ExitCode.FAILED, f"{self.name} {cause}")
         super().no_room(cause)
 
     def launch_failed(self, error: OSError) -> None:
@@ -222,7 +228,7 @@ class Role(SupervisedProcess):
         self._verdict = after_exit(
             self.kind, None, self.policy, ending=not self.wanted, now_s=time.monotonic()
         )
-        self.failure = time.monotonic(), Outcome(ExitCode.FAILED, f"{self.name}: {error}")
+        self.failure = time.monotonic(), JobOutcome(ExitCode.FAILED, f"{self.name}: {error}")
 
     async def watch(self, process: Process) -> str:
         return await self._handle_exit(process, await self._wait_for_exit(process))
@@ -250,25 +256,25 @@ class Role(SupervisedProcess):
             self.finished_s = time.monotonic()
         elif phase == "fault":
             cause = f"{self.name}: {how} ({reason}); log: {process.log}"
-            outcome = Outcome(verdict.exit_code, cause, last_lines(process.log))
+            outcome = JobOutcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
         self.exited(phase, how, returncode, attempt=self.start_number)
         if not self.spec.outlives_parent:  # its orphans must not run beside its successor
             await process.end(self._job.cleanup_timeout_s)
         if verdict.action is Action.DONE:
-            self._job.end(Outcome(verdict.exit_code, verdict.reason))
+            self._job.end(JobOutcome(verdict.exit_code, verdict.reason))
         elif verdict.action is Action.FAIL:
             self.fail_job()
         return reason
 
-    def _judge(self, process: Process, returncode: int | None) -> Verdict:
+    def _judge(self, process: Process, returncode: int | None) -> ExitVerdict:
         job, ending = self._job, not self.wanted
         asked_to = returncode == ExitCode.REQUEUE or self.kind is RoleKind.STANDBY
         if not ending and self.on_draining_node and asked_to:
-            return Verdict(Action.MOVE, "its node is being drained")
+            return ExitVerdict(Action.MOVE, "its node is being drained")
         if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
             # Not charged to the budget: the next start finds the prompt and drops it.
-            return Verdict(Action.RESTART, "it died in a reward or filter call")
+            return ExitVerdict(Action.RESTART, "it died in a reward or filter call")
         return after_exit(self.kind, returncode, self.policy, ending=ending, now_s=time.monotonic())
 
 

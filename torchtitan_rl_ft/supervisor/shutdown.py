@@ -12,7 +12,7 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import Footprint
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
-from torchtitan_rl_ft.supervisor.outcome import Outcome, with_leftovers
+from torchtitan_rl_ft.supervisor.outcome import JobOutcome, with_leftovers
 from torchtitan_rl_ft.supervisor.role import Role
 
 TERM_GRACE_SHARE = 0.5
@@ -58,8 +58,8 @@ class Shutdown:
             await asyncio.sleep(0.02)
 
     async def run(
-        self, roles: Collection[Role], tasks: Collection[asyncio.Task[None]], outcome: Outcome
-    ) -> Outcome:
+        self, roles: Collection[Role], tasks: Collection[asyncio.Task[None]], outcome: JobOutcome
+    ) -> JobOutcome:
         """Signal the roles, then kill what is left of their process trees. A session that is kept
         is detached instead. Returns `outcome` with any leftovers added."""
         session = self._session

@@ -43,7 +43,7 @@ from torchtitan_rl_ft.trainer.train_dumps import TrainDumps
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
 
-class Trainer(Protocol):
+class LoopTrainer(Protocol):
     """The methods of `RLFaultTolerantTrainer` that the loop calls."""
 
     def should_continue_training(self) -> bool: ...
@@ -58,7 +58,7 @@ class Trainer(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Loop:
-    trainer: Trainer
+    trainer: LoopTrainer
     state: TrainState
     ledger: GroupLedger
     recovery: Recovery

@@ -3,7 +3,7 @@
 A rank holds a shard of each tensor (plain or DTensor). A shard that is a run of consecutive
 elements is written in place. A replicated shard is split among the ranks that hold it. Any other
 tensor (sharded by columns) is gathered, and each of its ranks writes an equal part. So the group
-writes every byte exactly once, and the work is balanced. The ranks exchange a `Survey` once.
+writes every byte exactly once, and the work is balanced. The ranks exchange a `ShardSurvey` once.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ def _coordinate(place: int, mesh_shape: tuple[int, ...]) -> list[int]:
 
 
 @dataclass(frozen=True)
-class Survey:
+class ShardSurvey:
     """What a rank reports to the others: a `digest` of its names, dtypes and shapes, the `specs`
     themselves if the digests differ, and for each sorted name the index into `meshes`."""
 
@@ -185,7 +185,7 @@ class Survey:
     specs: dict[str, tuple[str, tuple[int, ...]]] | None = None
 
     @classmethod
-    def of(cls, tensors: Mapping[str, Placed]) -> Survey:
+    def of(cls, tensors: Mapping[str, Placed]) -> ShardSurvey:
         names = sorted(tensors)
         meshes = tuple(sorted({p.ranks for p in tensors.values()}))
         index = {mesh: i for i, mesh in enumerate(meshes)}
@@ -224,7 +224,7 @@ class ShardPlan:
         return sum(end - start for start, end in self.ranges)
 
 
-def make_plan(mine: Mapping[str, Placed], surveys: Sequence[Survey]) -> ShardPlan:
+def make_plan(mine: Mapping[str, Placed], surveys: Sequence[ShardSurvey]) -> ShardPlan:
     """`surveys` has one entry per rank of the group. Raises ShardsUnclear."""
     specs = specs_of(mine)
     for survey in surveys:
@@ -247,7 +247,7 @@ def make_plan(mine: Mapping[str, Placed], surveys: Sequence[Survey]) -> ShardPla
 
 
 def _meshes_by_name(
-    mine: Sequence[str], surveys: Sequence[Survey]
+    mine: Sequence[str], surveys: Sequence[ShardSurvey]
 ) -> dict[str, set[tuple[int, ...]]]:
     """For each tensor of this rank, the meshes that hold a full copy of it."""
     found: dict[str, set[tuple[int, ...]]] = {name: set() for name in mine}
@@ -304,7 +304,7 @@ def plan_of(
     """The plan for an image in `dtype`, by default that of the tensors. Collective over the group.
     Raises ShardsUnclear, on all ranks or none."""
     mine = _agreed(gather, lambda: {name: placed(t, rank, dtype) for name, t in tensors.items()})
-    survey = Survey.of(mine)
+    survey = ShardSurvey.of(mine)
     surveys = gather(survey)
     if len({s.digest for s in surveys}) > 1:
         surveys = gather(replace(survey, specs=specs_of(mine)))

@@ -30,13 +30,13 @@ def default_restart_limits() -> RestartLimits:
     return RestartLimits(recovery.role_max_restarts, recovery.role_restart_window_s)
 
 
-def default_phase_limits() -> phase_limits.Limits:
+def default_phase_limits() -> phase_limits.PhaseLimits:
     recovery = RecoverySection()
-    return phase_limits.Limits(recovery.phase_timeout_s, recovery.rank_silence_timeout_s)
+    return phase_limits.PhaseLimits(recovery.phase_timeout_s, recovery.rank_silence_timeout_s)
 
 
-def default_engine_limits() -> verdict.Limits:
-    return verdict.Limits(p.ENGINE_SILENCE_S, p.ENGINE_SILENCE_S, p.ENGINE_PROBE_S)
+def default_engine_limits() -> verdict.HealthLimits:
+    return verdict.HealthLimits(p.ENGINE_SILENCE_S, p.ENGINE_SILENCE_S, p.ENGINE_PROBE_S)
 
 
 @dataclass
@@ -51,8 +51,8 @@ class RoleIsolated:
     save_every: int = p.OWN_SAVE_EVERY
     name: str = "role_isolated"
     restart_limits: RestartLimits = field(default_factory=default_restart_limits)
-    phase_limits: phase_limits.Limits = field(default_factory=default_phase_limits)
-    engine_limits: verdict.Limits = field(default_factory=default_engine_limits)
+    phase_limits: phase_limits.PhaseLimits = field(default_factory=default_phase_limits)
+    engine_limits: verdict.HealthLimits = field(default_factory=default_engine_limits)
     collective_s: float = FaultToleranceSection().process_group_timeout_ms / 1_000
     """The time after which groups abandon a step that waits for a silent group."""
 

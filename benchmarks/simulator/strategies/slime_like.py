@@ -26,7 +26,7 @@ class SlimeLike(FullRestart):
     name: str = "slime_like"
 
     def __post_init__(self) -> None:
-        limits = verdict.Limits(p.SLIME_PROBE_S, p.SLIME_PROBE_S, p.SLIME_PROBE_S, failures=1)
+        limits = verdict.HealthLimits(p.SLIME_PROBE_S, p.SLIME_PROBE_S, p.SLIME_PROBE_S, failures=1)
         self._engine_unnoticed_s = {
             symptom: detection.engine_s(limits, reachable=symptom is p.Symptom.STUCK)
             for symptom in p.Symptom

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from torchtitan_rl_ft.commands.findings import Finding
-from torchtitan_rl_ft.commands.smoke.job import JobFailed, SmokeJob
-from torchtitan_rl_ft.commands.smoke.layout import MODEL, Layout
+from torchtitan_rl_ft.commands.smoke.job import SmokeJob, SmokeJobFailed
+from torchtitan_rl_ft.commands.smoke.layout import MODEL, SmokeLayout
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.events.types import Chaos, Checkpoint, Heal, Install, Restore
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -40,7 +40,7 @@ def run_smoke_test(overrides: Sequence[Override]) -> Iterator[Finding]:
         yield Finding("files", False, str(e), "name a writable folder with --job.dump_folder")
         return
     gpus = len(visible_gpus()) if given.get("job.use_gpus", True) else 0
-    keys = Layout.for_gpus(gpus).keys() | {"model.hf_assets_path": str(model)}
+    keys = SmokeLayout.for_gpus(gpus).keys() | {"model.hf_assets_path": str(model)}
     job = SmokeJob(folder, keys | given)
     passed = True
     try:
@@ -65,7 +65,7 @@ def _run_checks(job: SmokeJob) -> Iterator[Finding]:
         started = time.monotonic()
         try:
             ok, text = check(job)
-        except JobFailed as e:
+        except SmokeJobFailed as e:
             ok, text, broken = False, str(e), True
         yield Finding(name, ok, f"{text} ({time.monotonic() - started:.0f} s)")
 

@@ -28,7 +28,7 @@ E = TypeVar("E", bound=TypedEvent)
 T = TypeVar("T")
 
 
-class JobFailed(Exception):
+class SmokeJobFailed(Exception):
     """The job did not do what a check waited for, so later checks cannot run."""
 
 
@@ -66,7 +66,7 @@ class SmokeJob:
         done = subprocess.run([*COMMAND, *arguments], capture_output=True, text=True)
         if done.returncode:
             last = (done.stderr or done.stdout).strip().rpartition("\n")[2]
-            raise JobFailed(f"`torchtitan {arguments[0]}` failed: {last}")
+            raise SmokeJobFailed(f"`torchtitan {arguments[0]}` failed: {last}")
 
     def events(self, kind: type[E], after: float = 0.0) -> list[E]:
         """The events of a kind that came after a time of the monotonic clock."""
@@ -99,9 +99,11 @@ class SmokeJob:
             if found := find():
                 return found
             if code is not None:
-                raise JobFailed(f"waited for {what}, but the job ended: {process.describe(code)}")
+                raise SmokeJobFailed(
+                    f"waited for {what}, but the job ended: {process.describe(code)}"
+                )
             if time.monotonic() > deadline:
-                raise JobFailed(f"waited {WAIT_S:g} s for {what}")
+                raise SmokeJobFailed(f"waited {WAIT_S:g} s for {what}")
             time.sleep(_POLL_S)
 
     def crashes(self) -> list[Exit]:

@@ -19,7 +19,7 @@ MODEL = TinySpec(
 
 
 @dataclass(frozen=True)
-class Layout:
+class SmokeLayout:
     """There is one engine, so that training cannot continue without its replacement."""
 
     groups: int
@@ -29,7 +29,7 @@ class Layout:
     on_gpus: bool = True
 
     @classmethod
-    def for_gpus(cls, count: int) -> Layout:
+    def for_gpus(cls, count: int) -> SmokeLayout:
         if count == 0:
             return cls(2, 1, 1, on_gpus=False)
         if count < 3:

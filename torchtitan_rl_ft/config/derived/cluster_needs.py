@@ -22,7 +22,7 @@ class Pool:
 
 
 @dataclass(frozen=True)
-class Minimum:
+class MinimumNeeds:
     """The job runs only while `count` of `roles` do."""
 
     roles: frozenset[str]
@@ -63,10 +63,10 @@ def _engine_shape(sections: Sections, group: EngineGroup) -> tuple[int, int]:
     return nodes, engine_ranks(engine_arguments(sections.rollout, group)) // nodes
 
 
-def minimums(sections: Sections) -> list[Minimum]:
+def minimums(sections: Sections) -> list[MinimumNeeds]:
     rollout, ft = sections.rollout, sections.fault_tolerance
     groups, least = frozenset(_replica_groups(sections)), ft.min_replica_size if ft.enable else 1
-    found = [Minimum(groups, least, "replica groups", "fault_tolerance.replica_groups")]
+    found = [MinimumNeeds(groups, least, "replica groups", "fault_tolerance.replica_groups")]
     more = "engines in rollout.groups" if rollout.groups else "rollout.engines"
     policy: frozenset[str] = frozenset()
     for group in engine_groups(rollout):
@@ -74,8 +74,10 @@ def minimums(sections: Sections) -> list[Minimum]:
         if takes_versions(group):
             policy |= engines
         if group.role != "regular":
-            found.append(Minimum(engines, 1, f"engines of group {group.name}", more))
-    found.append(Minimum(policy, rollout.min_engines - len(rollout.external_urls), "engines", more))
+            found.append(MinimumNeeds(engines, 1, f"engines of group {group.name}", more))
+    found.append(
+        MinimumNeeds(policy, rollout.min_engines - len(rollout.external_urls), "engines", more)
+    )
     return [minimum for minimum in found if minimum.roles and minimum.count > 0]
 
 

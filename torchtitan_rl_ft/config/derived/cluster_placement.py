@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.config.derived import cluster_needs
-from torchtitan_rl_ft.config.derived.cluster_needs import Minimum, Pool
+from torchtitan_rl_ft.config.derived.cluster_needs import MinimumNeeds, Pool
 from torchtitan_rl_ft.config.derived.integer_program import IntegerProgram, Terms
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.sections import Sections
@@ -112,7 +112,11 @@ class _Counts:
 
 class _Problem:
     def __init__(
-        self, pools: Sequence[Pool], minimums: Sequence[Minimum], hosts: Sequence[Host], kept: Nodes
+        self,
+        pools: Sequence[Pool],
+        minimums: Sequence[MinimumNeeds],
+        hosts: Sequence[Host],
+        kept: Nodes,
     ) -> None:
         self._program, self._hosts, self._minimums = IntegerProgram(), hosts, minimums
         self._roles = [role for pool in pools for role in pool.roles]
@@ -184,7 +188,7 @@ class _Problem:
     def _on(self, host: int, roles: Collection[str], factor: int = 1) -> dict[int, int]:
         return {c.on[host]: factor for c in self._counts if c.pool.roles[0] in roles}
 
-    def _broken(self, minimum: Minimum) -> int:
+    def _broken(self, minimum: MinimumNeeds) -> int:
         """A variable that is 1 if the loss of some host breaks `minimum`."""
         broken, placed = self._program.variable(1), self._placed(minimum.roles)
         for n in range(len(self._hosts)):

@@ -128,26 +128,26 @@ _HASHED_SECTIONS = ("model", "rl", "rollout")
 
 
 @dataclass(frozen=True)
-class Identity:
+class SessionIdentity:
     """A session's id, usable as a folder name, and the rule that produced it."""
 
     id: str
     rule: str
 
 
-def identify(job: Resolved) -> Identity:
+def identify(job: Resolved) -> SessionIdentity:
     """A debug mode gets its own session, so that it never touches that of the normal job."""
     found = _first_rule(job)
     mode = debug_mode(job.sections.rollout)
     if mode is DebugMode.NONE:
         return found
-    return Identity(f"{found.id}.{mode}", f"{found.rule}; rollout.debug_mode")
+    return SessionIdentity(f"{found.id}.{mode}", f"{found.rule}; rollout.debug_mode")
 
 
-def _first_rule(job: Resolved) -> Identity:
+def _first_rule(job: Resolved) -> SessionIdentity:
     rollout = job.sections.rollout
     if rollout.session_id:
-        return Identity(rollout.session_id, "rollout.session_id")
+        return SessionIdentity(rollout.session_id, "rollout.session_id")
     if rollout.data_dir and job.given("rollout.data_dir"):
         folder = _absolute(rollout.data_dir)
         if not rollout.queue_run_id:
@@ -162,12 +162,12 @@ def _first_rule(job: Resolved) -> Identity:
         return _named("checkpoint", "checkpoint folder", _absolute(str(folder)))
     hashed = {k: v for k, v in frozen(job).items() if k.partition(".")[0] in _HASHED_SECTIONS}
     digest = hashlib.sha256(json.dumps(hashed, sort_keys=True).encode()).hexdigest()[:16]
-    return Identity(f"config-{digest}", "hash of model and rollout configuration")
+    return SessionIdentity(f"config-{digest}", "hash of model and rollout configuration")
 
 
-def _named(kind: str, rule: str, text: str) -> Identity:
+def _named(kind: str, rule: str, text: str) -> SessionIdentity:
     digest = hashlib.sha256(f"{kind}|{text}".encode()).hexdigest()[:16]
-    return Identity(f"{kind}-{digest}", f"{rule}: {text}")
+    return SessionIdentity(f"{kind}-{digest}", f"{rule}: {text}")
 
 
 def _absolute(path: str) -> str:

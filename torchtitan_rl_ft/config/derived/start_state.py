@@ -25,7 +25,7 @@ CHECKPOINT_MARKER = "commit.json"
 JOURNAL_FILE = "journal.sqlite"
 
 
-class Start(StrEnum):
+class JobStart(StrEnum):
     FRESH = "fresh"  # step 0
     RESUME = "resume"  # from checkpoint and journal, with new engines
     REATTACH = "reattach"  # as resume, with the engines of the running session
@@ -70,7 +70,7 @@ class StartOptions:
 
 @dataclass(frozen=True)
 class StartDecision:
-    start: Start
+    start: JobStart
     reason: str
     """For the user. A refusal includes the remedy."""
 
@@ -88,7 +88,7 @@ def decide(found: FolderState, options: StartOptions) -> StartDecision:
             if there
         ]
         if not holds:
-            return StartDecision(Start.FRESH, f"{where} holds no earlier run")
+            return StartDecision(JobStart.FRESH, f"{where} holds no earlier run")
         earlier = f"{where} holds {' and '.join(holds)} from an earlier run"
         if options.debugging:
             return _refuse(
@@ -112,16 +112,22 @@ def decide(found: FolderState, options: StartOptions) -> StartDecision:
             "checkpoint.initial_load_path, or set rollout.journal = false"
         )
     if found.session_alive:
-        return StartDecision(Start.REATTACH, f"{where}: reattaching to the running serving session")
+        return StartDecision(
+            JobStart.REATTACH, f"{where}: reattaching to the running serving session"
+        )
     if found.checkpoint:
-        return StartDecision(Start.RESUME, f"{where}: resuming from its newest complete checkpoint")
+        return StartDecision(
+            JobStart.RESUME, f"{where}: resuming from its newest complete checkpoint"
+        )
     if found.journal and options.journaling:
-        return StartDecision(Start.RESUME, f"{where}: resuming its journal from the initial model")
-    return StartDecision(Start.FRESH, f"{where} holds nothing to resume")
+        return StartDecision(
+            JobStart.RESUME, f"{where}: resuming its journal from the initial model"
+        )
+    return StartDecision(JobStart.FRESH, f"{where} holds nothing to resume")
 
 
 def _refuse(reason: str) -> StartDecision:
-    return StartDecision(Start.REFUSE, reason)
+    return StartDecision(JobStart.REFUSE, reason)
 
 
 def observe(resolved: Resolved) -> FolderState:

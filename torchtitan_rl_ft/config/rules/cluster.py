@@ -8,7 +8,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, slot_groups
 from torchtitan_rl_ft.config.derived.placement import engine_arguments
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.host.ports import has_port
 
@@ -36,7 +36,7 @@ def address_problem(address: str) -> str | None:
     return None
 
 
-def on_ray(job: Job) -> Iterator[str]:
+def on_ray(job: CheckedJob) -> Iterator[str]:
     sections = job.resolved.sections
     cluster, rollout = sections.cluster, sections.rollout
     if not cluster.on_ray:
@@ -89,7 +89,7 @@ def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
                 )
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     cluster = job.resolved.sections.cluster
     alone = 'the job runs on this host alone; set cluster.launcher to "ray" to use the cluster'
     if not cluster.on_ray and job.resolved.given("cluster.address"):

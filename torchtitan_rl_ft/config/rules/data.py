@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.sections.data import DataSection
 
 # What TOML makes of "data\train.csv", "\boxed{}" and "\frac".
@@ -21,7 +21,7 @@ _CHAT_KEYS = ("system_prompt", "chat_template_kwargs", "apply_chat_template")
 """They apply to every episode, wherever its row comes from."""
 
 
-def data_section(job: Job) -> Iterator[str]:
+def data_section(job: CheckedJob) -> Iterator[str]:
     data = job.resolved.sections.data
     if data.prompt_key not in ("", "none") and data.prompt_key == data.answer_key:
         yield job.broken(

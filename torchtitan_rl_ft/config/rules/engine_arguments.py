@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.placement import DEVICE_OPTIONS
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments, option
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 SHARED = "rollout.engine_args"
 
 
-def problems(job: Job) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[str]:
     """These messages do not repeat the arguments, which may hold a secret."""
     rollout, origins = job.resolved.sections.rollout, job.resolved.origins
     found = []
@@ -25,7 +25,7 @@ def problems(job: Job) -> Iterator[str]:
     yield from dict.fromkeys(found)
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     for group in filter(takes_versions, engine_groups(rollout)):

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.derived.groups import (
     engine_groups,
     transfer_backend_of,
 )
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 _MOONCAKE = (("mooncake",), "mooncake-transfer-engine-cuda13")
 BACKENDS = {
@@ -26,7 +26,7 @@ PROBE_TIMEOUT_S = 30.0
 _PROBE = "import importlib.util as u, sys; print(u.find_spec(sys.argv[1]) is not None)"
 
 
-def memory_saver(job: Job) -> Iterator[str]:
+def memory_saver(job: CheckedJob) -> Iterator[str]:
     colocated = job.resolved.sections.rollout.placement == "colocated"
     if colocated and _is_missing(job, "torch_memory_saver"):
         yield job.broken(
@@ -36,7 +36,7 @@ def memory_saver(job: Job) -> Iterator[str]:
         )
 
 
-def transfer_backend(job: Job) -> Iterator[str]:
+def transfer_backend(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     backends = {b for group in engine_groups(rollout) if (b := transfer_backend_of(rollout, group))}
     if len(backends) > 1:
@@ -63,11 +63,11 @@ def transfer_backend(job: Job) -> Iterator[str]:
         )
 
 
-def _has_backend(job: Job, backend: str) -> bool:
+def _has_backend(job: CheckedJob, backend: str) -> bool:
     return not all(_is_missing(job, module) for module in BACKENDS[backend][0])
 
 
-def _is_missing(job: Job, module: str) -> bool:
+def _is_missing(job: CheckedJob, module: str) -> bool:
     """Whether the job's engines would not find `module`. An interpreter that does not run is the
     subject of another rule."""
     rollout = job.resolved.sections.rollout
@@ -83,6 +83,6 @@ def _is_missing(job: Job, module: str) -> bool:
     return answer.split()[-1:] == [b"False"]
 
 
-def _install(job: Job, requirement: str) -> str:
+def _install(job: CheckedJob, requirement: str) -> str:
     python = job.resolved.sections.rollout.engine_python
     return shlex.join([*([python, "-m"] if python else []), "pip", "install", requirement])

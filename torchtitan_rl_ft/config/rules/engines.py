@@ -8,14 +8,14 @@ from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.rules import engine_arguments
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 EXTERNALS = "rollout.external_urls"
 SESSION_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 NO_SECRETS = "secrets do not belong in a configuration"
 
 
-def serving(job: Job) -> Iterator[str]:
+def serving(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if rollout.engine_python and not job.machine.find_program(rollout.engine_python):
         yield job.broken("there is no such interpreter", "rollout.engine_python")
@@ -28,7 +28,7 @@ def serving(job: Job) -> Iterator[str]:
     yield from engine_arguments.problems(job)
 
 
-def secrets(job: Job) -> Iterator[str]:
+def secrets(job: CheckedJob) -> Iterator[str]:
     """The configuration is stored in the run folder. These messages do not repeat the value."""
     sections = job.resolved.sections
     if "@" in urlsplit(sections.otel.endpoint).netloc:
@@ -38,7 +38,7 @@ def secrets(job: Job) -> Iterator[str]:
         )
 
 
-def router(job: Job) -> Iterator[str]:
+def router(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if rollout.router != "smg":
         return
@@ -55,7 +55,7 @@ def router(job: Job) -> Iterator[str]:
         )
 
 
-def external_engines(job: Job) -> Iterator[str]:
+def external_engines(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     seen: set[tuple[str | None, int | None]] = set()
     for url in rollout.external_urls:

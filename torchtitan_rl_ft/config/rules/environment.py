@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.rules.engines import NO_SECRETS
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 
 TOOLS, FACTORY, AGENT = "environment.tools", "environment.factory", "environment.agent"
@@ -28,7 +28,7 @@ _CREDENTIAL = re.compile(
 )
 
 
-def problems(job: Job) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[str]:
     if secrets := list(_secrets(job)):  # other messages would repeat them
         yield from secrets
     elif _plays(job):
@@ -36,7 +36,7 @@ def problems(job: Job) -> Iterator[str]:
             yield from rule(job)
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     resolved = job.resolved
     section, default = resolved.sections.environment, EnvironmentSection()
     if _plays(job):
@@ -55,14 +55,14 @@ def warnings(job: Job) -> Iterator[str]:
                 )
 
 
-def _plays(job: Job) -> bool:
+def _plays(job: CheckedJob) -> bool:
     """A job that trains on dumps takes only its defaults from the environment."""
     sections = job.resolved.sections
     on_dumps = debug_mode(sections.rollout) is DebugMode.TRAIN_ONLY
     return bool(sections.environment.key) and not on_dumps
 
 
-def _secrets(job: Job) -> Iterator[str]:
+def _secrets(job: CheckedJob) -> Iterator[str]:
     for path in (FACTORY, "environment.options"):
         value = job.resolved.get(path)
         has_user = path == FACTORY and re.search(r"://[^/]*@", value)
@@ -73,7 +73,7 @@ def _secrets(job: Job) -> Iterator[str]:
             )
 
 
-def _conflicts(job: Job) -> Iterator[str]:
+def _conflicts(job: CheckedJob) -> Iterator[str]:
     section = job.resolved.sections.environment
     if section.agent and section.factory:
         yield job.broken("a job has one environment; unset one of these", AGENT, FACTORY)
@@ -84,7 +84,7 @@ def _conflicts(job: Job) -> Iterator[str]:
         yield job.broken("only a factory or an agent takes options", "environment.options", TOOLS)
 
 
-def _names(job: Job) -> Iterator[str]:
+def _names(job: CheckedJob) -> Iterator[str]:
     section = job.resolved.sections.environment
     by_library = section.adapter not in ("trl", "agent")
     for path, text in section.plugins:
@@ -110,7 +110,7 @@ def _is_id_or_url(factory: str) -> bool:
         return False
 
 
-def _interpreter(job: Job) -> Iterator[str]:
+def _interpreter(job: CheckedJob) -> Iterator[str]:
     path = "environment.python"
     if (python := job.resolved.get(path)) and not job.machine.find_program(python):
         rule = "the interpreter does not exist or is not executable"
@@ -119,7 +119,7 @@ def _interpreter(job: Job) -> Iterator[str]:
         yield job.broken(rule, path)
 
 
-def _limits(job: Job) -> Iterator[str]:
+def _limits(job: CheckedJob) -> Iterator[str]:
     resolved, total = job.resolved, "rollout.max_response_tokens"
     section = resolved.sections.environment
     if section.tools and section.max_turns == 1:

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_errors
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.sections.data import EvalSet
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
@@ -22,7 +22,7 @@ SAMPLES, TEMPERATURE = "rl.eval_samples_per_prompt", "rl.eval_temperature"
 TRUNCATION = ("rl.eval_top_p", "rl.eval_top_k")
 
 
-def problems(job: Job) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[str]:
     resolved, config = job.resolved, job.resolved.sections
     names = [table.name for table in config.data.eval_sets]
     for i, table in enumerate(config.data.eval_sets):
@@ -59,7 +59,7 @@ def _table_problems(table: EvalSet, earlier: list[str]) -> Iterator[str]:
             yield f"is held out of data.path, so its {key} has no effect; give it a path or split"
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     resolved, config = job.resolved, job.resolved.sections
     unused = {} if config.export.best else {BEST: "export.best"}
     if not config.rl.eval_prompts:

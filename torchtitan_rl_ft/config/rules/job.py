@@ -30,7 +30,7 @@ class Machine:
 
 
 @dataclass(frozen=True)
-class Job:
+class CheckedJob:
     resolved: Resolved
     machine: Machine
     starting: bool = False

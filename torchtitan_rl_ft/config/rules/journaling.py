@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
     template_problem,
 )
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 CHECKPOINT_STATES = ("model", "optimizer", "lr_scheduler", "train_state", "rng")
 """The parts of a checkpoint. The position in the data is stored in the journal instead."""
@@ -20,7 +20,7 @@ SAVE, LOAD = "rollout.save_debug_rollout_data", "rollout.load_debug_rollout_data
 TRAIN, MODE = "rollout.save_debug_train_data", "rollout.debug_mode"
 
 
-def saved_optimizer(job: Job) -> Iterator[str]:
+def saved_optimizer(job: CheckedJob) -> Iterator[str]:
     if not job.resolved.sections.recovery.save_optimizer and not _stateless_optimizer(job):
         groups = "optimizer.param_groups"
         yield job.broken(
@@ -31,7 +31,7 @@ def saved_optimizer(job: Job) -> Iterator[str]:
         )
 
 
-def resumable(job: Job) -> Iterator[str]:
+def resumable(job: CheckedJob) -> Iterator[str]:
     """A journal needs checkpoints from which training can resume exactly."""
     excluded = job.resolved.get("checkpoint.exclude_from_loading")
     for name in excluded:
@@ -65,7 +65,7 @@ def resumable(job: Job) -> Iterator[str]:
             )
 
 
-def _stateless_optimizer(job: Job) -> bool:
+def _stateless_optimizer(job: CheckedJob) -> bool:
     """Plain gradient descent keeps nothing between steps."""
     get = job.resolved.get
     groups = get("optimizer.param_groups") or [{"optimizer_name": get("optimizer.name")}]
@@ -75,7 +75,7 @@ def _stateless_optimizer(job: Job) -> bool:
     )
 
 
-def dump_files(job: Job) -> Iterator[str]:
+def dump_files(job: CheckedJob) -> Iterator[str]:
     """Each path must give one file per step, and training dumps must not overwrite the others."""
     folder = job.resolved.run_folder.path
     found: dict[str, str] = {}
@@ -92,7 +92,7 @@ def dump_files(job: Job) -> Iterator[str]:
         found[file] = path
 
 
-def debug_modes(job: Job) -> Iterator[str]:
+def debug_modes(job: CheckedJob) -> Iterator[str]:
     rollout, get = job.resolved.sections.rollout, job.resolved.get
     if rollout.debug_mode == DebugMode.ROLLOUT_ONLY:
         if rollout.load_debug_rollout_data:

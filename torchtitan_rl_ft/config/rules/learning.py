@@ -12,10 +12,10 @@ from torchtitan_rl_ft.config.derived.plugin_spec import (
 )
 from torchtitan_rl_ft.config.overlay import FLAT_OPTIMIZER
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 
-def algorithm(job: Job) -> Iterator[str]:
+def algorithm(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
     if rl.mode != "sync" and rl.max_policy_age == 0:
         yield job.broken(
@@ -61,7 +61,7 @@ def algorithm(job: Job) -> Iterator[str]:
         )
 
 
-def plug_ins(job: Job) -> Iterator[str]:
+def plug_ins(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
     rewards = reward_specs(rl.reward)
     if not rewards and not job.resolved.sections.environment.sets_task:
@@ -76,7 +76,7 @@ def plug_ins(job: Job) -> Iterator[str]:
         yield job.broken("give one weight for each reward", "rl.reward_weights", "rl.reward")
 
 
-def _plug_in(job: Job, path: str, text: str) -> Iterator[str]:
+def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[str]:
     spec = PluginSpec.parse(text)
     if not spec.valid:
         built_in = f" (built in: {', '.join(BUILT_IN_REWARDS)})" if path == "rl.reward" else ""
@@ -87,7 +87,7 @@ def _plug_in(job: Job, path: str, text: str) -> Iterator[str]:
         yield job.broken(f"the file {spec.location} does not exist", path)
 
 
-def optimizer(job: Job) -> Iterator[str]:
+def optimizer(job: CheckedJob) -> Iterator[str]:
     yield from job.positive("optimizer", "lr", "eps")
     yield from job.within(NOT_NEGATIVE, "optimizer", "weight_decay")
     yield from job.within(BELOW_ONE, "optimizer", "beta1", "beta2")

@@ -10,7 +10,7 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers, model_folder, preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.peft import read_config
 
@@ -22,7 +22,7 @@ _REFUSED = {
 }
 
 
-def problems(job: Job) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[str]:
     resolved, section = job.resolved, job.resolved.sections.lora
     if not section.enabled:
         return
@@ -39,7 +39,7 @@ def problems(job: Job) -> Iterator[str]:
         yield job.broken(rule, PATH_KEY, "rollout.debug_mode")
 
 
-def _misfits(job: Job) -> Iterator[str]:
+def _misfits(job: CheckedJob) -> Iterator[str]:
     """A hub model is compared with the adapter when it is fetched."""
     resolved = job.resolved
     try:
@@ -58,7 +58,7 @@ def _misfits(job: Job) -> Iterator[str]:
             yield str(e)
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     resolved, section = job.resolved, job.resolved.sections.lora
     for key in () if section.enabled else ("lora.alpha", "lora.targets"):
         if resolved.get(key):

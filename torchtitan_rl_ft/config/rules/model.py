@@ -9,7 +9,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.model_folder import KEY, check_model
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.models.files import (
     ADAPTER_FILE,
     CONVERT_HINT,
@@ -24,7 +24,7 @@ TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
 WEIGHT_FILES = (WEIGHTS_FILE, INDEX_FILE)
 
 
-def model_directory(job: Job) -> Iterator[str]:
+def model_directory(job: CheckedJob) -> Iterator[str]:
     """A missing directory is only a warning (`suspicious.py`) until the job starts. A hub model
     is checked when it is fetched."""
     model = job.resolved.sections.model
@@ -56,7 +56,7 @@ def model_directory(job: Job) -> Iterator[str]:
             yield f"{job.resolved.where(KEY)}: {e}"
 
 
-def _missing_files(job: Job, path: str) -> Iterator[str]:
+def _missing_files(job: CheckedJob, path: str) -> Iterator[str]:
     def has(*names: str) -> bool:
         return any(job.machine.exists(f"{path}/{name}") for name in names)
 

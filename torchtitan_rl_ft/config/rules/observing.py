@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 OTEL_MODULES = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
 
 
-def otel(job: Job) -> Iterator[str]:
+def otel(job: CheckedJob) -> Iterator[str]:
     endpoint = job.resolved.sections.otel.endpoint
     if not endpoint:
         return
@@ -26,7 +26,7 @@ def otel(job: Job) -> Iterator[str]:
         )
 
 
-def metric_sinks(job: Job) -> Iterator[str]:
+def metric_sinks(job: CheckedJob) -> Iterator[str]:
     yield from job.positive("metrics", "log_freq")
     for key, module in (("enable_wandb", "wandb"), ("enable_tensorboard", "tensorboard")):
         path = f"metrics.{key}"
@@ -34,7 +34,7 @@ def metric_sinks(job: Job) -> Iterator[str]:
             yield job.broken(f"{module} is not installed: pip install {module}", path)
 
 
-def profiles(job: Job) -> Iterator[str]:
+def profiles(job: CheckedJob) -> Iterator[str]:
     path = "observability.profile_steps"
     try:
         steps = parse_steps(job.resolved.sections.observability.profile_steps)

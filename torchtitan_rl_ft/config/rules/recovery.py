@@ -7,18 +7,18 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.host.phase_file import FIRST, ONCE, TRAINER_PHASES
 from torchtitan_rl_ft.host.phase_limits import parse_phase_timeouts
 
 
-def early_exit_keys(job: Job) -> list[str]:
+def early_exit_keys(job: CheckedJob) -> list[str]:
     """The keys that are set to make the job save and exit before its last step."""
     keys = ("exit_signal_handler", "adlr_autoresume", "exit_duration_in_mins", "exit_interval")
     return [f"recovery.{key}" for key in keys if job.resolved.get(f"recovery.{key}")]
 
 
-def early_exits(job: Job) -> Iterator[str]:
+def early_exits(job: CheckedJob) -> Iterator[str]:
     for path in early_exit_keys(job):
         if debug_mode(job.resolved.sections.rollout) is not DebugMode.NONE:
             yield job.broken(
@@ -31,7 +31,7 @@ def early_exits(job: Job) -> Iterator[str]:
                 yield job.broken("a job that exits early must save checkpoints", path, key)
 
 
-def standby_trainers(job: Job) -> Iterator[str]:
+def standby_trainers(job: CheckedJob) -> Iterator[str]:
     standby, rollout = job.resolved.sections.recovery.standby, job.resolved.sections.rollout
     key, mode = "recovery.standby", debug_mode(rollout)
     if standby == "none":
@@ -57,7 +57,7 @@ def standby_trainers(job: Job) -> Iterator[str]:
         )
 
 
-def phase_timeouts(job: Job) -> Iterator[str]:
+def phase_timeouts(job: CheckedJob) -> Iterator[str]:
     try:
         timeouts_s = parse_phase_timeouts(job.resolved.sections.recovery.phase_timeouts)
     except ValueError as e:
@@ -74,7 +74,7 @@ def phase_timeouts(job: Job) -> Iterator[str]:
             )
 
 
-def numeric_guards(job: Job) -> Iterator[str]:
+def numeric_guards(job: CheckedJob) -> Iterator[str]:
     recovery, ft = job.resolved.sections.recovery, job.resolved.sections.fault_tolerance
     alone = not ft.enable or ft.replica_groups < 2
     for key, on in (
@@ -97,7 +97,7 @@ def numeric_guards(job: Job) -> Iterator[str]:
         )
 
 
-def chaos(job: Job) -> Iterator[str]:
+def chaos(job: CheckedJob) -> Iterator[str]:
     """The command parses the faults themselves, because this layer cannot import `chaos`."""
     section = job.resolved.sections.chaos
     if section.enable and not (section.faults or section.mtbf_s or section.replay):

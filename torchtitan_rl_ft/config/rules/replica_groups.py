@@ -9,7 +9,7 @@ from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 from torchtitan_rl_ft.host.loop_beats import BEAT_S
 from torchtitan_rl_ft.host.ports import has_port
@@ -19,7 +19,7 @@ SEMI_SYNC_METHODS = ("local_sgd", "diloco")
 PROCESS_GROUPS = ("gloo", "nccl")
 
 
-def torchft_installed(job: Job) -> Iterator[str]:
+def torchft_installed(job: CheckedJob) -> Iterator[str]:
     if job.resolved.sections.fault_tolerance.enable and not job.machine.has_module("torchft"):
         yield job.broken(
             "torchft is not installed: pip install -r requirements-torchft.txt "
@@ -28,7 +28,7 @@ def torchft_installed(job: Job) -> Iterator[str]:
         )
 
 
-def replica_groups(job: Job) -> Iterator[str]:
+def replica_groups(job: CheckedJob) -> Iterator[str]:
     ft, groups = job.resolved.sections.fault_tolerance, f"{FT}.replica_groups"
     yield from _process_group(job)
     if ":" in ft.heal_address and not has_port(ft.heal_address):
@@ -48,7 +48,7 @@ def replica_groups(job: Job) -> Iterator[str]:
             yield job.broken(f"{path} must be 0 or equal to {entry.equals}", path, entry.equals)
 
 
-def _process_group(job: Job) -> Iterator[str]:
+def _process_group(job: CheckedJob) -> Iterator[str]:
     ft, key = job.resolved.sections.fault_tolerance, f"{FT}.process_group"
     if ft.process_group not in PROCESS_GROUPS:
         hint = near_miss(ft.process_group, PROCESS_GROUPS)
@@ -60,7 +60,7 @@ def _process_group(job: Job) -> Iterator[str]:
         yield job.broken(rule, key, offload)
 
 
-def nccl_devices(job: Job) -> Iterator[str]:
+def nccl_devices(job: CheckedJob) -> Iterator[str]:
     """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
     sections = job.resolved.sections
     ft, trains = sections.fault_tolerance, sections.rollout.debug_mode != DebugMode.ROLLOUT_ONLY
@@ -69,7 +69,7 @@ def nccl_devices(job: Job) -> Iterator[str]:
         yield job.broken(rule, f"{FT}.process_group")
 
 
-def timeouts(job: Job) -> Iterator[str]:
+def timeouts(job: CheckedJob) -> Iterator[str]:
     """Each timeout must expire before the ones that wait for it."""
 
     def seconds(path: str) -> float:
@@ -96,7 +96,7 @@ def timeouts(job: Job) -> Iterator[str]:
             yield job.broken(f"{path} must exceed the {BEAT_S:g} s between two heartbeats", path)
 
 
-def semi_sync(job: Job) -> Iterator[str]:
+def semi_sync(job: CheckedJob) -> Iterator[str]:
     ft, key = job.resolved.sections.fault_tolerance, f"{FT}.semi_sync_method"
     method = ft.semi_sync_method
     if method is None:
@@ -114,7 +114,7 @@ def semi_sync(job: Job) -> Iterator[str]:
     yield from _fragments(job)
 
 
-def _fragments(job: Job) -> Iterator[str]:
+def _fragments(job: CheckedJob) -> Iterator[str]:
     ft = job.resolved.sections.fault_tolerance
     named = len(ft.module_fqns_per_model_fragment)
     if named and ft.num_fragments not in (1, named):

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived import experts
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 
 
-def parallelism(job: Job) -> Iterator[str]:
+def parallelism(job: CheckedJob) -> Iterator[str]:
     get, ft = job.resolved.get, job.resolved.sections.fault_tolerance
     degrees = [
         f"parallelism.{name}"
@@ -57,7 +57,7 @@ def parallelism(job: Job) -> Iterator[str]:
         )
 
 
-def expert_parallelism(job: Job) -> Iterator[str]:
+def expert_parallelism(job: CheckedJob) -> Iterator[str]:
     """What needs no model folder. `check_experts` compares the degree with the model."""
     get, ranks = job.resolved.get, "fault_tolerance.ranks_per_group"
     degree, copies = get(experts.DEGREE), get("parallelism.data_parallel_replicate_degree")
@@ -71,7 +71,7 @@ def expert_parallelism(job: Job) -> Iterator[str]:
         yield job.broken(rule, experts.DEGREE, ranks)
 
 
-def batch(job: Job) -> Iterator[str]:
+def batch(job: CheckedJob) -> Iterator[str]:
     rl, ft = job.resolved.sections.rl, job.resolved.sections.fault_tolerance
     yield from job.positive("training", "local_batch_size", "steps", "seq_len")
     samples = rl.groups_per_step * rl.samples_per_prompt
@@ -100,7 +100,7 @@ def batch(job: Job) -> Iterator[str]:
         )
 
 
-def lengths(job: Job) -> Iterator[str]:
+def lengths(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     if longest > job.resolved.get("training.seq_len"):

@@ -7,19 +7,19 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.resolve import LOWERED
 from torchtitan_rl_ft.config.rules import engine_arguments
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.rules.recovery import early_exit_keys
 from torchtitan_rl_ft.models.hub import is_hub_name
 
 WIDE_SEQUENCE_CLIP = 0.05
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     for rule in (_inputs, _learning, _loss, _fault_tolerance, _serving, engine_arguments.warnings):
         yield from rule(job)
 
 
-def _inputs(job: Job) -> Iterator[str]:
+def _inputs(job: CheckedJob) -> Iterator[str]:
     file = job.resolved.sections.job.config_file
     if file and not any(f"{file}:" in origin for origin in job.resolved.origins.values()):
         yield f"{file} sets nothing: it is empty, or the command line overrides all of it"
@@ -34,7 +34,7 @@ def _inputs(job: Job) -> Iterator[str]:
         )
 
 
-def _learning(job: Job) -> Iterator[str]:
+def _learning(job: CheckedJob) -> Iterator[str]:
     sections = job.resolved.sections
     if LOWERED in job.resolved.origins["rl.groups_per_step"]:
         yield job.broken("the batch is smaller than requested", "rl.groups_per_step")
@@ -68,7 +68,7 @@ def _learning(job: Job) -> Iterator[str]:
         )
 
 
-def _loss(job: Job) -> Iterator[str]:
+def _loss(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
     clips = rl.updates_per_batch > 1 or not job.resolved.sections.lora.enabled
     if (
@@ -95,7 +95,7 @@ def _loss(job: Job) -> Iterator[str]:
         )
 
 
-def _fault_tolerance(job: Job) -> Iterator[str]:
+def _fault_tolerance(job: CheckedJob) -> Iterator[str]:
     get, sections = job.resolved.get, job.resolved.sections
     ft, rollout = sections.fault_tolerance, sections.rollout
     if not rollout.journal and debug_mode(rollout) is DebugMode.NONE:
@@ -145,7 +145,7 @@ def _fault_tolerance(job: Job) -> Iterator[str]:
             )
 
 
-def _serving(job: Job) -> Iterator[str]:
+def _serving(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if job.resolved.sections.weights.ucx_devices == "all" and rollout.weight_transport != "disk":
         yield job.broken(

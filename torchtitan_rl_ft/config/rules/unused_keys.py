@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
 REQUIRES = {
@@ -40,19 +40,19 @@ Unused = tuple[str, Iterable[str], str]
 """A section, its unused keys, and the `section.key` whose value makes them unused."""
 
 
-def problems(job: Job) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[str]:
     for path, needed in REQUIRES.items():
         if job.resolved.get(path) and not job.resolved.get(needed):
             yield _message(job, path, needed)
     yield from _messages(job, _options_of_other_modes(job), changed=True)
 
 
-def warnings(job: Job) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[str]:
     yield from _messages(job, _options_of_other_modes(job), changed=False)
     yield from _messages(job, _switched_off(job), changed=True)
 
 
-def _messages(job: Job, unused: Iterable[Unused], *, changed: bool) -> Iterator[str]:
+def _messages(job: CheckedJob, unused: Iterable[Unused], *, changed: bool) -> Iterator[str]:
     """Report the keys that the user set. `changed` selects those that differ from their default."""
     resolved = job.resolved
     for section, keys, cause in unused:
@@ -62,11 +62,11 @@ def _messages(job: Job, unused: Iterable[Unused], *, changed: bool) -> Iterator[
                 yield _message(job, path, cause)
 
 
-def _message(job: Job, path: str, cause: str) -> str:
+def _message(job: CheckedJob, path: str, cause: str) -> str:
     return f"{job.resolved.where(path)} has no effect with {job.resolved.where(cause)}"
 
 
-def _options_of_other_modes(job: Job) -> Iterator[Unused]:
+def _options_of_other_modes(job: CheckedJob) -> Iterator[Unused]:
     """Changing one of these is an error, because the user expects a mode that is not selected."""
     sections = job.resolved.sections
     ft, method = sections.fault_tolerance, "fault_tolerance.semi_sync_method"
@@ -87,7 +87,7 @@ def _options_of_other_modes(job: Job) -> Iterator[Unused]:
     yield "activation_checkpoint", keys, "activation_checkpoint.mode"
 
 
-def _switched_off(job: Job) -> Iterator[Unused]:
+def _switched_off(job: CheckedJob) -> Iterator[Unused]:
     """These only warn, so that one flag can switch a feature off in an unchanged file."""
     sections, schema = job.resolved.sections, load_schema().sections
     rollout = sections.rollout

@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.rules.job import Job
+from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.host.ports import LAST_PORT
 
@@ -17,7 +17,7 @@ _PORTS = re.compile(r"(\d+)-(\d+)")
 _NAMES = re.compile(r"[A-Za-z0-9_.:@-]+(,[A-Za-z0-9_.:@-]+)*")
 
 
-def transport(job: Job) -> Iterator[str]:
+def transport(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if job.resolved.sections.cluster.on_ray:
         yield from _on_cluster(job)
@@ -40,7 +40,7 @@ def transport(job: Job) -> Iterator[str]:
         )
 
 
-def _on_cluster(job: Job) -> Iterator[str]:
+def _on_cluster(job: CheckedJob) -> Iterator[str]:
     rollout, weights = job.resolved.sections.rollout, job.resolved.sections.weights
     if rollout.weight_transport == "disk":
         return
@@ -60,7 +60,7 @@ def _on_cluster(job: Job) -> Iterator[str]:
             )
 
 
-def holders(job: Job) -> Iterator[str]:
+def holders(job: CheckedJob) -> Iterator[str]:
     section = job.resolved.sections.weights
     yield from job.positive("weights", "holders", "piece_mb", "stall_timeout_s", "fetch_timeout_s")
     if section.stall_timeout_s >= section.fetch_timeout_s > 0:

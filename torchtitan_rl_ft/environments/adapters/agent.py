@@ -41,7 +41,7 @@ def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
         values = own | dict(zip(GIVEN, given, strict=True))
         return function(**{key: values[key] for key in wanted})
 
-    return lambda: Agent(play)
+    return lambda: AgentEnvironment(play)
 
 
 def _wanted(where: str, function: Callable[..., Any], options: dict[str, Any]) -> set[str]:
@@ -67,7 +67,7 @@ def _wanted(where: str, function: Callable[..., Any], options: dict[str, Any]) -
     return wanted
 
 
-class Agent:
+class AgentEnvironment:
     def __init__(self, play: Play) -> None:
         self._play = play
         self._run: _Run | None = None

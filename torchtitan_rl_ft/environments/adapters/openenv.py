@@ -27,7 +27,7 @@ HIDDEN = re.compile(
 Json = dict[str, Any]
 
 
-def load(name: str, options: Json, restarted: bool = False) -> Callable[[], Session]:
+def load(name: str, options: Json, restarted: bool = False) -> Callable[[], OpenEnvSession]:
     """The fault that `restarted` the role may have stopped the server too. Episodes wait for it."""
     aiohttp = require("aiohttp", "aiohttp")
     try:
@@ -36,7 +36,7 @@ def load(name: str, options: Json, restarted: bool = False) -> Callable[[], Sess
         action = schema["action"]
     except Exception as e:  # anything may answer at that address
         if restarted and isinstance(e, aiohttp.ClientError | asyncio.TimeoutError):
-            return functools.partial(Session, name, None, options)
+            return functools.partial(OpenEnvSession, name, None, options)
         raise ConfigError(
             f"environment.factory = {name!r}: cannot read /schema ({type(e).__name__}: {e}); "
             "start the OpenEnv server, or correct the URL"
@@ -52,7 +52,7 @@ def load(name: str, options: Json, restarted: bool = False) -> Callable[[], Sess
     for key in ("invalid_reward", "unfinished_reward"):
         if not isinstance(options.get(key, 0), int | float):
             raise ConfigError(f"environment.options: {key} must be a number")
-    return functools.partial(Session, name, action, options)
+    return functools.partial(OpenEnvSession, name, action, options)
 
 
 async def _read_schema(url: str) -> Json:
@@ -77,7 +77,7 @@ class Raised(Refused):
     """The server's environment raised. That may be its way to refuse an action."""
 
 
-class Session:
+class OpenEnvSession:
     tool_outcomes: list[tuple[str, Json | None]]
     """As in `ToolEnvironment`."""
 

@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed
-from torchtitan_rl_ft.environments.adapters.agent import Agent
+from torchtitan_rl_ft.environments.adapters.agent import AgentEnvironment
 from torchtitan_rl_ft.environments.adapters.libraries import require
 from torchtitan_rl_ft.environments.endpoint import Endpoint
 from torchtitan_rl_ft.environments.openai_format import MODEL
@@ -50,7 +50,7 @@ def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
         async with env.serving():
             return _reward(await env.run_episode(task, vf.ModelContext(MODEL, client)), policy)
 
-    return lambda: Agent(play)
+    return lambda: AgentEnvironment(play)
 
 
 def _count(options: dict[str, Any], key: str, default: int) -> int:

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules.cluster import spanning_problem
-from torchtitan_rl_ft.roles.preflight.node_facts import Member
+from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
 
 MORE_ROOM = (
     "add nodes or wait longer for them (cluster.join_timeout_s), or lower rollout.engines, "
@@ -22,14 +22,14 @@ MORE_ROOM = (
 
 
 @dataclass(frozen=True)
-class Layout:
+class ClusterLayout:
     """A job on the nodes that it can use."""
 
     resolved: Resolved
     """With `job.use_gpus` decided."""
 
     resource: str
-    members: list[Member]
+    members: list[SurveyedNode]
     """The head comes first."""
 
     spread: Spread | None
@@ -37,7 +37,7 @@ class Layout:
     """Set if some role has no room."""
 
     @classmethod
-    def of(cls, resolved: Resolved, members: Sequence[Member], kept: Nodes) -> Layout:
+    def of(cls, resolved: Resolved, members: Sequence[SurveyedNode], kept: Nodes) -> ClusterLayout:
         real = any(member.gpus and member.logical_gpus for member in members)
         logical = any(member.logical_gpus for member in members)
         wanted = resolved.sections.job.use_gpus

@@ -34,7 +34,7 @@ SAME_INSTALL = "install the same environment on every node, and start Ray from i
 
 
 @dataclass(frozen=True)
-class Member:
+class SurveyedNode:
     """A node and its answers."""
 
     node: Node
@@ -50,7 +50,7 @@ class Member:
     monitors_memory: bool = False
 
     @classmethod
-    def here(cls, node: Node) -> Member:
+    def here(cls, node: Node) -> SurveyedNode:
         """Call it in a Ray worker, which has the environment of its node."""
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return cls(
@@ -92,8 +92,8 @@ def _source_digest() -> str:
     return digest.hexdigest()[:8]
 
 
-def version_problem(members: Sequence[Member], own: Mapping[str, str]) -> str | None:
-    def differences(member: Member) -> str | None:
+def version_problem(members: Sequence[SurveyedNode], own: Mapping[str, str]) -> str | None:
+    def differences(member: SurveyedNode) -> str | None:
         found = [
             f"{name} is {theirs} (this command has {'none' if ours == MISSING else ours})"
             for name, ours in own.items()
@@ -104,7 +104,7 @@ def version_problem(members: Sequence[Member], own: Mapping[str, str]) -> str | 
     return first_problem((member.node.name, differences(member)) for member in members)
 
 
-def authentication_problem(members: Sequence[Member]) -> str | None:
+def authentication_problem(members: Sequence[SurveyedNode]) -> str | None:
     problem = (
         "Ray runs without token authentication, so anyone who reaches it can run code and read the "
         "job's secret: start Ray with RAY_AUTH_MODE=token, or set cluster.allow_unauthenticated"
@@ -112,7 +112,7 @@ def authentication_problem(members: Sequence[Member]) -> str | None:
     return first_problem((m.node.name, problem) for m in members if not m.authenticates)
 
 
-def memory_monitor_warning(members: Sequence[Member]) -> str | None:
+def memory_monitor_warning(members: Sequence[SurveyedNode]) -> str | None:
     """Ray kills actors until their own memory covers the excess. Ours are small, because the roles
     are their children."""
     warning = (
@@ -122,8 +122,8 @@ def memory_monitor_warning(members: Sequence[Member]) -> str | None:
     return first_problem((m.node.name, warning) for m in members if m.monitors_memory)
 
 
-def name_problem(members: Sequence[Member]) -> str | None:
-    first: dict[str, Member] = {}
+def name_problem(members: Sequence[SurveyedNode]) -> str | None:
+    first: dict[str, SurveyedNode] = {}
     for member in members:
         if (other := first.setdefault(member.node.name, member)).machine != member.machine:
             return (
@@ -150,7 +150,7 @@ def _is_loopback(address: str) -> bool:
         return address == "localhost"
 
 
-def gpu_problem(members: Sequence[Member]) -> str | None:
+def gpu_problem(members: Sequence[SurveyedNode]) -> str | None:
     """For a job that runs on real GPUs."""
     return first_problem(
         (

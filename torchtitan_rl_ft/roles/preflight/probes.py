@@ -25,7 +25,7 @@ class Silent(Failed):
     """The node did not answer in time."""
 
 
-class Probe:
+class NodeProbe:
     def __init__(self, cluster: Any, node: Node, limit_s: float) -> None:
         """`cluster` is the module `ray_cluster`. `limit_s` bounds each call."""
         self.node, self._limit_s, self._answers = node, limit_s, False
@@ -66,10 +66,12 @@ def first_problem(found: Iterable[tuple[str, str | None]]) -> str | None:
     return None
 
 
-async def ask_all(probes: Iterable[Probe], function: Callable[..., Any], *args: Any) -> str | None:
+async def ask_all(
+    probes: Iterable[NodeProbe], function: Callable[..., Any], *args: Any
+) -> str | None:
     """The first problem that `function` returns on any node."""
 
-    async def ask(probe: Probe) -> tuple[str, str | None]:
+    async def ask(probe: NodeProbe) -> tuple[str, str | None]:
         return probe.node.name, await probe.call(function, *args)
 
     return first_problem(await asyncio.gather(*map(ask, probes)))

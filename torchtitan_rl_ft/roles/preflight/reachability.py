@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.host.ports import LOCAL_PORTS, LOWEST_PORT, PORT_TRIES
-from torchtitan_rl_ft.roles.preflight.probes import Probe, first_problem
+from torchtitan_rl_ft.roles.preflight.probes import NodeProbe, first_problem
 
 NEIGHBORS = 8
 """The number of other nodes to which each one connects, beside the head."""
@@ -21,7 +21,7 @@ LISTEN_S = 120.0
 
 
 @dataclass(frozen=True)
-class Listener:
+class PortListener:
     node_id: str
     address: str
     port: int
@@ -37,7 +37,7 @@ def targets(count: int, source: int) -> list[int]:
     return [0, *following[:NEIGHBORS]]
 
 
-async def problem(sections: Sections, probes: Sequence[Probe]) -> str | None:
+async def problem(sections: Sections, probes: Sequence[NodeProbe]) -> str | None:
     """The head's probe comes first."""
     if len(probes) < 2:
         return None
@@ -50,7 +50,7 @@ async def problem(sections: Sections, probes: Sequence[Probe]) -> str | None:
         return found
     names = {probe.node.id: probe.node.name for probe in probes}
 
-    async def failures(source: int) -> list[tuple[str, Listener, str]]:
+    async def failures(source: int) -> list[tuple[str, PortListener, str]]:
         wanted = [each for n in targets(len(probes), source) for each in listeners[n]]
         errors = await probes[source].call(connect_all, wanted)
         name = probes[source].node.name
@@ -69,7 +69,7 @@ async def problem(sections: Sections, probes: Sequence[Probe]) -> str | None:
     )
 
 
-async def listen(node_id: str, address: str, ucx: range) -> list[Listener] | str:
+async def listen(node_id: str, address: str, ucx: range) -> list[PortListener] | str:
     """Answer connections with `node_id` for a while. Returns a problem if that is impossible."""
 
     def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -90,7 +90,7 @@ async def listen(node_id: str, address: str, ucx: range) -> list[Listener] | str
                 error = _reason(e)
                 continue
             asyncio.get_running_loop().call_later(LISTEN_S, server.close)
-            listeners.append(Listener(node_id, address, port, text))
+            listeners.append(PortListener(node_id, address, port, text))
             break
         else:
             if error:
@@ -101,12 +101,12 @@ async def listen(node_id: str, address: str, ucx: range) -> list[Listener] | str
     return listeners
 
 
-async def connect_all(listeners: Sequence[Listener]) -> list[str | None]:
+async def connect_all(listeners: Sequence[PortListener]) -> list[str | None]:
     """For each listener, why it cannot be reached, or None."""
     return await asyncio.gather(*map(_connect, listeners))
 
 
-async def _connect(listener: Listener) -> str | None:
+async def _connect(listener: PortListener) -> str | None:
     expected = listener.node_id.encode()
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):

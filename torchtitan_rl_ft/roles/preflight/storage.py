@@ -14,14 +14,14 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.loading.file_paths import MODEL_KEYS
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.storage import sharing_problem, without_locks
-from torchtitan_rl_ft.roles.preflight.probes import Probe, ask_all
+from torchtitan_rl_ft.roles.preflight.probes import NodeProbe, ask_all
 
 LOCKS = ("flock", "lockf")
 """The supervisor's kind and the journal's. Either keeps a second job out, and some file systems
 share only one of them between hosts."""
 
 
-async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
+async def run_folder_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str | None:
     """A folder of the same name proves nothing, so each node must write into a new one."""
     run = resolved.run_folder.path
     if problem := sharing_problem(run):
@@ -45,7 +45,7 @@ async def run_folder_problem(resolved: Resolved, probes: Sequence[Probe]) -> str
     return None
 
 
-async def _try_locks(probes: Sequence[Probe], nonce: Path, run: Path) -> str | None:
+async def _try_locks(probes: Sequence[NodeProbe], nonce: Path, run: Path) -> str | None:
     with contextlib.ExitStack() as held:
         try:
             _lock(held, nonce, shared=False)
@@ -82,7 +82,7 @@ def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
     return None
 
 
-async def model_problem(resolved: Resolved, probes: Sequence[Probe]) -> str | None:
+async def model_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str | None:
     """A copy on each node will do. Hub models and the tiny model are put into the run folder."""
     named = [(key, resolved.get(key)) for key in MODEL_KEYS]
     named += [("rollout.groups", g.model) for g in engine_groups(resolved.sections.rollout)]

@@ -20,9 +20,15 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
 from torchtitan_rl_ft.roles import host_check
 from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage
-from torchtitan_rl_ft.roles.preflight.layout import Layout
-from torchtitan_rl_ft.roles.preflight.node_facts import Member
-from torchtitan_rl_ft.roles.preflight.probes import Failed, Probe, Silent, ask_all, first_problem
+from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.roles.preflight.probes import (
+    Failed,
+    NodeProbe,
+    Silent,
+    ask_all,
+    first_problem,
+)
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S
@@ -35,7 +41,7 @@ POLL_S = 1.0
 
 @dataclass
 class Survey:
-    layout: Layout | None = None
+    layout: ClusterLayout | None = None
     """None if the head does not answer, or if no node was asked."""
 
     problems: dict[str, str | None] = field(default_factory=dict)
@@ -43,7 +49,7 @@ class Survey:
 
     warnings: list[str] = field(default_factory=list)
 
-    def require(self) -> Layout:
+    def require(self) -> ClusterLayout:
         """Raises ConfigError with the first problem."""
         if problem := next(filter(None, self.problems.values()), None):
             raise ConfigError(problem)
@@ -58,8 +64,8 @@ class Surveyor:
         self._settings = resolved.sections.cluster
         self._resuming = resolved.run_folder.resolved_config.exists()
         self._versions = node_facts.installed_versions()
-        self._probes: dict[str, Probe] = {}
-        self._answers: dict[str, Member | Failed] = {}
+        self._probes: dict[str, NodeProbe] = {}
+        self._answers: dict[str, SurveyedNode | Failed] = {}
 
     async def run(self, wait_s: float, say: Callable[[str], None]) -> Survey:
         """Waits up to `wait_s` while nodes or devices are missing."""
@@ -110,9 +116,9 @@ class Surveyor:
 
         async def meet(node: Node) -> None:
             limit_s = ACTOR_START_S + self._settings.node_timeout_s
-            probe = self._probes[node.id] = Probe(self._cluster, node, limit_s)
+            probe = self._probes[node.id] = NodeProbe(self._cluster, node, limit_s)
             try:
-                self._answers[node.id] = await probe.call(Member.here, node)
+                self._answers[node.id] = await probe.call(SurveyedNode.here, node)
             except Failed as e:
                 self._answers[node.id] = e
 
@@ -130,8 +136,8 @@ class Surveyor:
         if isinstance(error := self._answers[nodes[0].id], Failed):
             return Survey(problems={"nodes": _head_problem(error)})
         answers = [(node, self._answers[node.id]) for node in nodes]
-        members = [replace(m, node=node) for node, m in answers if isinstance(m, Member)]
-        layout = Layout.of(self._resolved, members, kept)
+        members = [replace(m, node=node) for node, m in answers if isinstance(m, SurveyedNode)]
+        layout = ClusterLayout.of(self._resolved, members, kept)
         # Ray lists a node that has rebooted twice, until it notices that the first is dead.
         names, resources = {member.node.name for member in members}, {"GPU", layout.resource}
         failed = [
@@ -157,7 +163,7 @@ class Surveyor:
             warnings.append(warning)
         return Survey(layout, problems, warnings)
 
-    async def _try_nodes(self, survey: Survey, layout: Layout) -> None:
+    async def _try_nodes(self, survey: Survey, layout: ClusterLayout) -> None:
         resolved, probes = layout.resolved, [self._probes[m.node.id] for m in layout.members]
         try:
             survey.problems["run folder"] = await storage.run_folder_problem(resolved, probes)
@@ -169,7 +175,7 @@ class Surveyor:
             survey.problems["nodes"] = str(e)
 
     async def _role_problem(
-        self, survey: Survey, layout: Layout, probes: Sequence[Probe]
+        self, survey: Survey, layout: ClusterLayout, probes: Sequence[NodeProbe]
     ) -> str | None:
         """Whether trainers, engines and weight servers can run on the nodes that have devices."""
         resolved, rollout = layout.resolved, layout.resolved.sections.rollout
@@ -186,7 +192,7 @@ class Surveyor:
         found = await asyncio.gather(*(p.call(node_problem, check, p.node.address) for p in probes))
         return first_problem(zip((probe.node.name for probe in probes), found, strict=True))
 
-    async def _try_gpus(self, survey: Survey, probes: Sequence[Probe]) -> str | None:
+    async def _try_gpus(self, survey: Survey, probes: Sequence[NodeProbe]) -> str | None:
         rollout, extra_s = self._resolved.sections.rollout, host_check.GPU_CHECK_S
         calls = (probe.call(host_check.gpu_report, rollout, extra_s=extra_s) for probe in probes)
         found = list(zip(probes, await asyncio.gather(*calls), strict=True))

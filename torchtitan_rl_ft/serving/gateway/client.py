@@ -19,7 +19,7 @@ class GatewayError(Exception):
 
 
 @dataclass(frozen=True)
-class Worker:
+class GatewayWorker:
     """An engine on the gateway's list. Only a `ready` one is given requests."""
 
     id: str
@@ -34,11 +34,11 @@ class GatewayClient:
         self._http, self.url, self._key = http, url, key
         self.headers = {"Authorization": f"Bearer {key}"}
 
-    async def workers(self, timeout_s: float) -> list[Worker]:
+    async def workers(self, timeout_s: float) -> list[GatewayWorker]:
         answer = await self._ask("GET", "/workers", timeout_s)
         try:
             return [
-                Worker(w["id"], w["url"].rstrip("/"), w["status"] == "ready")
+                GatewayWorker(w["id"], w["url"].rstrip("/"), w["status"] == "ready")
                 for w in answer["workers"]
             ]
         except (KeyError, TypeError, AttributeError) as e:

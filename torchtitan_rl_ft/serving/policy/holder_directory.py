@@ -31,7 +31,7 @@ POLL_S, MAX_POLL_S = 0.05, 30.0
 
 
 @dataclass(frozen=True)
-class Lease:
+class HolderLease:
     id: str
     request: LeaseRequest
     ranges: list[Range]
@@ -45,7 +45,7 @@ class HolderDirectory:
         self.servers = servers
         self._reports: dict[str, Report] = {}
         self._seen_s: dict[str, float] = {}
-        self._leases: dict[str, Lease] = {}  # by sender
+        self._leases: dict[str, HolderLease] = {}  # by sender
         self._failures: dict[tuple[str, str], Failure] = {}  # by sender and receiver
         self._used = Counter[str]()
         self._polls: list[LeaseRequest] = []
@@ -112,7 +112,9 @@ class HolderDirectory:
             if request.name in (name, *failing) or len(failing) > 1 or self._leased_to(name):
                 continue
             if ranges := clip(held, missing):
-                lease = self._leases[name] = Lease(secrets.token_hex(6), request, ranges, end_s)
+                lease = self._leases[name] = HolderLease(
+                    secrets.token_hex(6), request, ranges, end_s
+                )
                 self._used[name] += 1
                 granted.append({"id": lease.id, "url": url, "name": name, "ranges": ranges})
                 missing = subtract(missing, ranges)

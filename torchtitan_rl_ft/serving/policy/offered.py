@@ -27,7 +27,7 @@ ANSWER_S = 5.0
 
 
 @dataclass(frozen=True)
-class Share:
+class HolderShare:
     """What one holder contributes. `id` is its buffer, if it is a weight server."""
 
     name: str
@@ -82,7 +82,7 @@ class _Offered:
         own = {s.name: s.client for s in self._servers.all if s.client and s.responsive}
         return own | {report.name: self._servers.client(report.url) for report in reports}
 
-    async def _survey(self) -> tuple[Manifest, list[Share]]:
+    async def _survey(self) -> tuple[Manifest, list[HolderShare]]:
         """Take each byte from the first holder that has it. Raises ServerError, ValueError."""
         request, shares, problems = self._request, [], []
         missing: list[Range] = [(0, request.nbytes)]
@@ -101,7 +101,7 @@ class _Offered:
                 problems.append(f"; {name}: {e}")
                 continue
             checksums |= {piece[:2]: piece[2] for piece in held.pieces}
-            shares += [Share(name, client.url, held.id, chunks)] if chunks else []
+            shares += [HolderShare(name, client.url, held.id, chunks)] if chunks else []
             if not (missing := subtract(missing, [(0, len(image.header)), *taken])):
                 chunks = [chunk for share in shares for chunk in share.chunks]
                 return Manifest.of_image(request.version, image, chunks), shares
@@ -118,7 +118,7 @@ class _Offered:
             chunks += [Chunk(a, b, image.tensor_at(a), digest) for a, b, digest in answer.pieces]
         return chunks
 
-    async def _commit(self, manifest: Manifest, shares: list[Share]) -> None:
+    async def _commit(self, manifest: Manifest, shares: list[HolderShare]) -> None:
         """One weight server receives the shares of all users' holders. Raises ServerError."""
         if not (servers := {s.name: s for s in self._servers.all if s.responsive}):
             raise ServerError("no weight server is running")

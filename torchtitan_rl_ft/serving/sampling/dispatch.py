@@ -14,8 +14,8 @@ from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.stall_limit import stall_limit
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import Affinity
-from torchtitan_rl_ft.serving.sampling.lanes import Attempt, Destination, Lane
-from torchtitan_rl_ft.serving.sampling.suspects import Isolation, Suspect
+from torchtitan_rl_ft.serving.sampling.lanes import Destination, Lane, LaneRequest
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 
 INSTALL_GRACE_S = 2.0
 """How long requests for a new version may wait for more engines to install it."""
@@ -61,10 +61,10 @@ class Dispatcher:
         self,
         group: str,
         samples: int,
-        suspect: Suspect | None,
+        suspect: SuspectPrompt | None,
         prefixes: Sequence[int],
         timeout_s: float,
-    ) -> Attempt | None:
+    ) -> LaneRequest | None:
         """Wait for room for some of `samples`, which is taken until `release`. Returns None once
         the group's engines have generated nothing for `timeout_s`."""
         isolation = suspect.isolation if suspect else Isolation.NONE
@@ -89,7 +89,7 @@ class Dispatcher:
                     self._reserved.pop(group, None)
                 self._wake()
 
-    def started(self, attempt: Attempt) -> None:
+    def started(self, attempt: LaneRequest) -> None:
         """One of its samples has left the engine's queue."""
         attempt.lane.started(attempt)
         if attempt.isolation is Isolation.APART:
@@ -97,20 +97,20 @@ class Dispatcher:
         elif attempt.lane.window(attempt.heard_s) is not None:
             self._wake()
 
-    def end_isolation(self, attempt: Attempt) -> None:
+    def end_isolation(self, attempt: LaneRequest) -> None:
         attempt.isolation, attempt.lane.trial = Isolation.NONE, None
         self._wake()
 
-    def refused(self, attempt: Attempt) -> None:
+    def refused(self, attempt: LaneRequest) -> None:
         pause_s = self._lane(attempt.destination).refused(attempt, self._clock())
         asyncio.get_running_loop().call_later(pause_s + 0.001, self._wake)
 
-    def release(self, attempt: Attempt) -> None:
+    def release(self, attempt: LaneRequest) -> None:
         attempt.lane.remove(attempt)
         self._remember(attempt)  # again: the engine may have installed a version since
         self._wake()
 
-    def _remember(self, attempt: Attempt) -> None:
+    def _remember(self, attempt: LaneRequest) -> None:
         if attempt.prefixes and (engines := attempt.destination.engines):
             self._affinity.remember(attempt.prefixes, engines[-1])  # a pair has its decode slot
 
@@ -133,9 +133,9 @@ class Dispatcher:
         line: tuple[str, Isolation],
         servers: Sequence[Server],
         samples: int,
-        suspect: Suspect | None,
+        suspect: SuspectPrompt | None,
         prefixes: Sequence[int],
-    ) -> Attempt | None:
+    ) -> LaneRequest | None:
         (group, isolation), now_s = line, self._clock()
         avoid = suspect.slots if suspect else ()
 
@@ -167,7 +167,7 @@ class Dispatcher:
             return None
         lane = self._lane(found)
         n = lane.room(samples, now_s)
-        attempt = Attempt(
+        attempt = LaneRequest(
             found, lane, n, suspect, isolation, now_s, now_s, n, lane.queued, prefixes
         )
         lane.add(attempt)

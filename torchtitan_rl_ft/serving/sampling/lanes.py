@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
-from torchtitan_rl_ft.serving.sampling.suspects import Isolation, Suspect
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 """An engine gets no request for this long after a refusal. It doubles until a sample starts."""
@@ -19,13 +19,13 @@ Destination = Server | GatewayRoute
 
 
 @dataclass(eq=False)
-class Attempt:
+class LaneRequest:
     """Some samples of one request, on one destination."""
 
     destination: Destination
     lane: Lane
     samples: int
-    suspect: Suspect | None
+    suspect: SuspectPrompt | None
     isolation: Isolation
     sent_s: float
     heard_s: float
@@ -45,9 +45,9 @@ class Lane:
     """
 
     def __init__(self) -> None:
-        self.attempts: dict[Attempt, None] = {}
+        self.attempts: dict[LaneRequest, None] = {}
         """Oldest first."""
-        self.trial: Attempt | None = None
+        self.trial: LaneRequest | None = None
         """The attempt of its one isolated suspect."""
         self.queued = 0
         self.heard_s = 0.0
@@ -66,7 +66,7 @@ class Lane:
         samples = min(samples, window)
         return samples if now_s >= self._paused_until_s and self.queued + samples <= window else 0
 
-    def refused(self, attempt: Attempt, now_s: float) -> float:
+    def refused(self, attempt: LaneRequest, now_s: float) -> float:
         """Narrow the window. Returns the seconds until the next request may be sent."""
         fits = max(attempt.queued_ahead, attempt.samples // 2, 1)
         if attempt.sent_s >= self._paused_until_s:  # the refusals of one burst count once
@@ -75,19 +75,19 @@ class Lane:
         self._window, self._refused_s = min(fits, self.window(now_s) or fits), now_s
         return self._paused_until_s - now_s
 
-    def add(self, attempt: Attempt) -> None:
+    def add(self, attempt: LaneRequest) -> None:
         self.attempts[attempt] = None
         self.queued += attempt.queued
         if attempt.isolation is not Isolation.NONE:
             self.trial = attempt
 
-    def started(self, attempt: Attempt) -> None:
+    def started(self, attempt: LaneRequest) -> None:
         """A sample has its first token."""
         attempt.queued -= 1
         self.queued -= 1
         self._pause_s = FIRST_PAUSE_S
 
-    def remove(self, attempt: Attempt) -> None:
+    def remove(self, attempt: LaneRequest) -> None:
         was_oldest = attempt is self._oldest
         del self.attempts[attempt]
         self.queued -= attempt.queued
@@ -96,10 +96,10 @@ class Lane:
         if was_oldest and (oldest := self._oldest) is not None:
             oldest.heard_s = self.heard_s
 
-    def progress_s(self, attempt: Attempt) -> float:
+    def progress_s(self, attempt: LaneRequest) -> float:
         """When the attempt last advanced. Only the oldest has nobody to wait for."""
         return attempt.heard_s if attempt is self._oldest else self.heard_s
 
     @property
-    def _oldest(self) -> Attempt | None:
+    def _oldest(self) -> LaneRequest | None:
         return next(iter(self.attempts), None)

@@ -37,9 +37,9 @@ from torchtitan_rl_ft.serving.sampling.continuation import (
     request_body,
 )
 from torchtitan_rl_ft.serving.sampling.dispatch import Dispatcher
-from torchtitan_rl_ft.serving.sampling.lanes import Attempt
+from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.serving.sampling.progress import Progress
-from torchtitan_rl_ft.serving.sampling.suspects import Isolation, Suspect, Suspects
+from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt, Suspects
 
 MAX_FAILURES = 4
 MAX_ABORTS = 16
@@ -61,7 +61,7 @@ class _Cleared(Exception):
 
 
 @dataclass
-class Work:
+class RoutedWork:
     """The state of one request across its attempts."""
 
     request: GenerateRequest
@@ -145,7 +145,7 @@ class Router:
         another one resumes it. For `prefixes`, see affinity.py. Raises RequestRejected,
         RequestFailed."""
         prompt = request.group, hash(tuple(request.input_ids))
-        work = Work(request, progress or Progress(request), prompt, prefixes, self._clock())
+        work = RoutedWork(request, progress or Progress(request), prompt, prefixes, self._clock())
         try:
             await self._complete(work)
         except BaseException as e:
@@ -155,7 +155,7 @@ class Router:
             raise
         return [draft.sample() for draft in work.drafts]
 
-    async def _complete(self, work: Work) -> None:
+    async def _complete(self, work: RoutedWork) -> None:
         request, dispatcher = work.request, self._dispatcher
         while missing := len(work.missing):
             suspect = self._suspect(work)
@@ -176,7 +176,7 @@ class Router:
                 dispatcher.release(attempt)
         self._suspects.finished(work.prompt)
 
-    def _suspect(self, work: Work) -> Suspect | None:
+    def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
         """The record of the request's prompt. Raises RequestFailed if the prompt is deadly."""
         suspect = self._suspects.get(work.prompt)
         if suspect is not None and suspect.deadly:
@@ -184,7 +184,7 @@ class Router:
             raise RequestFailed("the prompt crashes or hangs its engine, also alone", tried=True)
         return suspect
 
-    async def _may_send(self, work: Work, attempt: Attempt) -> bool:
+    async def _may_send(self, work: RoutedWork, attempt: LaneRequest) -> bool:
         """Another request with the same prompt may have changed its isolation during the wait. An
         engine that has died already must not testify against it."""
         suspect = attempt.suspect = self._suspect(work)
@@ -194,7 +194,7 @@ class Router:
             return await self._pool.alive(attempt.destination.engines) and _undisturbed(attempt)
         return True
 
-    async def _attempt(self, work: Work, attempt: Attempt) -> None:
+    async def _attempt(self, work: RoutedWork, attempt: LaneRequest) -> None:
         """Send unfinished samples to one engine. Raises RequestRejected, RequestFailed."""
         request, engine = work.request, attempt.destination
         stops = self._stops[engine.group.name]
@@ -242,7 +242,7 @@ class Router:
             if survived and (earlier + 1 >= MAX_FAILURES or error is EngineTimeout):
                 raise work.error(tried=True)
 
-    def _overloaded(self, work: Work, attempt: Attempt) -> None:
+    def _overloaded(self, work: RoutedWork, attempt: LaneRequest) -> None:
         self._dispatcher.refused(attempt)
         self.refused_requests += 1
         if self._clock() - self._reported_s >= OVERLOAD_EVENT_S:
@@ -260,7 +260,12 @@ class Router:
             self._reported_refusals, self._reported_s = self.refused_requests, self._clock()
 
     def _failed(
-        self, work: Work, attempt: Attempt, legs: Sequence[Leg], error: Exception, earlier: int
+        self,
+        work: RoutedWork,
+        attempt: LaneRequest,
+        legs: Sequence[Leg],
+        error: Exception,
+        earlier: int,
     ) -> None:
         """Suspect the engine and the prompt, and discard bad tokens. Raises RequestRejected."""
         engine, tokens = attempt.destination, count_tokens(work.drafts)
@@ -286,7 +291,7 @@ class Router:
             )
 
     async def _ask(
-        self, work: Work, attempt: Attempt, body: dict[str, Any], legs: Sequence[Leg]
+        self, work: RoutedWork, attempt: LaneRequest, body: dict[str, Any], legs: Sequence[Leg]
     ) -> None:
         """Stream the engine's messages into the legs until all have ended, the engine is retired,
         or nothing advances. Later messages of a retired engine are ignored."""
@@ -337,7 +342,9 @@ class Router:
         if not all(leg.ended for leg in legs):
             raise AnswerInvalid(f"{engine.name} did not answer all of {len(legs)} samples")
 
-    def _clear_if_past(self, work: Work, attempt: Attempt, suspect: Suspect) -> None:
+    def _clear_if_past(
+        self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt
+    ) -> None:
         """A failed engine may have been one message ahead on each sample. Raises _Cleared."""
         unseen = self._interval_tokens * attempt.samples
         if count_tokens(work.drafts) <= suspect.reached_tokens + unseen:
@@ -350,7 +357,7 @@ class Router:
                 raise _Cleared
             self._dispatcher.end_isolation(attempt)
 
-    def _close_legs(self, work: Work, legs: Sequence[Leg], stops: Collection[int]) -> None:
+    def _close_legs(self, work: RoutedWork, legs: Sequence[Leg], stops: Collection[int]) -> None:
         """Record the attempt. Keep the tokens of unfinished samples if they can be resumed."""
         now_s = self._clock()
         for leg in legs:
@@ -365,7 +372,7 @@ class Router:
             self.wasted_tokens += work.restart()
 
 
-def _undisturbed(attempt: Attempt) -> bool:
+def _undisturbed(attempt: LaneRequest) -> bool:
     """Whether its engines have been serving since it was admitted."""
     return all(
         e.state is EngineState.SERVING and e.history.watched_mono_s <= attempt.sent_s

@@ -29,7 +29,7 @@ class Isolation(Enum):
 
 
 @dataclass(eq=False)
-class Suspect:
+class SuspectPrompt:
     """The failures of one prompt since it last advanced."""
 
     failures: int = 0
@@ -46,7 +46,7 @@ class Suspect:
         return sum(any(incident.fatal for incident in trial) for trial in self.trials) >= 2
 
 
-class Suspects(dict[Hashable, Suspect]):
+class Suspects(dict[Hashable, SuspectPrompt]):
     """The suspects by prompt. An entry outlives its request, so a deadly prompt is known again in
     the next epoch."""
 
@@ -68,7 +68,7 @@ class Suspects(dict[Hashable, Suspect]):
     ) -> None:
         """Record a failed attempt, which began after `earlier` failures. Concurrent attempts with
         the same prompt thus count once."""
-        suspect = self.setdefault(prompt, Suspect())
+        suspect = self.setdefault(prompt, SuspectPrompt())
         incidents = [engine.incident for engine in engines]
         suspect.failures = max(suspect.failures, min(earlier, suspect.failures) + 1)
         suspect.reached_tokens = max(suspect.reached_tokens, tokens)

@@ -31,7 +31,7 @@ class Anomaly:
         )
 
 
-class History:
+class RecentValues:
     """The magnitudes of a value in the recent steps."""
 
     def __init__(self, factor: float, warmup_steps: int) -> None:
@@ -61,8 +61,8 @@ class AnomalyDetector:
         self, *, loss: bool, gradients: bool, factor: float, warmup_steps: int, degree: int
     ) -> None:
         """`degree` is the number of data-parallel ranks in a group."""
-        self._loss = History(factor, warmup_steps) if loss else None
-        self._gradients = History(factor, warmup_steps) if gradients else None
+        self._loss = RecentValues(factor, warmup_steps) if loss else None
+        self._gradients = RecentValues(factor, warmup_steps) if gradients else None
         self._degree = degree
 
     def check(

@@ -19,7 +19,13 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventList, EventSink
 from torchtitan_rl_ft.trainer.errors import WrongResult
 from torchtitan_rl_ft.trainer.guards.anomalies import AnomalyDetector
-from torchtitan_rl_ft.trainer.guards.rerun import Disputed, Finding, Fingerprint, Rerun, Verdict
+from torchtitan_rl_ft.trainer.guards.rerun import (
+    Disputed,
+    Fingerprint,
+    Rerun,
+    RerunFinding,
+    RerunVerdict,
+)
 from torchtitan_rl_ft.trainer.guards.state_hashes import Difference, differences, hashes
 from torchtitan_rl_ft.trainer.replica.gradients import local_gradients
 from torchtitan_rl_ft.trainer.replica.group import Quorum
@@ -35,14 +41,14 @@ class Comparison:
 
     table: np.ndarray = field(default_factory=lambda: np.zeros((0, FIXED_COLUMNS)))
     differences: Sequence[Difference] = ()
-    findings: Sequence[Finding] = ()
+    findings: Sequence[RerunFinding] = ()
     dispute: str = ""  # groups disagree on a result, and a second attempt must decide
     rerun_difference: float = 0.0  # the largest between two results for one share
 
     @property
-    def wrong(self) -> list[Finding]:
+    def wrong(self) -> list[RerunFinding]:
         """The findings that the second attempt did not clear."""
-        return [f for f in self.findings if f.verdict is not Verdict.TRANSIENT]
+        return [f for f in self.findings if f.verdict is not RerunVerdict.TRANSIENT]
 
     @property
     def objection(self) -> str:
@@ -177,7 +183,7 @@ class NumericGuards:
         count = self.rerun.columns(quorum.participants) if self.rerun else 0
         return slice(FIXED_COLUMNS, FIXED_COLUMNS + count)
 
-    def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[Finding]) -> None:
+    def _report_findings(self, step: int, quorum: Quorum, findings: Sequence[RerunFinding]) -> None:
         for finding in findings:
             ev.emit(
                 self._sink(quorum),
@@ -204,5 +210,5 @@ def largest_gradient(model_parts: Sequence[torch.nn.Module], dp: DataParallel) -
     return named[largest][0], float(squares[largest] / squares.sum())
 
 
-def _suspects(quorum: Quorum, finding: Finding) -> str:
+def _suspects(quorum: Quorum, finding: RerunFinding) -> str:
     return " or ".join(quorum.replica_names[g] for g in finding.groups)

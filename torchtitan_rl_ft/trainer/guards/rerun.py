@@ -69,7 +69,7 @@ Results = Mapping[int, Mapping[int, Fingerprint]]
 """share -> computing group -> result; both keys are quorum ranks."""
 
 
-class Verdict(StrEnum):
+class RerunVerdict(StrEnum):
     TRANSIENT = "transient_error"
     PERSISTENT = "persistent_error"
     UNDECIDED = "undecided"
@@ -77,10 +77,10 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True)
-class Finding:
+class RerunFinding:
     """One of `groups` (quorum ranks) computed `share` wrongly."""
 
-    verdict: Verdict
+    verdict: RerunVerdict
     share: int
     groups: tuple[int, ...]
 
@@ -112,7 +112,7 @@ def disputed(results: Results) -> list[int]:
     ]
 
 
-def judge(first: Results, again: Results) -> list[Finding]:
+def judge(first: Results, again: Results) -> list[RerunFinding]:
     """Decide who was wrong in `first`, from the second computation by all groups."""
     findings = []
     for share in disputed(first):
@@ -120,12 +120,14 @@ def judge(first: Results, again: Results) -> list[Finding]:
         right = _majority(votes)
         if right is None:
             sides = tuple(sorted(first[share].keys() | votes.keys()))
-            findings.append(Finding(Verdict.UNDECIDED, share, sides))
+            findings.append(RerunFinding(RerunVerdict.UNDECIDED, share, sides))
             continue
         before = {g for g, s in first[share].items() if not s.same(right)}
         now = {g for g, s in votes.items() if not s.same(right)}
-        findings += [Finding(Verdict.PERSISTENT, share, (g,)) for g in sorted(now)]
-        findings += [Finding(Verdict.TRANSIENT, share, (g,)) for g in sorted(before - now)]
+        findings += [RerunFinding(RerunVerdict.PERSISTENT, share, (g,)) for g in sorted(now)]
+        findings += [
+            RerunFinding(RerunVerdict.TRANSIENT, share, (g,)) for g in sorted(before - now)
+        ]
     return findings
 
 
@@ -168,7 +170,7 @@ class Rerun:
 
     def compare(
         self, step: int, members: list[str], table: np.ndarray, update: int = 0
-    ) -> list[Finding]:
+    ) -> list[RerunFinding]:
         """Raises Disputed if the step must be computed again."""
         results = read(table, self.degree)
         if self._arbitrates(step, update, members):

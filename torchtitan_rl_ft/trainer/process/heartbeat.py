@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.phase_file import PhaseFile
-from torchtitan_rl_ft.host.phase_limits import Limits, parse_phase_timeouts, waiting_limits
+from torchtitan_rl_ft.host.phase_limits import PhaseLimits, parse_phase_timeouts, waiting_limits
 from torchtitan_rl_ft.host.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
 
@@ -66,9 +66,9 @@ def report_progress() -> None:
         _heartbeat.file.progress()
 
 
-def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> Limits:
+def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> PhaseLimits:
     """The limits without the learned ones."""
-    return Limits(
+    return PhaseLimits(
         default_s=recovery.phase_timeout_s,
         silence_s=recovery.rank_silence_timeout_s,
         configured_s=parse_phase_timeouts(
@@ -83,7 +83,7 @@ def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> Limits
     )
 
 
-def arm(limits: Limits) -> None:
+def arm(limits: PhaseLimits) -> None:
     """Enable self-termination."""
     assert _heartbeat is not None
     _heartbeat.limits = limits
@@ -95,7 +95,7 @@ class Heartbeat(threading.Thread):
     def __init__(self, file: PhaseFile) -> None:
         super().__init__(name="phase-beats", daemon=True)
         self.file = file
-        self.limits: Limits | None = None
+        self.limits: PhaseLimits | None = None
 
     def run(self) -> None:
         pause = threading.Event()
@@ -105,7 +105,7 @@ class Heartbeat(threading.Thread):
                 self._enforce(limits)
             pause.wait(BEAT_S)
 
-    def _enforce(self, limits: Limits) -> None:
+    def _enforce(self, limits: PhaseLimits) -> None:
         # If a held GIL keeps this call from being repeated, it dumps all stacks and exits with 1.
         silence_s = limits.silence_s * GUARD_FACTOR + GUARD_MARGIN_S
         faulthandler.dump_traceback_later(silence_s, exit=True, file=_STDERR_FD)

@@ -33,7 +33,7 @@ from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
-from torchtitan_rl_ft.supervisor.escalation import Fault, Rung, retry_at
+from torchtitan_rl_ft.supervisor.escalation import RoleFault, Rung, retry_at
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 from torchtitan_rl_ft.trainer.errors import (
     CONFIG_ERRORS,
@@ -52,20 +52,20 @@ logger = logging.getLogger(__name__)
 REGROUP_TIMEOUT_S = 120.0  # how long a rank waits for the other ranks of its group
 POLL_S = 0.05
 
-FAULTS: tuple[tuple[tuple[type[BaseException], ...], Fault], ...] = (
-    ((NumericStop,), Fault.NUMERIC),
-    (CONFIG_ERRORS, Fault.CONFIG),
-    ((WrongResult,), Fault.WRONG_RESULT),
-    ((MemoryError, torch.OutOfMemoryError), Fault.MEMORY),
-    ((torch.AcceleratorError,), Fault.DEVICE),
-    ((BatchWaitTimeout, NoQuorum, RoleUnreachable, RunNotUp, FileNotFoundError), Fault.STARVED),
-    ((PeerRankFailed, dist.DistNetworkError), Fault.PEER_RANK),
+FAULTS: tuple[tuple[tuple[type[BaseException], ...], RoleFault], ...] = (
+    ((NumericStop,), RoleFault.NUMERIC),
+    (CONFIG_ERRORS, RoleFault.CONFIG),
+    ((WrongResult,), RoleFault.WRONG_RESULT),
+    ((MemoryError, torch.OutOfMemoryError), RoleFault.MEMORY),
+    ((torch.AcceleratorError,), RoleFault.DEVICE),
+    ((BatchWaitTimeout, NoQuorum, RoleUnreachable, RunNotUp, FileNotFoundError), RoleFault.STARVED),
+    ((PeerRankFailed, dist.DistNetworkError), RoleFault.PEER_RANK),
 )
 
 
-def fault_of(error: BaseException) -> Fault:
+def fault_of(error: BaseException) -> RoleFault:
     """The supervisor's category for an error from training."""
-    return next((fault for types, fault in FAULTS if isinstance(error, types)), Fault.STEP)
+    return next((fault for types, fault in FAULTS if isinstance(error, types)), RoleFault.STEP)
 
 
 def run_with_restarts(train: Callable[[], None], run: RunFolder, config: RecoverySection) -> None:
@@ -128,13 +128,13 @@ def _regroup(run: RunFolder, group: str) -> None:
     file.start_again(found.generation)
 
 
-def _next_generation(run: RunFolder, group: str) -> regroup.Generation:
+def _next_generation(run: RunFolder, group: str) -> regroup.Regrouping:
     """Raises TimeoutError if the other ranks do not restart too."""
     current = int(os.environ.get(regroup.GENERATION_ENV, "0"))
     if os.environ.get("WORLD_SIZE", "1") == "1":
         with socket.socket() as s:
             s.bind((own_address(), 0))
-            return regroup.Generation(current + 1, s.getsockname()[1])
+            return regroup.Regrouping(current + 1, s.getsockname()[1])
     deadline_s = time.monotonic() + REGROUP_TIMEOUT_S
     while time.monotonic() < deadline_s:
         found = regroup.read(run.phases, group)

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.manager import CHECK_INTERVAL_S
 from torchtitan_rl_ft.trainer.replica.process_group import keep_device
-from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport, Transfer
+from torchtitan_rl_ft.trainer.replica.state_transport import StateTransfer, StateTransport
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,9 @@ class IdleHeal:
         finally:
             self.transport.disallow_checkpoint()
 
-    def fetch(self, donor: Donor, link: GroupLink, is_lost: Callable[[], bool]) -> Transfer | None:
+    def fetch(
+        self, donor: Donor, link: GroupLink, is_lost: Callable[[], bool]
+    ) -> StateTransfer | None:
         """Collective over the group. Returns None if a transfer failed, which leaves the tensors
         undefined. Raises HealFailed if a transfer waits for a donor whose host is lost."""
         executor = ThreadPoolExecutor(1, "heal", initializer=keep_device())

@@ -25,7 +25,7 @@ class StateMismatch(Exception):
     """A peer's state does not fit this group's model or optimizer."""
 
 
-class Progress(Protocol):
+class Counters(Protocol):
     """The trainer's own counters. Values are JSON."""
 
     def progress(self) -> dict[str, Any]: ...
@@ -41,7 +41,7 @@ class LiveState:
         model_parts: list[torch.nn.Module],
         optimizers: OptimizersContainer,
         lr_schedulers: LRSchedulersContainer,
-        progress: Progress,
+        progress: Counters,
         outer: Callable[[], dict[str, torch.Tensor]] = dict,
     ) -> None:
         """`outer` returns the local shards of the outer optimizer's state, in semi-sync."""

@@ -41,7 +41,7 @@ _LENGTH = struct.Struct("<Q")
 
 
 @dataclass(frozen=True)
-class Transfer:
+class StateTransfer:
     """One fetched state. Times are of the monotonic clock."""
 
     source: str
@@ -85,7 +85,7 @@ class StateTransport(CheckpointTransport[Any]):
 
         Raises OSError when the port is taken.
         """
-        self.transfer: Transfer | None = None  # set if the last fetch succeeded
+        self.transfer: StateTransfer | None = None  # set if the last fetch succeeded
         self._secret, self._own_state, self._on_progress = secret, own_state, on_progress
         self._offer: _Offer | None = None
         self._on_request: Callable[[], _Offer] | None = None
@@ -249,7 +249,9 @@ class StateTransport(CheckpointTransport[Any]):
                 body.read_tensor(leaf, own.get(path)) if isinstance(leaf, torch.Tensor) else leaf
                 for path, leaf in leaves
             ]
-        self.transfer = Transfer(metadata, body.n_bytes, started_s, time.monotonic() - started_s)
+        self.transfer = StateTransfer(
+            metadata, body.n_bytes, started_s, time.monotonic() - started_s
+        )
         return tree_unflatten(values, spec)
 
 

@@ -14,9 +14,9 @@ import torch
 
 from torchtitan_rl_ft.journal.views import assignment
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.coverage import Claim
+from torchtitan_rl_ft.trainer.step.coverage import StepClaim
 
-RETRIES = coverage.Slot.BATCH_HASH + 1
+RETRIES = coverage.Entry.BATCH_HASH + 1
 HEAD = RETRIES + 1
 """A status vector has the claim's slots, the number of groups that have already started this
 window, non-finite flags [P], and masks of trained samples [P, N]."""
@@ -26,7 +26,7 @@ UNEVEN = 1.15
 
 
 @dataclass(frozen=True)
-class Status:
+class WindowStatus:
     """What all groups know after the sum; P groups by quorum rank, N samples."""
 
     done: np.ndarray  # bool [P, N]
@@ -39,7 +39,7 @@ def status_size(n_samples: int, participants: int) -> int:
 
 
 def status_vector(
-    claim: Claim,
+    claim: StepClaim,
     *,
     rank: int,
     participants: int,
@@ -59,12 +59,12 @@ def status_vector(
     return torch.from_numpy(vector)
 
 
-def read_status(total: torch.Tensor, claim: Claim, participants: int) -> Status:
+def read_status(total: torch.Tensor, claim: StepClaim, participants: int) -> WindowStatus:
     """Raises CoverageError unless `participants` groups made the same claim."""
     v = total.cpu().numpy()
     coverage.require_same_claim(v, claim, participants)
     masks = v[HEAD + participants :].reshape(participants, claim.n_samples)
-    return Status(masks > 0, v[HEAD : HEAD + participants] > 0, bool(v[RETRIES]))
+    return WindowStatus(masks > 0, v[HEAD : HEAD + participants] > 0, bool(v[RETRIES]))
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class Plan:
         return np.unique(self.owner[self.owner >= 0]).tolist()
 
 
-def plan(status: Status, lengths: np.ndarray) -> Plan:
+def plan(status: WindowStatus, lengths: np.ndarray) -> Plan:
     """`lengths` [N]: tokens per sample.
 
     A group's work is a single delta, so it counts entirely or not at all. If groups trained the

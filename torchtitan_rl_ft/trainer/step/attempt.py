@@ -23,7 +23,7 @@ from torchtitan_rl_ft.trainer.replica.gradients import local_gradients, sum_grad
 from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.step import coverage
-from torchtitan_rl_ft.trainer.step.coverage import Claim, CoverageError, Outcome
+from torchtitan_rl_ft.trainer.step.coverage import CoverageError, StepClaim, StepTotals
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 from torchtitan_rl_ft.trainer.step.shares import Computed, Views, even_shares, survivor_shares
 from torchtitan_rl_ft.version import Version
@@ -63,7 +63,7 @@ WHOLE_BATCH = Update()
 class Work:
     """The inputs of one attempt, or of one update in it."""
 
-    claim: Claim
+    claim: StepClaim
     batch: SealedBatch
     quorum: Quorum
     nonce: int
@@ -104,7 +104,7 @@ class Result:
     committed: bool = False
     cause: str = ""  # why it is refused
     numeric: bool = False  # the cause is a non-finite loss or gradient
-    outcome: Outcome | None = None
+    outcome: StepTotals | None = None
     grad_norm: float = 0.0
     comparison: Comparison = field(default_factory=Comparison)
 
@@ -132,7 +132,7 @@ class Attempt:
         self, version: Version, batch: SealedBatch, digest: str, quorum: Quorum, nonce: int
     ) -> Work:
         table = self.guards.table_shape(quorum)
-        claim = Claim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
+        claim = StepClaim(version, digest, batch.n_samples, self._n_logprobs(batch), table)
         config = self.loss.config
         skips = self.skip_zero_gradient and not (
             config.kl_coef or config.entropy_coef or config.function or config.record

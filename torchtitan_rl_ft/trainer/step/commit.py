@@ -9,10 +9,10 @@ from torchtitan_rl_ft.trainer.losses.policy_loss import Stat
 from torchtitan_rl_ft.trainer.losses.skipping import trained_tokens
 from torchtitan_rl_ft.trainer.replica.group import Quorum, trainer_name
 from torchtitan_rl_ft.trainer.step.attempt import Work
-from torchtitan_rl_ft.trainer.step.coverage import Outcome
+from torchtitan_rl_ft.trainer.step.coverage import StepTotals
 
 
-def commit_record(work: Work, outcome: Outcome) -> CommitRecord:
+def commit_record(work: Work, outcome: StepTotals) -> CommitRecord:
     """Every group that commits the step computes the same record."""
     parent, digest = work.claim.version.history_id, work.claim.digest
     return CommitRecord(
@@ -43,7 +43,7 @@ def shares(quorum: Quorum, owners: np.ndarray, lengths: np.ndarray) -> tuple[Sha
 
 def step_metrics(
     work: Work,
-    outcome: Outcome,
+    outcome: StepTotals,
     grad_norm: float,
     rates: dict[str, float],
     seconds: dict[str, float],

@@ -25,7 +25,7 @@ NONCE_BITS = 32
 OWNER = 1 << 20  # a group adds 1 + OWNER * its rank to the count of each sample that it trains
 
 
-class Slot(IntEnum):
+class Entry(IntEnum):
     GROUPS = 0  # 1 for each group that takes part
     ABSTAINED = 1  # 1 for each group that only joins the collective
     STEP = 2
@@ -36,7 +36,7 @@ class Slot(IntEnum):
     LOSS = 7
 
 
-HEAD = len(Slot) + len(Stat)
+HEAD = len(Entry) + len(Stat)
 
 
 class CoverageError(Exception):
@@ -44,7 +44,7 @@ class CoverageError(Exception):
 
 
 @dataclass(frozen=True)
-class Claim:
+class StepClaim:
     """The weights and the batch that a group trains on, and the size of its vector."""
 
     version: Version
@@ -61,7 +61,7 @@ class Claim:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class StepTotals:
     """What all groups read from the sum."""
 
     groups: int
@@ -75,7 +75,7 @@ class Outcome:
 
 
 def fill(
-    claim: Claim,
+    claim: StepClaim,
     samples: np.ndarray,
     *,
     rank: int,
@@ -95,12 +95,12 @@ def fill(
     vector = np.zeros(HEAD + claim.n_samples + claim.n_logprobs + math.prod(claim.table_shape))
     if leader:
         write_claim(vector, claim)
-        vector[Slot.NONCE] = nonce
-    vector[Slot.NONFINITE] = float(nonfinite)
-    vector[Slot.LOSS] = loss if np.isfinite(loss) else 0.0
+        vector[Entry.NONCE] = nonce
+    vector[Entry.NONFINITE] = float(nonfinite)
+    vector[Entry.LOSS] = loss if np.isfinite(loss) else 0.0
     if stats is not None:
         numbers = stats.cpu().numpy()
-        vector[len(Slot) : HEAD] = np.where(np.isfinite(numbers), numbers, 0.0)
+        vector[len(Entry) : HEAD] = np.where(np.isfinite(numbers), numbers, 0.0)
     counts, all_logprobs, table = _sections(vector, claim)
     np.add.at(counts, samples, 1 + OWNER * rank)
     if logprobs is not None:
@@ -113,11 +113,11 @@ def fill(
 def abstain(size: int, *, leader: bool) -> torch.Tensor:
     """The vector of a group that may not train. It makes the check fail in every group."""
     vector = torch.zeros(size, dtype=torch.float64)
-    vector[Slot.ABSTAINED] = float(leader)
+    vector[Entry.ABSTAINED] = float(leader)
     return vector
 
 
-def check(total: torch.Tensor, claim: Claim, participants: int) -> Outcome:
+def check(total: torch.Tensor, claim: StepClaim, participants: int) -> StepTotals:
     """Raises CoverageError unless `participants` groups made the same claim and trained every
     sample of it exactly once, and no other."""
     vector = total.cpu().numpy().copy()
@@ -129,40 +129,40 @@ def check(total: torch.Tensor, claim: Claim, participants: int) -> Outcome:
             f"{len(wrong)} of {len(counts)} samples not trained exactly once (first: sample "
             f"{wrong[0]}, {counts[wrong[0]]:g} times)"
         )
-    return Outcome(
+    return StepTotals(
         groups=participants,
-        nonce=int(vector[Slot.NONCE]),
-        nonfinite=int(vector[Slot.NONFINITE]),
-        loss=float(vector[Slot.LOSS]),
-        stats=vector[len(Slot) : HEAD],
+        nonce=int(vector[Entry.NONCE]),
+        nonfinite=int(vector[Entry.NONFINITE]),
+        loss=float(vector[Entry.LOSS]),
+        stats=vector[len(Entry) : HEAD],
         owners=samples.astype(np.int64) // OWNER,
         logprobs=logprobs,
         table=table,
     )
 
 
-def write_claim(vector: np.ndarray, claim: Claim) -> None:
-    vector[Slot.GROUPS] = 1
-    vector[Slot.STEP] = claim.version.step
-    vector[Slot.HISTORY_HASH] = _short_hash(claim.version.history_id)
-    vector[Slot.BATCH_HASH] = _short_hash(claim.digest)
+def write_claim(vector: np.ndarray, claim: StepClaim) -> None:
+    vector[Entry.GROUPS] = 1
+    vector[Entry.STEP] = claim.version.step
+    vector[Entry.HISTORY_HASH] = _short_hash(claim.version.history_id)
+    vector[Entry.BATCH_HASH] = _short_hash(claim.digest)
 
 
-def require_same_claim(total: np.ndarray, claim: Claim, participants: int) -> None:
+def require_same_claim(total: np.ndarray, claim: StepClaim, participants: int) -> None:
     """Raises CoverageError unless `total` is the sum of `participants` copies of this claim."""
-    if total[Slot.ABSTAINED]:
-        raise CoverageError(f"{int(total[Slot.ABSTAINED])} group(s) abstained")
-    if total[Slot.GROUPS] != participants:
-        raise CoverageError(f"{total[Slot.GROUPS]:g} of {participants} groups took part")
-    own = np.zeros(len(Slot))
+    if total[Entry.ABSTAINED]:
+        raise CoverageError(f"{int(total[Entry.ABSTAINED])} group(s) abstained")
+    if total[Entry.GROUPS] != participants:
+        raise CoverageError(f"{total[Entry.GROUPS]:g} of {participants} groups took part")
+    own = np.zeros(len(Entry))
     write_claim(own, claim)
-    names = {Slot.STEP: "step", Slot.HISTORY_HASH: "history", Slot.BATCH_HASH: "batch"}
+    names = {Entry.STEP: "step", Entry.HISTORY_HASH: "history", Entry.BATCH_HASH: "batch"}
     for slot, name in names.items():
         if total[slot] != participants * own[slot]:
             raise CoverageError(f"groups disagree on the {name}")
 
 
-def _sections(vector: np.ndarray, claim: Claim) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _sections(vector: np.ndarray, claim: StepClaim) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Views of the sample counts, the log-probs and the table."""
     ends = [claim.n_samples, claim.n_samples + claim.n_logprobs]
     counts, logprobs, table = np.split(vector[HEAD:], ends)

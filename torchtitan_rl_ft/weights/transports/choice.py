@@ -41,22 +41,22 @@ class TransportUnavailable(Exception):
 
 
 @dataclass(frozen=True)
-class Choice:
+class TransportChoice:
     transport: Literal["disk", "nixl"]
     reason: str
     warning: str | None = None
 
 
-def choose(resolved: Resolved, tried: Probe | None = None) -> Choice:
+def choose(resolved: Resolved, tried: Probe | None = None) -> TransportChoice:
     """`tried` is the result of a trial transfer, if one was made already. Raises
     TransportUnavailable if "nixl" is configured and cannot be used."""
     rollout, weights = resolved.sections.rollout, resolved.sections.weights
     if rollout.weight_transport == "disk":
-        return Choice("disk", "as configured")
+        return TransportChoice("disk", "as configured")
     if debug_mode(rollout) is not DebugMode.NONE:
-        return Choice("disk", "no policy is transferred in this mode")
+        return TransportChoice("disk", "no policy is transferred in this mode")
     if resolved.sections.cluster.on_ray:
-        return Choice("nixl", "over UCX between the nodes")
+        return TransportChoice("nixl", "over UCX between the nodes")
     shortage = None
     if rollout.external_urls:
         problem = "engines of rollout.external_urls load from a shared file system only"
@@ -67,10 +67,12 @@ def choose(resolved: Resolved, tried: Probe | None = None) -> Choice:
     if problem is None and weights.holders > 1:
         problem = port_problem(weights) or (tried or probe(weights)).problem
     if problem is None:
-        return Choice("nixl", "NIXL works here" if weights.holders > 1 else "through shared memory")
+        return TransportChoice(
+            "nixl", "NIXL works here" if weights.holders > 1 else "through shared memory"
+        )
     if rollout.weight_transport == "nixl":
         raise TransportUnavailable(problem)
-    return Choice("disk", problem, shortage and f"{TOO_SMALL}. {shortage}")
+    return TransportChoice("disk", problem, shortage and f"{TOO_SMALL}. {shortage}")
 
 
 def may_use_servers(rollout: RolloutSection) -> bool:

@@ -17,23 +17,23 @@ IN_USE = ("always", "within_size")
 
 
 @dataclass(frozen=True)
-class Mount:
+class MemoryMount:
     """The type and the options of a file system."""
 
     kind: str
     options: str
 
 
-def mount_of(folder: Path) -> Mount:
+def mount_of(folder: Path) -> MemoryMount:
     """The innermost mount that contains `folder`."""
     resolved = folder.resolve()
     over = [m for m in psutil.disk_partitions(all=True) if resolved.is_relative_to(m.mountpoint)]
     # Of several mounts on one folder, the last one is visible.
     best = max(enumerate(over), key=lambda m: (len(m[1].mountpoint), m[0]), default=None)
-    return Mount(best[1].fstype, best[1].opts) if best else Mount("unknown", "")
+    return MemoryMount(best[1].fstype, best[1].opts) if best else MemoryMount("unknown", "")
 
 
-def has_huge_pages(mount: Mount, shmem: Path = SHMEM) -> bool:
+def has_huge_pages(mount: MemoryMount, shmem: Path = SHMEM) -> bool:
     """The mount option decides, unless the kernel forces or denies huge pages globally."""
     try:
         chosen = re.search(r"\[(\w+)\]", shmem.read_text())
