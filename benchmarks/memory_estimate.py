@@ -30,8 +30,8 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.preflight.plan import plan
 from torchtitan_rl_ft.roles import fork_server
-from torchtitan_rl_ft.roles.plan import plan
 from torchtitan_rl_ft.run_folder import REPLICA_ENV
 
 JOB = """--training.steps 2 --rl.groups_per_step 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0

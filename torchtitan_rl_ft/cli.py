@@ -29,8 +29,8 @@ from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
-from torchtitan_rl_ft.roles.devices import hide_unused_gpus, require_gpus, settle_device
-from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, require_gpus, settle_device
+from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 
@@ -85,7 +85,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.role in (None, "trainer") and (problems := checks.check_trainer_host(resolved)):
         raise ConfigError(problems)
     if args.role is None and not on_ray:
-        from torchtitan_rl_ft.roles import host_check
+        from torchtitan_rl_ft.preflight import host_check
 
         host_check.require(host_check.gpu_report(resolved.sections.rollout), warnings)
     if args.role is None and resolved.sections.data.path and _generates(resolved):
@@ -93,12 +93,12 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
 
         check_data(resolved, warnings.add)
     if args.role is None and on_ray:  # before the run folder is made, or a model is downloaded
-        from torchtitan_rl_ft.roles.preflight.connection import connect
+        from torchtitan_rl_ft.preflight.connection import connect
 
         connect(resolved.sections.cluster.address)
     try:
         if args.role is not None and not is_supervised():
-            from torchtitan_rl_ft.roles import job
+            from torchtitan_rl_ft.job import setup as job
 
             resolved = job.join(resolved)
             settle_device(resolved)
@@ -419,7 +419,7 @@ def _quick_checks(resolved: Resolved, warn: Callable[[str], None], *, starting: 
     """Print notes and warnings, unless the supervisor already has. Raises ConfigError."""
     report = checks.check(resolved, starting=starting)
     if not is_supervised():
-        # On Ray the nodes may still change these values, so roles/cluster.py prints them.
+        # On Ray the nodes may still change these values, so preflight/cluster.py prints them.
         notes = [] if starting and resolved.sections.cluster.on_ray else resolved.notes
         for line in notes:
             _say(line)

@@ -13,9 +13,9 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.roles import cluster, job
-from torchtitan_rl_ft.roles.job import role_specs
-from torchtitan_rl_ft.roles.preflight import connection
+from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job.setup import role_specs
+from torchtitan_rl_ft.preflight import cluster, connection
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.chaos.trace import load
 from torchtitan_rl_ft.config.sections import ChaosSection, Sections
 from torchtitan_rl_ft.environments import names as workers
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, read_events
-from torchtitan_rl_ft.roles.job import role_specs
+from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 
 ENGINE = """

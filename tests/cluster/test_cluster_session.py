@@ -16,7 +16,7 @@ from ray_hosts import DASHBOARD_URL, RayHosts
 from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.roles.ray_job import RAYS_FOLDER
+from torchtitan_rl_ft.supervisor.ray_job import RAYS_FOLDER
 
 RAY_JOB = (sys.executable, "-m", "ray.scripts.scripts", "job")
 AT_DASHBOARD = ("--address", DASHBOARD_URL)

@@ -9,7 +9,7 @@ import pytest
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.roles.preflight import connection
+from torchtitan_rl_ft.preflight import connection
 
 ON_RAY = ("rl_ft.toml", "--cluster.launcher=ray")
 

@@ -19,11 +19,11 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
+from torchtitan_rl_ft.job.setup import role_env, trainer_spec
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.platform import torchtitan_cpu
-from torchtitan_rl_ft.roles import host_check
-from torchtitan_rl_ft.roles.job import role_env, trainer_spec
-from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight import host_check
+from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
@@ -251,7 +251,7 @@ asyncio.run(child.wait())"""
 
 def test_a_hard_limit_that_is_too_low_for_the_job_gets_a_warning():
     code = """from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.roles.host_check import open_files_warning
+from torchtitan_rl_ft.preflight.host_check import open_files_warning
 for groups in (64, 512):
     keys = [f"--rl.groups_per_step={groups}", "--rollout.max_concurrent_groups=4096"]
     print(open_files_warning(resolve(keys).sections))"""

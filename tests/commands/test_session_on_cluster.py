@@ -19,14 +19,14 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.session_identity import differences, frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.job.scaling import without_room
+from torchtitan_rl_ft.job.session import Session, living_processes
+from torchtitan_rl_ft.job.setup import exclusive
 from torchtitan_rl_ft.reports.liveness import is_running
-from torchtitan_rl_ft.roles import ray_job
-from torchtitan_rl_ft.roles.job import exclusive
-from torchtitan_rl_ft.roles.room import without_room
-from torchtitan_rl_ft.roles.session import Session, living_processes
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress
 from torchtitan_rl_ft.serving.session.free_places import free
 from torchtitan_rl_ft.session_folder import Owner, ServingAt, SessionFolder, SessionRecord
+from torchtitan_rl_ft.supervisor import ray_job
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 

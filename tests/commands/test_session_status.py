@@ -18,7 +18,7 @@ from torchtitan_rl_ft.commands import status as show_status
 from torchtitan_rl_ft.commands import stop, target
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.roles.session import Session, kept_after, living_processes
+from torchtitan_rl_ft.job.session import Session, kept_after, living_processes
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import (
     Owner,

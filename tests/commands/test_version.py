@@ -7,7 +7,7 @@ from importlib.metadata import version
 import pytest
 
 from torchtitan_rl_ft import __version__, cli
-from torchtitan_rl_ft.roles.preflight.node_facts import LIBRARIES
+from torchtitan_rl_ft.preflight.node_facts import LIBRARIES
 
 
 def test_it_names_the_libraries_without_importing_them():

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
 from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
 from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.roles.job import role_specs
+from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.run_folder import RunFolder
 
 MACHINE = Machine(has_module=lambda name: True, exists=lambda path: True)

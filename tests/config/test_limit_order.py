@@ -10,7 +10,7 @@ from torchtitan_rl_ft.config.loading.data_defaults import REAL_SIZE_DEFAULTS
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
 from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.config.rules.replica_groups import timeouts
-from torchtitan_rl_ft.roles.hang_detector import job_limits
+from torchtitan_rl_ft.supervisor.hang_detector import job_limits
 
 ROOT = Path(__file__).parents[2]
 RECIPES = [*ROOT.glob("configs/*.toml"), *ROOT.glob("tests/compat/release*/configs/*.toml")]

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.derived.disk import disk_uses
 from torchtitan_rl_ft.config.derived.step_time import step_time
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.roles import plan
+from torchtitan_rl_ft.preflight import plan
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 

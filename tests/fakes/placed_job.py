@@ -12,7 +12,9 @@ from pathlib import Path
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.engines.launch import SGLangCommands
-from torchtitan_rl_ft.roles import host_check, job, trainer
+from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.preflight import host_check
+from torchtitan_rl_ft.roles import trainer
 
 WAIT = ("-c", "import time; time.sleep(600)  # waits")
 FAKE_ENGINE = str(Path(__file__).with_name("fake_sglang.py"))

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.roles import job
+from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 

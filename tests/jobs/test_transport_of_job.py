@@ -12,8 +12,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.roles import transport
-from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.job import transport
+from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.server.leftovers import user_memory
 from torchtitan_rl_ft.weights.server.store import Store

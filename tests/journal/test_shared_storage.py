@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.host.storage import mount_of
+from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.journal import readers, snapshot
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
@@ -33,7 +34,6 @@ from torchtitan_rl_ft.journal.errors import JournalBusy, JournalError, JournalWr
 from torchtitan_rl_ft.journal.members import process_gone
 from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.store import Journal
-from torchtitan_rl_ft.roles import job
 from torchtitan_rl_ft.run_folder import RunFolder
 
 OWNER = """

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.roles import autoscaling
+from torchtitan_rl_ft.supervisor import autoscaling
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 
 

@@ -15,10 +15,9 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.roles import host_check
-from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage, survey
-from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
-from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage, survey
+from torchtitan_rl_ft.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 

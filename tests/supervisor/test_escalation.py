@@ -8,7 +8,6 @@ from test_restart_policy import failed_at
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.regroup import RESTARTING
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
-from torchtitan_rl_ft.roles.regrouping import JOIN_TIMEOUT_S, RankState, decide
 from torchtitan_rl_ft.supervisor.escalation import (
     FIRST_RUNG,
     RoleFault,
@@ -16,6 +15,7 @@ from torchtitan_rl_ft.supervisor.escalation import (
     fault_of_exit,
     retry_at,
 )
+from torchtitan_rl_ft.supervisor.regrouping import JOIN_TIMEOUT_S, RankState, decide
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed

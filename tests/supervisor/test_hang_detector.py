@@ -19,11 +19,11 @@ from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
 from torchtitan_rl_ft.host.phase_limits import PhaseLimits
+from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.roles import inspector
-from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits
-from torchtitan_rl_ft.roles.job import role_specs
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits
 from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 

@@ -16,7 +16,7 @@ from test_restart_policy import failed_at
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.roles.job import role_specs
+from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits

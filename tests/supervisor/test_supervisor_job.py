@@ -17,8 +17,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.roles import job
-from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, ServingAt, SessionFolder, SessionRecord
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
@@ -27,7 +27,8 @@ HARNESS = textwrap.dedent(
     """
     import json, sys
     from torchtitan_rl_ft.config.resolve import resolve
-    from torchtitan_rl_ft.roles import job, supervisor
+    from torchtitan_rl_ft.job import setup as job
+    from torchtitan_rl_ft.roles import supervisor
     from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
     from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 

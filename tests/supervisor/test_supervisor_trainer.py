@@ -15,9 +15,7 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import phase_file, regroup
 from torchtitan_rl_ft.host.ports import free_port
-from torchtitan_rl_ft.roles import regrouping as regrouping_module
 from torchtitan_rl_ft.roles import trainer
-from torchtitan_rl_ft.roles.regrouping import Regrouping
 from torchtitan_rl_ft.roles.trainer import (
     RankGroup,
     RoleMissing,
@@ -26,7 +24,9 @@ from torchtitan_rl_ft.roles.trainer import (
     wait_for_role,
 )
 from torchtitan_rl_ft.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
+from torchtitan_rl_ft.supervisor import regrouping as regrouping_module
 from torchtitan_rl_ft.supervisor.launchers.spanning import Span
+from torchtitan_rl_ft.supervisor.regrouping import Regrouping
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 

@@ -25,10 +25,10 @@ from torchtitan_rl_ft.events.log import Event, Kind, read_events
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import SHM, Footprint
 from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.job.session import living_processes
 from torchtitan_rl_ft.journal.audit import Audit, audit
 from torchtitan_rl_ft.journal.checkpoints import finder
 from torchtitan_rl_ft.journal.errors import JournalError
-from torchtitan_rl_ft.roles.session import living_processes
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionRecord, SessionUnreadable
 from torchtitan_rl_ft.weights.server.leftovers import OWNER_FILE, user_memory

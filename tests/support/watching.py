@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog
-from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits, job_limits
 
 
 @contextmanager

@@ -17,8 +17,8 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.adapters import write_adapter
 from torchtitan_rl_ft.export.merging import unstack
 from torchtitan_rl_ft.export.writer import write_export
+from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.models.peft import peft_key
-from torchtitan_rl_ft.roles.model_identity import record_model
 from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss

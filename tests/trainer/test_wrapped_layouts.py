@@ -7,7 +7,7 @@ from wrapped_models import make_wrapped, released_class
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
-from torchtitan_rl_ft.roles.model_identity import record_model
+from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
 pytestmark = pytest.mark.timeout(400)

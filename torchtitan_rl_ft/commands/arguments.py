@@ -62,7 +62,7 @@ class _PrintVersions(argparse.Action):
     """Reads the libraries' metadata, because importing them takes seconds."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
-        from torchtitan_rl_ft.roles.preflight.node_facts import LIBRARIES, installed_version
+        from torchtitan_rl_ft.preflight.node_facts import LIBRARIES, installed_version
 
         with ignore_broken_pipe():
             print(f"torchtitan_rl_ft {__version__}")

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.roles import host_check, plan
+from torchtitan_rl_ft.preflight import host_check, plan
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 MAX_GPUS = 4096

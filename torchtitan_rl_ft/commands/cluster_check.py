@@ -11,14 +11,14 @@ from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.roles import cluster, plan
-from torchtitan_rl_ft.roles.plan import RolePlan
-from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
-from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
-from torchtitan_rl_ft.roles.preflight.survey import Survey
-from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.preflight import cluster, plan
+from torchtitan_rl_ft.preflight.connection import connect, require_extra
+from torchtitan_rl_ft.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.preflight.plan import RolePlan
+from torchtitan_rl_ft.preflight.survey import Survey
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
 MAX_NODES = 1024

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.ports import free_of
-from torchtitan_rl_ft.roles import host_check
+from torchtitan_rl_ft.preflight import host_check
 from torchtitan_rl_ft.weights.server.agent import NixlUnavailable, nixl_version
 from torchtitan_rl_ft.weights.server.memory import free_bytes
 from torchtitan_rl_ft.weights.transports.choice import (

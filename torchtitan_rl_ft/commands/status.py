@@ -17,11 +17,11 @@ from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.metric_rows import read_row
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.nodes import on_nodes
+from torchtitan_rl_ft.job.session import SERVING, client_of
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, is_running, other_head
 from torchtitan_rl_ft.reports.status_json import status_json
 from torchtitan_rl_ft.reports.status_text import process_text, run_rows
-from torchtitan_rl_ft.roles.session import SERVING, client_of
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import (

@@ -11,8 +11,8 @@ from torchtitan_rl_ft.commands.target import CommandTarget
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.job.session import SERVING, end_if_abandoned, end_session
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR, host_on_cluster, require_head
-from torchtitan_rl_ft.roles.session import SERVING, end_if_abandoned, end_session
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.session.ending import is_listening
 from torchtitan_rl_ft.session_folder import (

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.host.phase_file import FIRST, ONCE, PhaseRecord
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.sections import FaultToleranceSection
+    from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+
 
 LEARNED_FACTOR = 5.0
 """A learned limit is this multiple of the longest observed duration."""
@@ -145,3 +151,20 @@ def judge(observed: Observed, limits: PhaseLimits) -> Overdue | None:
         )
         return Overdue(record.key, limit_s, origin, reason)
     return None
+
+
+def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> PhaseLimits:
+    """The limits without the learned ones."""
+    return PhaseLimits(
+        default_s=recovery.phase_timeout_s,
+        silence_s=recovery.rank_silence_timeout_s,
+        configured_s=parse_phase_timeouts(
+            recovery.phase_timeouts if recovery.enable_ft_package else ()
+        ),
+        sum_s=group.process_group_timeout_ms / 1000,
+        waiting_s=waiting_limits(
+            batch_wait_timeout_s=recovery.batch_wait_timeout_s,
+            quorum_timeout_s=group.quorum_timeout_s,
+            manager_timeout_s=group.manager_timeout_s,
+        ),
+    )

@@ -12,6 +12,10 @@ import psutil
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.phase_file import PhaseRecord
 
+STACKS_SIGNAL = signal.SIGUSR1
+"""Makes a rank write the stacks of all threads to its log, even while the GIL is held."""
+
+
 STACKS_TIMEOUT_S = 3.0
 QUIET_S = 0.2
 """A stack dump is complete once the log has not grown for this long."""

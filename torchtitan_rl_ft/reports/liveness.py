@@ -44,7 +44,7 @@ def require_head(folder: RunFolder, command: str) -> None:
 
 
 def _is_locked(folder: RunFolder) -> bool:
-    """See `roles.job.exclusive`."""
+    """See `job.setup.exclusive`."""
     try:
         with open(folder.path / ".supervisor.lock", "rb") as file:
             return not files.lock(file, shared=True)

@@ -25,18 +25,18 @@ from torchtitan_rl_ft.events.log import EventLog, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
 from torchtitan_rl_ft.host.rank_stacks import (
+    STACKS_SIGNAL,
     NoStacksWritten,
     StacksUnavailable,
     read_stacks,
     state_of,
 )
 from torchtitan_rl_ft.reports.otel import export_events
-from torchtitan_rl_ft.roles.hang_detector import LearnedLimits, job_limits
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
+from torchtitan_rl_ft.supervisor.hang_detector import LearnedLimits, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
-from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL
 
 NAME = "inspector"
 

@@ -25,8 +25,8 @@ from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.reports.otel import export_events
-from torchtitan_rl_ft.roles.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
+from torchtitan_rl_ft.supervisor.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

@@ -34,10 +34,6 @@ from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.sinks import sinks_of
-from torchtitan_rl_ft.roles.rollout_failures import (
-    end_job_if_deterministic,
-    stop_trainers_when_fatal,
-)
 from torchtitan_rl_ft.rollout import plugins, service
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -48,6 +44,10 @@ from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, evaluation_sets
+from torchtitan_rl_ft.rollout.failures import (
+    end_job_if_deterministic,
+    stop_trainers_when_fatal,
+)
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy

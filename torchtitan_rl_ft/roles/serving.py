@@ -18,7 +18,9 @@ import aiohttp
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, trained_dtype
 from torchtitan_rl_ft.config.derived.session_identity import identify
+from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,
@@ -35,11 +37,9 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.job.session import claim_of, kept_after
+from torchtitan_rl_ft.preflight.devices import record_gpus
 from torchtitan_rl_ft.reports.otel import export_events
-from torchtitan_rl_ft.roles.devices import record_gpus
-from torchtitan_rl_ft.roles.launchers import serving_launcher
-from torchtitan_rl_ft.roles.session import claim_of, kept_after
-from torchtitan_rl_ft.roles.weight_limits import with_scaled_limits
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import (
     ProcessId,
@@ -64,8 +64,11 @@ from torchtitan_rl_ft.session_folder import (
     SessionUnreadable,
 )
 from torchtitan_rl_ft.supervisor import fatal
+from torchtitan_rl_ft.supervisor.launchers.selection import serving_launcher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.supervisor.sidecar import SidecarFailed
+from torchtitan_rl_ft.weights.limits import scaled_s
+from torchtitan_rl_ft.weights.manifest import stored_parameters
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -331,3 +334,17 @@ async def _until_stopped(
         if (owner := ownership.record.owner) is not None and not never_up:
             fatal.declare(RunFolder(owner.run_folder), ExitCode.FAILED, f"serving: {e}")
         raise
+
+
+KEYS = ("rollout.install_timeout_s", "weights.fetch_timeout_s")
+
+
+def with_scaled_limits(resolved: Resolved) -> Resolved:
+    """The job as serving runs it. Values that were set stay as they are. The result must not
+    identify a session, which compares these keys between jobs."""
+    largest = stored_parameters(model_folder(resolved)) * ITEM_BYTES[trained_dtype(resolved)]
+    for key in KEYS:
+        if resolved.origins[key] == DEFAULT:
+            limit_s = scaled_s(resolved.get(key), largest)
+            resolved = resolved.with_choice(key, limit_s, "for the size of the model")
+    return resolved

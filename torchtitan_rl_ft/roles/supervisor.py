@@ -27,32 +27,27 @@ from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.local_folder import local_mirror
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job import transport
+from torchtitan_rl_ft.job.scaling import Scaler
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.preflight import cluster, host_check, plan
+from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.reward_curve import save_png
 from torchtitan_rl_ft.reports.showing import show
 from torchtitan_rl_ft.reports.summary import Summary, render_brief
-from torchtitan_rl_ft.roles import (
-    cluster,
-    fork_server,
-    host_check,
-    job,
-    launchers,
-    plan,
-    ray_job,
-    transport,
-)
-from torchtitan_rl_ft.roles.hang_detector import HangDetector, LearnedLimits, job_limits
-from torchtitan_rl_ft.roles.scaling import Scaler
-from torchtitan_rl_ft.roles.session import Session
-from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
-from torchtitan_rl_ft.supervisor import exits
+from torchtitan_rl_ft.supervisor import exits, ray_job
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
+from torchtitan_rl_ft.supervisor.launchers import selection as launchers
 from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER, LocalLauncher
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums

@@ -24,18 +24,16 @@ from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import process, regroup
+from torchtitan_rl_ft.host import library_env, process, regroup
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_ports
 from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.platform.loopback import advertised_host
+from torchtitan_rl_ft.preflight.devices import trainer_env
 from torchtitan_rl_ft.reports.otel import export_events
-from torchtitan_rl_ft.roles import fork_server, library_env
-from torchtitan_rl_ft.roles.devices import trainer_env
-from torchtitan_rl_ft.roles.hang_detector import HangDetector, job_limits
-from torchtitan_rl_ft.roles.regrouping import POLL_S, Regrouping
+from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.run_folder import (
     LIGHTHOUSE_ENV,
     REPLICA_ENV,
@@ -47,10 +45,12 @@ from torchtitan_rl_ft.run_folder import (
     is_supervised,
     start_count,
 )
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.spanning import Span
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE
+from torchtitan_rl_ft.supervisor.regrouping import POLL_S, Regrouping
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ TERM_GRACE_SHARE = 0.5
 
 
 class ServingSession(Protocol):
-    """The serving session, which may outlive the job (see roles/session.py)."""
+    """The serving session, which may outlive the job (see job/session.py)."""
 
     def processes(self) -> set[ProcessId]: ...
 

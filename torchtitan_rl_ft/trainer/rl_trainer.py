@@ -27,6 +27,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.phase_limits import limits_of
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
@@ -239,7 +240,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         phases = PhaseClock(
             self.train_state, self.events, heartbeat.begin(run.phases), self._heartbeat
         )
-        heartbeat.arm(heartbeat.limits_of(config.recovery, config.fault_tolerance))
+        heartbeat.arm(limits_of(config.recovery, config.fault_tolerance))
         identity.register_with_serving(addresses.role_client(run, "serving"), member)
         self._flight = flight_record.from_config(
             config.comm, run.path, member.replica_id, lambda: self.ft_manager.quorum_id

@@ -87,7 +87,7 @@ MUTABLE_KEYS = frozenset(
         "fault_tolerance.manager_timeout_s",
         "fault_tolerance.max_commit_retries",
         "cluster.nodes_per_group",
-        # How a job joins its cluster. roles/session.py checks that it is the session's.
+        # How a job joins its cluster. job/session.py checks that it is the session's.
         "cluster.address",
         "cluster.allow_unauthenticated",
         "cluster.expected_nodes",

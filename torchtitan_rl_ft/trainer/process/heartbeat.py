@@ -9,28 +9,21 @@ from __future__ import annotations
 
 import faulthandler
 import os
-import signal
 import sys
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.phase_file import PhaseFile
-from torchtitan_rl_ft.host.phase_limits import PhaseLimits, parse_phase_timeouts, waiting_limits
+from torchtitan_rl_ft.host.phase_limits import PhaseLimits
+from torchtitan_rl_ft.host.rank_stacks import STACKS_SIGNAL
 from torchtitan_rl_ft.host.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
-
-if TYPE_CHECKING:
-    from torchtitan_rl_ft.config.sections import FaultToleranceSection
-    from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 
 BEAT_S = 1.0
 
 _STDERR_FD = 2
 
-STACKS_SIGNAL = signal.SIGUSR1
-"""Makes a rank write the stacks of all threads to its log, even while the GIL is held."""
 
 GUARD_FACTOR = 1.5
 GUARD_MARGIN_S = 15.0
@@ -64,23 +57,6 @@ def report_progress() -> None:
     """Report progress in the current phase, from any thread."""
     if _heartbeat is not None:
         _heartbeat.file.progress()
-
-
-def limits_of(recovery: RecoverySection, group: FaultToleranceSection) -> PhaseLimits:
-    """The limits without the learned ones."""
-    return PhaseLimits(
-        default_s=recovery.phase_timeout_s,
-        silence_s=recovery.rank_silence_timeout_s,
-        configured_s=parse_phase_timeouts(
-            recovery.phase_timeouts if recovery.enable_ft_package else ()
-        ),
-        sum_s=group.process_group_timeout_ms / 1000,
-        waiting_s=waiting_limits(
-            batch_wait_timeout_s=recovery.batch_wait_timeout_s,
-            quorum_timeout_s=group.quorum_timeout_s,
-            manager_timeout_s=group.manager_timeout_s,
-        ),
-    )
 
 
 def arm(limits: PhaseLimits) -> None:

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules.cluster import spanning_problem
-from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 
 MORE_ROOM = (
     "add nodes or wait longer for them (cluster.join_timeout_s), or lower rollout.engines, "

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.roles.devices import require_same_gpus
+from torchtitan_rl_ft.preflight.devices import require_same_gpus
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE, Detach
 from torchtitan_rl_ft.run_folder import ProcessId

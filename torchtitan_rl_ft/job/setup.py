@@ -25,11 +25,11 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import NO_LOCKS
 from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, without_locks
-from torchtitan_rl_ft.roles import resuming, transport
-from torchtitan_rl_ft.roles.model_identity import record_model
-from torchtitan_rl_ft.roles.session import SERVING, Session
-from torchtitan_rl_ft.roles.start_warnings import StartWarnings
-from torchtitan_rl_ft.roles.threads import thread_env
+from torchtitan_rl_ft.job import resuming, transport
+from torchtitan_rl_ft.job.model_identity import record_model
+from torchtitan_rl_ft.job.session import SERVING, Session
+from torchtitan_rl_ft.job.threads import thread_env
+from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.session_folder import SessionUnreadable

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job.model_identity import model_differences
 from torchtitan_rl_ft.journal.checkpoints import (
     CheckpointFolder,
     CheckpointUnusable,
@@ -30,7 +31,6 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
 from torchtitan_rl_ft.plugins.protocols import PluginContext
-from torchtitan_rl_ft.roles.model_identity import model_differences
 from torchtitan_rl_ft.rollout import plugins, settings
 from torchtitan_rl_ft.samples import logprob_temperature
 

@@ -27,8 +27,8 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
-    from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
+    from torchtitan_rl_ft.preflight.layout import ClusterLayout
+    from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 
 OTHER_ROLES = Memory(host={"processes": 384 << 20})
 """The supervisor, lighthouse, serving and rollout, without what the user's rewards load."""

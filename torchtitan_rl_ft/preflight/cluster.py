@@ -13,13 +13,14 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.tasks import race
-from torchtitan_rl_ft.roles import autoscaling, plan
-from torchtitan_rl_ft.roles.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.roles.session import Session
-from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.preflight import plan
+from torchtitan_rl_ft.preflight.connection import connect, require_extra
+from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
+from torchtitan_rl_ft.supervisor import autoscaling
 
 if TYPE_CHECKING:
-    from torchtitan_rl_ft.roles.preflight.survey import Survey
+    from torchtitan_rl_ft.preflight.survey import Survey
 
 
 def request_scope(resolved: Resolved) -> contextlib.AbstractContextManager[None]:
@@ -57,7 +58,7 @@ def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Re
 def survey(resolved: Resolved, session: Session, *, starting: bool = False) -> Survey:
     """Only a job that is `starting` asks for nodes, and waits for them. Raises ConfigError if the
     cluster cannot be joined."""
-    from torchtitan_rl_ft.roles.preflight.survey import Surveyor  # a local job does not need it
+    from torchtitan_rl_ft.preflight.survey import Surveyor  # a local job does not need it
 
     cluster = connect(resolved.sections.cluster.address)
     require_extra("scipy")

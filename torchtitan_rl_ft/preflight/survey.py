@@ -18,11 +18,10 @@ from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
-from torchtitan_rl_ft.roles import host_check
-from torchtitan_rl_ft.roles.preflight import node_facts, reachability, storage
-from torchtitan_rl_ft.roles.preflight.layout import ClusterLayout
-from torchtitan_rl_ft.roles.preflight.node_facts import SurveyedNode
-from torchtitan_rl_ft.roles.preflight.probes import (
+from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage
+from torchtitan_rl_ft.preflight.layout import ClusterLayout
+from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.preflight.probes import (
     Failed,
     NodeProbe,
     Silent,

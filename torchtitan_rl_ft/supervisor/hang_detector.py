@@ -33,11 +33,12 @@ from torchtitan_rl_ft.host.phase_limits import (
     PhaseLimits,
     calculate,
     judge,
+    limits_of,
 )
+from torchtitan_rl_ft.host.rank_stacks import STACKS_SIGNAL
 from torchtitan_rl_ft.host.stragglers import Stragglers
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
-from torchtitan_rl_ft.trainer.process.heartbeat import STACKS_SIGNAL, limits_of
 
 logger = logging.getLogger(__name__)
 

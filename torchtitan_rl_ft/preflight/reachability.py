@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.host.ports import LOCAL_PORTS, LOWEST_PORT, PORT_TRIES
-from torchtitan_rl_ft.roles.preflight.probes import NodeProbe, first_problem
+from torchtitan_rl_ft.preflight.probes import NodeProbe, first_problem
 
 NEIGHBORS = 8
 """The number of other nodes to which each one connects, beside the head."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.roles.session import Session
+from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
 from torchtitan_rl_ft.weights.transports.choice import TransportChoice, TransportUnavailable, choose
 

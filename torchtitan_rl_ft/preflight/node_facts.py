@@ -16,7 +16,7 @@ import psutil
 import torchtitan_rl_ft
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.host.gpus import Gpu, visible_gpus
-from torchtitan_rl_ft.roles.preflight.probes import first_problem
+from torchtitan_rl_ft.preflight.probes import first_problem
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
 LIBRARIES = {

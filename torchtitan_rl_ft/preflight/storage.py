@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.loading.file_paths import MODEL_KEYS
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.storage import sharing_problem, without_locks
-from torchtitan_rl_ft.roles.preflight.probes import NodeProbe, ask_all
+from torchtitan_rl_ft.preflight.probes import NodeProbe, ask_all
 
 LOCKS = ("flock", "lockf")
 """The supervisor's kind and the journal's. Either keeps a second job out, and some file systems

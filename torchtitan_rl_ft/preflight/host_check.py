@@ -23,9 +23,9 @@ from torchtitan_rl_ft.engines import environment
 from torchtitan_rl_ft.host import open_files, process
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.roles import plan
-from torchtitan_rl_ft.roles.devices import settle_device
-from torchtitan_rl_ft.roles.start_warnings import StartWarnings
+from torchtitan_rl_ft.preflight import plan
+from torchtitan_rl_ft.preflight.devices import settle_device
+from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 
 PROBE_TIMEOUT_S = 300.0
 """Importing torch from shared storage can take minutes."""

@@ -1,0 +1,1 @@
+"""What `torchtitan run` does with a job besides supervising it: set-up, resuming and scaling."""
