@@ -194,6 +194,8 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_library_surface.py",
+    "test_own_algorithm.py",
     "test_moe.py",
     "test_sampled_evaluation.py",
     "test_updates.py",

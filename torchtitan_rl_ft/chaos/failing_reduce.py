@@ -12,6 +12,7 @@ from collections.abc import MutableMapping
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 
 SITE = Path(__file__).parent / "site"
@@ -55,7 +56,7 @@ def wrap(process_group: Any) -> None:
                 raise AllReduceFailed("the all-reduce has failed (injected)")
         return all_reduce(group, *args, **kwargs)
 
-    process_group.ProcessGroupWrapper.allreduce = allreduce
+    patch(process_group.ProcessGroupWrapper, "allreduce", allreduce)
 
 
 def _take_request(path: Path) -> bool:

@@ -20,6 +20,7 @@ from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from tokenizers import Tokenizer
+from typing_extensions import override
 
 from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.tokenizer import named_tokens
@@ -152,6 +153,7 @@ class _GenerationTag(Extension):
 
     tags = {"generation"}
 
+    @override
     def parse(self, parser: Parser) -> nodes.Node:
         parser.stream.skip()
         return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True))

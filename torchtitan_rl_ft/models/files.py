@@ -153,19 +153,19 @@ def carried_parameters(folder: Path) -> int:
 
 def _stored_tensors(folder: Path) -> dict[str, tuple[str, list[int]]]:
     names = weight_files(folder)
-    stored = {tensor: info for name in names for tensor, info in _header(folder / name).items()}
+    stored = {tensor: info for name in names for tensor, info in read_header(folder / name).items()}
     # The trainer reads every safetensors file of a folder. So does SGLang if there is no index.
     for other in sorted(folder.glob("*.safetensors")):
         if other.name in names:
             continue
-        if not (folder / INDEX_FILE).exists() or _header(other).keys() & stored.keys():
+        if not (folder / INDEX_FILE).exists() or read_header(other).keys() & stored.keys():
             raise ModelConfigError(
                 f"{other} would be loaded together with {names[0]}: move it out of the folder"
             )
     return stored
 
 
-def _header(path: Path) -> dict[str, tuple[str, list[int]]]:
+def read_header(path: Path) -> dict[str, tuple[str, list[int]]]:
     if not path.exists():
         raise ModelConfigError(f"{path} is missing: download the model again")
     refuse_lfs_pointer(path)

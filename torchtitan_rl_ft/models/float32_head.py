@@ -13,6 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
 from torchtitan.models.common import Linear
+from typing_extensions import override
 
 
 class Float32Head(Linear):
@@ -22,6 +23,7 @@ class Float32Head(Linear):
     class Config(Linear.Config):
         pass
 
+    @override
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         # DTensor cannot shard a product with another output dtype.
         if self.weight.dtype == torch.float32 or isinstance(input, DTensor):
@@ -33,6 +35,7 @@ class _Float32Logits(torch.autograd.Function):
     """Only the logits are float32. The backward pass is that of any layer in low precision."""
 
     @staticmethod
+    @override
     def forward(ctx: Any, hidden_BSD: torch.Tensor, weight_VD: torch.Tensor) -> torch.Tensor:
         ctx.save_for_backward(hidden_BSD, weight_VD)
         logits_TV = _product(hidden_BSD.flatten(0, -2), weight_VD.T, torch.float32)
@@ -40,6 +43,7 @@ class _Float32Logits(torch.autograd.Function):
         return logits_TV.unflatten(0, hidden_BSD.shape[:-1]).detach()
 
     @staticmethod
+    @override
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         hidden_BSD, weight_VD = ctx.saved_tensors
         dtype, trained = weight_VD.dtype, ctx.needs_input_grad[1]

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.models.files import ADAPTER_FILE, _header
+from torchtitan_rl_ft.models.files import ADAPTER_FILE, read_header
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
 from torchtitan_rl_ft.models.lora import Lora, Shapes, select_modules, short_names
 
@@ -97,7 +97,7 @@ def stored_keys(folder: Path, lora: Lora) -> dict[str, str]:
     its text model alone. Raises ModelConfigError, OSError."""
     shapes, found = lora.factor_shapes(), {}
     factors = {_DECODER.sub("", peft_key(factor)): factor for factor in shapes}
-    for key, (dtype, shape) in _header(folder / ADAPTER_WEIGHTS).items():
+    for key, (dtype, shape) in read_header(folder / ADAPTER_WEIGHTS).items():
         if (factor := factors.get(_DECODER.sub("", key))) is None:
             raise ModelConfigError(
                 f"the adapter holds {key}, but only {', '.join(short_names(lora.modules))} of "

@@ -17,6 +17,7 @@ from torchtitan.models.common.nn_modules import RMSNorm
 from torchtitan.models.qwen3 import _EMBEDDING_SKIP_INIT, _LINEAR_INIT, _NORM_INIT
 from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
+from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
@@ -93,6 +94,7 @@ class DecoderAdapter(Qwen3StateDictAdapter):
                 self.from_hf_map[theirs.replace("weight", "bias")] = ours.replace("weight", "bias")
         self._stacked = stacked_names(len(model_config.layers))
 
+    @override
     def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Of the experts, a rank gets only its own, as views of the stacked tensors."""
         tensors = super().to_hf({k: v for k, v in state_dict.items() if k not in self._stacked})
@@ -101,6 +103,7 @@ class DecoderAdapter(Qwen3StateDictAdapter):
                 tensors |= {name.format(i): view for i, view in local_experts(state_dict[key])}
         return tensors
 
+    @override
     def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
         """Leaves out the experts: loading into the result of `to_hf` has set them already, and
         stacking them again would double their memory."""

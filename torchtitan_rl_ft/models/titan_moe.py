@@ -21,6 +21,7 @@ from torchtitan.distributed.spmd_types import spmd, spmd_mesh_size
 from torchtitan.models.common.config_utils import make_router_config
 from torchtitan.models.common.moe import GroupedExperts, MoE, RoutedExperts
 from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher
+from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Architecture
 
@@ -61,6 +62,7 @@ class AnyDtypeExperts(GroupedExperts):
     class Config(GroupedExperts.Config):
         pass
 
+    @override
     def forward(self, x_RD: torch.Tensor, num_tokens_per_expert_E: torch.Tensor) -> torch.Tensor:
         if x_RD.dtype == torch.bfloat16:
             return super().forward(x_RD, num_tokens_per_expert_E)
@@ -85,6 +87,7 @@ class RepeatableDispatcher(AllToAllTokenDispatcher):
     class Config(AllToAllTokenDispatcher.Config):
         pass
 
+    @override
     def _local_reorder(
         self, x_TD: torch.Tensor, topk_scores_TK: torch.Tensor, topk_expert_ids_TK: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torchtitan.models.common import ComplexRoPE, CosSinRoPE
+from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Architecture
 
@@ -20,6 +21,7 @@ class ScaledRoPE(CosSinRoPE):
         linear_factor: float = 1.0
         amplitude: float = 1.0
 
+    @override
     def _precompute_cache(self) -> torch.Tensor:
         config = self.config
         assert isinstance(config, ScaledRoPE.Config)

@@ -14,6 +14,7 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.fsdp import apply_fsdp_to_decoder
 from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import StateDictAdapter
+from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
@@ -50,12 +51,15 @@ class WrappedDecoder(BaseModel):
             arch = self.architecture
             return Attention(arch.heads, arch.head_dim, self.inner_attention)
 
+        @override
         def to_dict(self) -> dict[str, Any]:
             return self.architecture.text
 
+        @override
         def update_from_config(self, *, config: Any, **kwargs: Any) -> None:
             """Nothing depends on the job. `check_model` has refused what is not supported."""
 
+        @override
         def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
             arch, parameters = self.architecture, sum(p.numel() for p in model.parameters())
             looked_up = 0 if arch.tied_embeddings else arch.vocab_size * arch.dim
@@ -90,14 +94,17 @@ class WrappedDecoder(BaseModel):
         if self.enable_weight_tying:
             self.model.embed_tokens.weight = self.lm_head.weight
 
+    @override
     def train(self, mode: bool = True) -> Self:
         """Dropout stays off, because the trainer must reproduce the engines' log-probs."""
         return super().train(False)
 
+    @override
     def verify_module_protocol(self) -> None:
         """transformers' modules do not follow it. `init_states` covers them."""
 
     @torch.no_grad()
+    @override
     def init_states(self, *, buffer_device: torch.device | None = None) -> None:
         """The parameters are zero until they are loaded."""
         self._tie()
@@ -115,6 +122,7 @@ class WrappedDecoder(BaseModel):
         paths = Paths(ends_S, tokens) if self._recurrent else None
         return PackedRow(self.inner_attention, masks, paths)
 
+    @override
     def forward(
         self, tokens: torch.Tensor, *, positions: torch.Tensor, attention_masks: PackedRow
     ) -> torch.Tensor:
@@ -195,9 +203,11 @@ class WrappedAdapter(StateDictAdapter):
         self._names = model_config.architecture.trainer_names()
         self._tied = model_config.architecture.tied_embeddings
 
+    @override
     def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         return {hf: state_dict[own] for hf, own in self._names.items() if own in state_dict}
 
+    @override
     def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
         state = {self._names[hf]: value for hf, value in hf_state_dict.items()}
         return state | {HEAD: state[EMBEDDING]} if self._tied and EMBEDDING in state else state

@@ -15,6 +15,7 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of, own_address
+from torchtitan_rl_ft.platform.patching import patch
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
@@ -78,8 +79,8 @@ def manager_server() -> Generator[None]:
         return server(bind=f"{address}:{bind.rpartition(':')[2]}", **kwargs)
 
     if address:
-        torchft.manager.ManagerServer = on_address  # type: ignore[assignment]
+        patch(torchft.manager, "ManagerServer", on_address)
     try:
         yield
     finally:
-        torchft.manager.ManagerServer = server
+        patch(torchft.manager, "ManagerServer", server)

@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch.nn.attention.flex_attention import BlockMask
 from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention
+from typing_extensions import override
 
 QUERY_BLOCK = 128
 
@@ -60,6 +61,7 @@ class BlockwiseAttention(ScaledDotProductAttention):
     class Config(ScaledDotProductAttention.Config):
         pass
 
+    @override
     def forward(
         self,
         q_BLNH: torch.Tensor,

@@ -36,9 +36,11 @@ from typing import Any
 
 if __package__:
     from torchtitan_rl_ft.platform import sglang_nixl
+    from torchtitan_rl_ft.platform.patching import patch
     from torchtitan_rl_ft.platform.sglang_server import serve
 else:  # run by path, by an interpreter that may lack this package
     import sglang_nixl  # type: ignore[import-not-found]
+    from patching import patch  # type: ignore[import-not-found]
     from sglang_server import serve  # type: ignore[import-not-found]
 
 ENVIRONMENT = {
@@ -151,7 +153,7 @@ def _fork_children() -> None:
     def fork(method: str | None, force: bool = False) -> None:
         choose("fork", force=True)
 
-    multiprocessing.set_start_method = fork  # type: ignore[assignment]
+    patch(multiprocessing, "set_start_method", fork)
 
 
 def _keep_out_of_shared_memory() -> None:
@@ -163,7 +165,7 @@ def _keep_out_of_shared_memory() -> None:
     def in_scratch(ipc_name: str) -> str:
         return path_for(ipc_name).replace("/dev/shm", tempfile.gettempdir())
 
-    load_snapshot.shm_path_for = in_scratch
+    patch(load_snapshot, "shm_path_for", in_scratch)
 
 
 def _release_weights(*, keep: bool) -> None:
@@ -173,9 +175,10 @@ def _release_weights(*, keep: bool) -> None:
     from sglang.srt.managers.scheduler_components import weight_updater
     from sglang.srt.utils.torch_memory_saver_adapter import TorchMemorySaverAdapter as Adapter
 
-    torch.cuda.synchronize = lambda device=None: None  # a release calls it in any CUDA build
+    # A release calls it in any CUDA build.
+    patch(torch.cuda, "synchronize", lambda device=None: None)
     create = Adapter.create
-    Adapter.create = staticmethod(lambda enable: create(False))
+    patch(Adapter, "create", staticmethod(lambda enable: create(False)))
     # SGLang calls this pair just before it releases the weights and just after it resumes them.
     export, restore = weight_updater._export_static_state, weight_updater._import_static_state
 
@@ -192,7 +195,8 @@ def _release_weights(*, keep: bool) -> None:
             storage.resize_(nbytes).fill_(0)
         restore(model, buffers)
 
-    weight_updater._export_static_state, weight_updater._import_static_state = release, resume
+    patch(weight_updater, "_export_static_state", release)
+    patch(weight_updater, "_import_static_state", resume)
 
 
 def _load_only_needed_model(argv: Sequence[str]) -> None:
@@ -246,7 +250,7 @@ def _prefill_shared_prefixes_once() -> None:
                 return AddReqResult.CONTINUE
         return add(self, req, *args, **kwargs)
 
-    PrefillAdder.add_one_req = add_unless_shared
+    patch(PrefillAdder, "add_one_req", add_unless_shared)
 
 
 # Seeded sampling ------------------------------------------------------------------------------
@@ -262,7 +266,7 @@ def _allow_deterministic_sampling() -> None:
 
     choices.add_deterministic_attention_backend_choices(["torch_native"])
     choices.add_radix_supported_deterministic_attention_backend_choices(["torch_native"])
-    batch_invariant_ops.enable_batch_invariant_mode = lambda *args, **kwargs: None
+    patch(batch_invariant_ops, "enable_batch_invariant_mode", lambda *args, **kwargs: None)
 
 
 def _define_seed_hash() -> None:

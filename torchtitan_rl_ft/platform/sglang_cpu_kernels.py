@@ -15,6 +15,12 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
+if __package__:
+    from torchtitan_rl_ft.platform.patching import patch
+else:  # run by path, by an interpreter that may lack this package
+    from patching import patch  # type: ignore[import-not-found]
+
+
 ATTENTION_BATCH_TOKENS = 8192
 """Cached tokens, padding included, that one attention call gathers for its requests."""
 
@@ -121,9 +127,17 @@ def _batch_attention() -> None:
 
         return run
 
-    Backend.init_forward_metadata = init_forward_metadata
-    Backend._run_sdpa_forward_decode = batched(Backend._run_sdpa_forward_decode, decoding=True)
-    Backend._run_sdpa_forward_extend = batched(Backend._run_sdpa_forward_extend, decoding=False)
+    patch(Backend, "init_forward_metadata", init_forward_metadata)
+    patch(
+        Backend,
+        "_run_sdpa_forward_decode",
+        batched(Backend._run_sdpa_forward_decode, decoding=True),
+    )
+    patch(
+        Backend,
+        "_run_sdpa_forward_extend",
+        batched(Backend._run_sdpa_forward_extend, decoding=False),
+    )
 
 
 def rotate(cos_sin: torch.Tensor, *inputs: torch.Tensor) -> list[torch.Tensor]:
@@ -149,7 +163,7 @@ def _use_short_rotation() -> None:
             return native(self, positions, q, k, *args, **kw)
         return tuple(rotate(self.cos_sin_cache.index_select(0, positions).to(q.dtype), q, k))
 
-    RotaryEmbedding.forward_native = forward_native
+    patch(RotaryEmbedding, "forward_native", forward_native)
 
 
 def gumbel_argmax(logprobs: np.ndarray, words: np.ndarray) -> torch.Tensor:
@@ -177,7 +191,7 @@ def _use_pruned_sampling() -> None:
         exact = logprobs.to(torch.promote_types(logprobs.dtype, torch.float32))
         return gumbel_argmax(exact.numpy(), words.numpy())
 
-    sampler.multinomial_with_seed = multinomial_with_seed
+    patch(sampler, "multinomial_with_seed", multinomial_with_seed)
 
 
 def invariant_linear(
@@ -223,5 +237,6 @@ def _use_invariant_linear() -> None:
         return (invariant_linear if _is_plain(x, weight) else F.linear)(x, weight, None)
 
     functions = vars(fused_moe_native.F) | {"linear": expert_linear}
-    fused_moe_native.F = SimpleNamespace(**functions)  # type: ignore[assignment]
-    UnquantizedLinearMethod.apply, LogitsProcessor._compute_lm_head = apply, compute_lm_head
+    patch(fused_moe_native, "F", SimpleNamespace(**functions))
+    patch(UnquantizedLinearMethod, "apply", apply)
+    patch(LogitsProcessor, "_compute_lm_head", compute_lm_head)

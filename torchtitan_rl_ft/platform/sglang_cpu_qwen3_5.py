@@ -12,6 +12,12 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 
+if __package__:
+    from torchtitan_rl_ft.platform.patching import patch
+else:  # run by path, by an interpreter that may lack this package
+    from patching import patch  # type: ignore[import-not-found]
+
+
 ARGUMENTS = (
     "--disable-radix-cache",  # it needs snapshots of the recurrent state
     "--max-mamba-cache-size=64",  # running requests; by default their states fill the memory
@@ -36,17 +42,13 @@ def install() -> None:
     from sglang.srt.models import qwen3_5
 
     attention = qwen3_5.Qwen3_5AttentionDecoderLayer
-    for owner, name, value in (
-        (GDNAttnBackend, "forward_decode", _linear_attention),
-        (GDNAttnBackend, "forward_extend", _linear_attention),
-        (qwen3_5, "_GDN_FUSED_QKVZBA_RATIOS", ()),
-        (qwen3_5, "fused_sigmoid_mul", _gated_output),
-        (qwen3_5.RMSNormGated, "forward", _gated_norm),
-        (attention, "forward_prepare_fused_gate", attention.forward_prepare_native),
-        (attention, "_apply_qk_norm", _head_norms),
-    ):
-        getattr(owner, name)  # fails if SGLang has renamed it
-        setattr(owner, name, value)
+    patch(GDNAttnBackend, "forward_decode", _linear_attention)
+    patch(GDNAttnBackend, "forward_extend", _linear_attention)
+    patch(qwen3_5, "_GDN_FUSED_QKVZBA_RATIOS", ())
+    patch(qwen3_5, "fused_sigmoid_mul", _gated_output)
+    patch(qwen3_5.RMSNormGated, "forward", _gated_norm)
+    patch(attention, "forward_prepare_fused_gate", attention.forward_prepare_native)
+    patch(attention, "_apply_qk_norm", _head_norms)
 
 
 def _linear_attention(

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from torchtitan_rl_ft.host.forking import server
 from torchtitan_rl_ft.host.forking.proc_files import show_as
 from torchtitan_rl_ft.platform import sglang_cpu
+from torchtitan_rl_ft.platform.patching import patch
 
 PER_ENGINE = ("TMPDIR", "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE", "TORCHTITAN_RL_FT_")
 """Prefixes of the variables that an engine reads only after the fork, such as its keys."""
@@ -57,7 +58,7 @@ def _keep_titles_visible() -> None:
         set_title(title)
         show_as([title], {})
 
-    setproctitle.setproctitle = set_and_show
+    patch(setproctitle, "setproctitle", set_and_show)
 
 
 if __name__ == "__main__":

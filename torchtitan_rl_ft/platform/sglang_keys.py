@@ -13,6 +13,11 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
+if __package__:
+    from torchtitan_rl_ft.platform.patching import patch
+else:  # run by path, by an interpreter that may lack this package
+    from patching import patch  # type: ignore[import-not-found]
+
 
 def require_admin_key(key: str) -> None:
     """Guard the routes that SGLang marks as administrative."""
@@ -98,4 +103,5 @@ def _give_key_to_warm_up(http_server: Any, key: str) -> None:
     def settings_of_thread() -> Any:
         return _WithKey(settings(), key) if threading.current_thread() is thread else settings()
 
-    http_server._wait_and_warmup, http_server.get_serving = warm_up_with_key, settings_of_thread
+    patch(http_server, "_wait_and_warmup", warm_up_with_key)
+    patch(http_server, "get_serving", settings_of_thread)

@@ -13,6 +13,12 @@ import sys
 import time
 from typing import Any
 
+if __package__:
+    from torchtitan_rl_ft.platform.patching import patch
+else:  # run by path, by an interpreter that may lack this package
+    from patching import patch  # type: ignore[import-not-found]
+
+
 ENABLED_ENV = "TORCHTITAN_RL_FT_ENGINE_USES_NIXL"
 """Set for such an engine. Without it, the functions below do nothing."""
 
@@ -48,7 +54,7 @@ def _use_host_memory() -> None:
         self.nixl_mems["VRAM"] = self.nixl_mems["DRAM"]
         create_backend(self, backend, parameters | {"num_threads": "0"})
 
-    agent.create_backend = on_host
+    patch(agent, "create_backend", on_host)
 
 
 def _sleep_while_waiting() -> None:
@@ -68,4 +74,5 @@ def _sleep_while_waiting() -> None:
         if not self.is_fully_idle():
             time.sleep(PEER_POLL_S)
 
-    bindings.nixlAgent, Scheduler.on_idle = make_sleeping_agent, sleep_on_idle
+    patch(bindings, "nixlAgent", make_sleeping_agent)
+    patch(Scheduler, "on_idle", sleep_on_idle)

@@ -18,10 +18,12 @@ from typing import Any
 
 if __package__:
     from torchtitan_rl_ft.platform import sglang_keys, sglang_nixl, sglang_stages
+    from torchtitan_rl_ft.platform.patching import patch
 else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
+    from patching import patch  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
 API_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_API_KEY"
@@ -73,7 +75,7 @@ def bind_stores_to_loopback() -> None:
             options["master_listen_fd"] = listener.detach()
         return tcp_store(**options)
 
-    rendezvous.TCPStore = bound_store
+    patch(rendezvous, "TCPStore", bound_store)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+if __package__:
+    from torchtitan_rl_ft.platform.patching import patch
+else:  # run by path, by an interpreter that may lack this package
+    from patching import patch  # type: ignore[import-not-found]
+
+
 STAGES_ENV = "TORCHTITAN_RL_FT_ENGINE_STAGES"
 """Tells the schedulers that SGLang spawns how many stages there are."""
 
@@ -51,7 +57,7 @@ def collect_from_stages(stages: int) -> None:
             return False, str(e), None, None
         return success, message, [*ranks, *later], overall
 
-    TokenizerControlMixin.check_weights = check_all  # type: ignore[method-assign]
+    patch(TokenizerControlMixin, "check_weights", check_all)
 
 
 def report_from_stages() -> None:
@@ -76,7 +82,7 @@ def report_from_stages() -> None:
             path.rename(path.with_suffix(".json"))
         return answer
 
-    SchedulerWeightUpdaterManager.check_weights = check_and_report  # type: ignore[method-assign]
+    patch(SchedulerWeightUpdaterManager, "check_weights", check_and_report)
 
 
 def _folder() -> Path:

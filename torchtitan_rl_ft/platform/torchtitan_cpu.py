@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, expects_gpus, mask_variable
 from torchtitan_rl_ft.platform import cuda_probe, gloo
+from torchtitan_rl_ft.platform.patching import patch
 
 DeviceProperties = namedtuple("DeviceProperties", ["name", "total_memory"])
 
@@ -90,17 +91,17 @@ def install() -> None:
     if not needed():
         return
     gloo.use_one_worker()
-    dist.all_to_all = _all_to_all  # type: ignore[assignment]
+    patch(dist, "all_to_all", _all_to_all)
     # The router of experts asks for float32 autocast. On a CPU it keeps the model's dtype.
     warnings.filterwarnings("ignore", "In CPU autocast, but the target dtype is not supported")
     module = _cpu_module()
-    torch._utils._get_available_device_type = lambda: "cpu"  # type: ignore[assignment]
+    patch(torch._utils, "_get_available_device_type", lambda: "cpu")
     original = torch._utils._get_device_module
 
     def device_module(device_type: str) -> Any:
         return module if device_type == "cpu" else original(device_type)
 
-    torch._utils._get_device_module = device_module  # type: ignore[assignment]
+    patch(torch._utils, "_get_device_module", device_module)
     for name, loaded in list(sys.modules.items()):
         if name.startswith("torchtitan.") and loaded is not None:
             if hasattr(loaded, "device_type"):

@@ -13,6 +13,7 @@ from typing import Any
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
+from typing_extensions import override
 
 from torchtitan_rl_ft.events.episodes import MEASURES, OUTCOMES
 from torchtitan_rl_ft.events.log import Kind
@@ -121,6 +122,7 @@ class _Scrape(Collector):
             for key, number in value.items() if isinstance(value, Mapping) else [((), value)]:
                 metric.add_metric([key] if isinstance(key, str) else key, number)
 
+    @override
     def collect(self) -> list[Metric]:
         return list(self._metrics.values())
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from aiohttp import Payload
 from aiohttp.abc import AbstractStreamWriter
+from typing_extensions import override
 
 
 class JsonBody(Payload):
@@ -15,9 +16,11 @@ class JsonBody(Payload):
         super().__init__(data, content_type="application/json")
         self._size = len(data)
 
+    @override
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         return self._value.decode(encoding, errors)
 
+    @override
     async def write(self, writer: AbstractStreamWriter) -> None:
         data, self._value, self._consumed = self._value, b"", True
         await writer.write(data)

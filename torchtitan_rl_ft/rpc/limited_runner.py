@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, cast
 
 from aiohttp import web
+from typing_extensions import override
 
 MOST_CONNECTIONS = 128
 """Per server. Further connections are closed at once, to leave the process file descriptors."""
@@ -22,6 +23,7 @@ class LimitedRunner(web.AppRunner):
         self._most = MOST_CONNECTIONS
 
     @property
+    @override
     def server(self) -> web.Server | None:
         """The protocol factory, which asyncio calls for each connection."""
         made = super().server

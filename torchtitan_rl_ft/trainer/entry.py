@@ -20,6 +20,7 @@ from collections.abc import Callable
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 from torchtitan_rl_ft.trainer.process import heartbeat
 
@@ -92,7 +93,7 @@ def _skip_argument_parser() -> None:
         self._validate_config()
         return self.config
 
-    ConfigManager.parse_args = parse_args
+    patch(ConfigManager, "parse_args", parse_args)
 
 
 def _train(train: Callable[[], None]) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.titan import OptimizersContainer
 
@@ -18,6 +19,7 @@ class RLOptimizers(OptimizersContainer):
         pass
 
     @staticmethod
+    @override
     def _resolve_optimizer_factory(name: str) -> Callable[..., Optimizer]:
         if name == "SGD":
             return _sgd

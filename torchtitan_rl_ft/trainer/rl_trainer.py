@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
+from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.lora import job_lora
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
@@ -166,6 +167,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     # Construction -----------------------------------------------------------------------
 
+    @override
     def init_distributed(self) -> ParallelDims:
         if self.config.fault_tolerance.enable:
             nccl.disable_monitor()
@@ -394,6 +396,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     # Start and end of the run -----------------------------------------------------------
 
+    @override
     def train(self) -> None:
         """Train until the ledger ends the run. Raises SystemExit if it failed or is requeued."""
         self.loop.recovery.attach()
@@ -473,12 +476,14 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.checkpointer.enable and self.train_state.step > 0:
             self.turns.take_for_exit()
 
+    @override
     def close(self) -> None:
         self._cleanup.close()
         super().close()
 
     # Called by the loop -----------------------------------------------------------------
 
+    @override
     def should_continue_training(self) -> bool:
         """The ledger ends the run: after the last step there may still be a policy to publish."""
         return True
@@ -493,6 +498,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.validator.validate(self.model_parts, self.step)
         self._profiler.step()
 
+    @override
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Commit one more step; `self.step` is then that step. Raises RunStopped."""
         with self._profiles.around(self.train_state.step + 1):
@@ -626,10 +632,12 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.loop.window is not None:
             self.loop.window.reset()
 
+    @override
     def state_dict(self) -> dict[str, Any]:
         # One string, because DCP flattens nested values and loads only the keys that exist.
         return {"progress": json.dumps(self.progress())}
 
+    @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self.load_progress(json.loads(state_dict["progress"]))
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.titan import BaseDataLoader
 
@@ -22,11 +23,14 @@ class SealedBatchLoader(BaseDataLoader):
     def __init__(self, config: Config, **kwargs: Any) -> None:
         self.config = config
 
+    @override
     def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
         return iter(())
 
+    @override
     def state_dict(self) -> dict[str, Any]:
         return {}
 
+    @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         pass

@@ -20,6 +20,7 @@ from ray.exceptions import RayActorError, RayError, RayTaskError  # noqa: E402
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: E402
 
 from torchtitan_rl_ft.events.log import first_line  # noqa: E402
+from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.local import call_here  # noqa: E402
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node  # noqa: E402
@@ -36,7 +37,7 @@ def connect(address: str) -> None:
     the second time. Raises ConnectionError."""
     if ray.is_initialized():
         return
-    ray._private.worker.print_to_stdstream = _log  # type: ignore[assignment]
+    patch(ray._private.worker, "print_to_stdstream", _log)
     handler = signal.getsignal(signal.SIGTERM)
     try:
         ray.init(address, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)

@@ -28,6 +28,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import CheckpointException, FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+from typing_extensions import override
 
 from torchtitan_rl_ft.export.dcp import checkpoint_adapter, checkpoint_weights
 from torchtitan_rl_ft.export.merging import PREFIX
@@ -118,6 +119,7 @@ class RLCheckpointManager(CheckpointManager):
 
     @dataclass(kw_only=True, slots=True)
     class Config(CheckpointManager.Config):
+        @override
         def __post_init__(self) -> None:
             # TorchTitan demands last_save_model_only with last_save_in_hf; we do not.
             in_hf, self.last_save_in_hf = self.last_save_in_hf, False
@@ -213,6 +215,7 @@ class RLCheckpointManager(CheckpointManager):
         self._without_rng = True
         self._load_from(-1, None)
 
+    @override
     def dcp_load(
         self, state_dict: dict[str, Any], checkpoint_id: str, from_hf: bool, from_quantized: bool
     ) -> None:
@@ -274,10 +277,12 @@ class RLCheckpointManager(CheckpointManager):
         if problems := [problem for problem in found if problem]:
             raise CheckpointDamaged(problems[0])
 
+    @override
     def _find_load_step(self, folder: str = "") -> int:
         """TorchTitan would pick the highest step, even if incomplete or of another history."""
         return -1
 
+    @override
     def _states_to_load(self, model_only: bool) -> dict[str, Any]:
         if model_only:
             return self.states[MODEL].state_dict()
@@ -287,6 +292,7 @@ class RLCheckpointManager(CheckpointManager):
             states[OPTIMIZER] = _WithoutSettings(states[OPTIMIZER])
         return self._flattened_model_states_sd(states)
 
+    @override
     def _create_checkpoint_id(self, step: int, folder: str = "") -> str:
         if self._path is not None:
             return str(self._path)
@@ -306,12 +312,14 @@ class RLCheckpointManager(CheckpointManager):
         finally:
             self._exiting = False
 
+    @override
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
         if self._exiting:
             return not self.load_only
         return super()._should_save(curr_step, last_step)
 
     @torch.no_grad()
+    @override
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
         self.finish(wait=False)
         last_step = last_step and self._saves_last
@@ -323,6 +331,7 @@ class RLCheckpointManager(CheckpointManager):
         with long_work(self._link):
             return self._write(curr_step, last_step)
 
+    @override
     def dcp_save(
         self,
         state_dict: dict[str, Any],
@@ -465,10 +474,12 @@ class RLCheckpointManager(CheckpointManager):
             self.write_lock.release()
         self._coordinator.save_failed(marker.step, reason)
 
+    @override
     def _purge_stale_checkpoints(self) -> None:
         """The ledger decides what to remove. TorchTitan would count folders, including incomplete
         ones and the one being written."""
 
+    @override
     def _close(self) -> None:
         self._hashing.shutdown()
         self._remover.wait()

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWriter
+from typing_extensions import override
 
 from torchtitan_rl_ft.host import progress
 
@@ -25,12 +26,14 @@ class Writer(_FileSystemWriter):
 
 class _SyncingFiles(FileSystem):
     @contextlib.contextmanager
+    @override
     def create_stream(self, path: str | os.PathLike, mode: str) -> Generator[Any]:
         with super().create_stream(path, mode) as file, progress.SyncingWriter(file) as stream:
             yield stream
 
 
 class LoadPlanner(dcp.DefaultLoadPlanner):
+    @override
     def commit_tensor(self, read_item: dcp.ReadItem, tensor: torch.Tensor) -> None:
         progress.advance()
 

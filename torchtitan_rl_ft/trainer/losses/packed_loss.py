@@ -11,6 +11,7 @@ from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.models.wrapper import WrappedDecoder
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
+from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.rows import (
     SAMPLE_LOG_RATIO,
@@ -97,11 +98,11 @@ def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.T
         mask = model.packed_row(row.ends_S.to(device), positions_BS[0], row.n_tokens)
     else:
         mask = packed_mask(model.config.first_attention.inner_attention, row.ends_S.to(device))
-    model._skip_lm_head = True
+    patch(model, "_skip_lm_head", True)
     try:
         return model(input_BS, positions=positions_BS, attention_masks=mask)
     finally:
-        model._skip_lm_head = False
+        patch(model, "_skip_lm_head", False)
 
 
 def _select(hidden_BSD: torch.Tensor, index_A: torch.Tensor) -> torch.Tensor:

@@ -7,6 +7,7 @@ from enum import IntEnum
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, TokenInputs
@@ -97,6 +98,7 @@ class PolicyLoss(BaseLoss):
         self._stats: torch.Tensor | None = None
         self._logprobs: list[torch.Tensor] = []
 
+    @override
     def __call__(
         self,
         pred: torch.Tensor,

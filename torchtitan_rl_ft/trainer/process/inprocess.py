@@ -31,6 +31,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.host import regroup
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
+from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder
 from torchtitan_rl_ft.supervisor.escalation import RoleFault, Rung, retry_at
@@ -153,7 +154,7 @@ def _tear_down() -> None:
         else:
             dist.destroy_process_group()
     # DTensor's global caches refer to the old meshes and keep their process groups alive.
-    torch.distributed.tensor._random._rng_tracker = None
+    patch(torch.distributed.tensor._random, "_rng_tracker", None)
     _clear_sharding_prop_cache()
     clear_redistribute_planner_cache()
     for cached in [o for o in gc.get_objects() if isinstance(o, functools._lru_cache_wrapper)]:

@@ -16,12 +16,14 @@ import torch
 import torchft
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
+from typing_extensions import override
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.platform import loopback
+from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
 from torchtitan_rl_ft.trainer.errors import HealFailed, MinimumMismatch, NoQuorum
 from torchtitan_rl_ft.trainer.replica.heal_barrier import HealBarrier
@@ -164,13 +166,16 @@ class ReplicaGroup(TorchFTManager):
         """Whether the supervisor has replaced one of these members. Called on torchft's thread."""
 
     @property
+    @override
     def enabled(self) -> bool:
         return self.config.enable
 
+    @override
     def get_dp_info(self, dp_degree: int, dp_rank: int) -> tuple[int, int]:
         """Replica groups split the batch anew in each step, so they are no mesh dimension."""
         return dp_degree, dp_rank
 
+    @override
     def maybe_set_all_reduce_hook(self, model_parts: list[torch.nn.Module]) -> None:
         """Gradients are summed once, after the last micro-batch (gradients.py)."""
 
@@ -215,7 +220,7 @@ class ReplicaGroup(TorchFTManager):
         if self._leases is not None and rank == 0:
             self._renewal = self._take_lease(self._leases, self._manager)
         self._client = RendezvousClient(self._manager._client, self._on_quorum, self.any_replaced)
-        self._manager._client = self._client  # type: ignore[assignment]
+        patch(self._manager, "_client", self._client)
 
         def load(value: Any) -> None:
             started_s = time.monotonic()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torchft
+from typing_extensions import override
 
 CHECK_INTERVAL_S = 0.5
 
@@ -35,6 +36,7 @@ class Manager(torchft.Manager):
                 raise RuntimeError("this group has stopped waiting for the quorum")
             self._overwriting = True
 
+    @override
     def wait_quorum(self) -> None:
         assert self._quorum_future is not None
         while concurrent.futures.wait([self._quorum_future], CHECK_INTERVAL_S).not_done:

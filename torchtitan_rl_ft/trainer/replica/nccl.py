@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torchft
 from torch._C._distributed_c10d import ErrorType
+from typing_extensions import override
 
 GROUP_ENVIRONMENT = {
     # Clean up only. The groups inside a replica group keep TorchTitan's mode.
@@ -46,10 +47,12 @@ def survivable_errors() -> Generator[None]:
 
 
 class ProcessGroupNCCL(torchft.ProcessGroupNCCL):
+    @override
     def _wrap_work(self, work: Any, opts: object) -> Any:
         """torchft's wrapper hides `is_completed`. `InterruptibleGroup` applies the timeout."""
         return work
 
+    @override
     def errored(self) -> Exception | None:
         """An aborted collective completes like any other, with garbage. torchft knows only of its
         own aborts, so ask torch about the watchdog's too."""

@@ -20,6 +20,7 @@ import torch
 import torchft
 from torch.distributed.distributed_c10d import AllreduceOptions, AllToAllOptions
 from torchft.process_group import ProcessGroupGloo, ProcessGroupWrapper
+from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.errors import BackendUnavailable
 from torchtitan_rl_ft.trainer.replica import nccl
@@ -54,6 +55,7 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
         self._backend, self._timeout, self._lost = backend, timeout, lost
         self._connection: _Connection | None = None
 
+    @override
     def configure(self, *args: Any, **kwargs: Any) -> None:
         """Raises MemberEnded, or what the rendezvous raises."""
         self.shutdown()
@@ -89,15 +91,18 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
             lambda group: group.alltoall_base(received, sent, [], [], AllToAllOptions())
         )
 
+    @override
     def errored(self) -> Exception | None:
         if self._connection is None:
             return RuntimeError("the process group was not formed")
         return self._connection.error
 
+    @override
     def shutdown(self) -> None:
         if self._connection is not None:
             self._connection.close(RuntimeError("the process group was shut down"), failed=False)
 
+    @override
     def getBackendName(self) -> str:
         return f"torchft-{self._backend}"
 

@@ -30,6 +30,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_flatten_with_path, tree_leaves, tree_map_only, tree_unflatten
 from torchft.checkpointing.transport import CheckpointTransport
+from typing_extensions import override
 
 logger = logging.getLogger(__name__)
 
@@ -125,9 +126,11 @@ class StateTransport(CheckpointTransport[Any]):
         )
         self._thread.start()
 
+    @override
     def metadata(self) -> str:
         return self._address
 
+    @override
     def shutdown(self, wait: bool = True) -> None:
         self.disallow_checkpoint()
         self._server.shutdown()
@@ -137,6 +140,7 @@ class StateTransport(CheckpointTransport[Any]):
 
     # The donor --------------------------------------------------------------------------
 
+    @override
     def send_checkpoint(
         self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta
     ) -> None:
@@ -161,6 +165,7 @@ class StateTransport(CheckpointTransport[Any]):
                     return
                 self._changed.wait(left_s)
 
+    @override
     def disallow_checkpoint(self) -> None:
         """Withdraw the offer. A transfer that has not read all of it fails. So does a joiner that
         is still waiting for it, because no new quorum can form meanwhile."""
@@ -218,6 +223,7 @@ class StateTransport(CheckpointTransport[Any]):
 
     # The joiner -------------------------------------------------------------------------
 
+    @override
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         """Raises OSError (unreachable, refused, stalled) or torch's unpickling error. The own
         state may then be partly overwritten."""

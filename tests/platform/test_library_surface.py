@@ -1,0 +1,224 @@
+"""All that we override, replace or use privately in our libraries. Run this after an upgrade."""
+
+import ast
+import importlib
+import re
+import sys
+import sysconfig
+from operator import attrgetter
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+import torchtitan_rl_ft
+from torchtitan_rl_ft.platform import torchtitan_cpu
+from torchtitan_rl_ft.platform.patching import patch
+
+PACKAGE = Path(torchtitan_rl_ft.__file__).parent
+FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def table(text):
+    return {row[0]: set(row[1:]) for row in map(str.split, re.split(r"\n(?=\S)", text.strip()))}
+
+
+# Our class, and the methods of a library that it overrides.
+OVERRIDES = table("""
+data.chat_template:_GenerationTag parse
+models.float32_head:Float32Head forward
+models.float32_head:_Float32Logits forward backward
+models.titan:DecoderAdapter to_hf from_hf
+models.titan_moe:AnyDtypeExperts forward
+models.titan_moe:RepeatableDispatcher _local_reorder
+models.titan_rope:ScaledRoPE _precompute_cache
+models.wrapper:WrappedDecoder.Config to_dict update_from_config get_nparams_and_flops
+models.wrapper:WrappedDecoder train verify_module_protocol init_states forward
+models.wrapper:WrappedAdapter to_hf from_hf
+platform.packed_attention:BlockwiseAttention forward
+reports.prometheus:_Scrape collect
+rpc.json_body:JsonBody decode write
+rpc.limited_runner:LimitedRunner server
+trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__
+trainer.checkpoint.manager:RLCheckpointManager dcp_load _find_load_step _states_to_load
+    _create_checkpoint_id _should_save _save dcp_save _purge_stale_checkpoints _close
+trainer.checkpoint.storage:_SyncingFiles create_stream
+trainer.checkpoint.storage:LoadPlanner commit_tensor
+trainer.losses.policy_loss:PolicyLoss __call__
+trainer.optimizers:RLOptimizers _resolve_optimizer_factory
+trainer.replica.group:ReplicaGroup enabled get_dp_info maybe_set_all_reduce_hook
+trainer.replica.manager:Manager wait_quorum
+trainer.replica.nccl:ProcessGroupNCCL _wrap_work errored
+trainer.replica.process_group:InterruptibleGroup configure errored shutdown getBackendName
+trainer.replica.state_transport:StateTransport metadata shutdown send_checkpoint
+    disallow_checkpoint recv_checkpoint
+trainer.rl_trainer:RLFaultTolerantTrainer init_distributed train close should_continue_training
+    train_step state_dict load_state_dict
+trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
+""")
+
+# A library's file, and its names that we replace or that are private. The files are searched, since
+# SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
+USED = table("""
+ray/_private/worker.py _private print_to_stdstream
+setproctitle/__init__.py setproctitle
+sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
+sglang/srt/batch_invariant_ops/__init__.py enable_batch_invariant_mode
+sglang/srt/entrypoints/http_server.py _wait_and_warmup get_serving
+sglang/srt/layers/attention/linear/gdn_backend.py forward_decode forward_extend
+sglang/srt/layers/attention/torch_native_backend.py init_forward_metadata _run_sdpa_forward_decode
+    _run_sdpa_forward_extend
+sglang/srt/layers/logits_processor.py _compute_lm_head
+sglang/srt/layers/moe/fused_moe_native.py F
+sglang/srt/layers/quantization/unquant.py apply
+sglang/srt/layers/rotary_embedding/base.py forward_native
+sglang/srt/layers/sampler.py multinomial_with_seed
+sglang/srt/managers/load_snapshot.py shm_path_for
+sglang/srt/managers/schedule_batch.py _compute_max_prefix_len
+sglang/srt/managers/schedule_policy.py add_one_req
+sglang/srt/managers/scheduler.py on_idle
+sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
+    _import_static_state
+sglang/srt/managers/tokenizer_control_mixin.py check_weights
+sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
+    forward_prepare_fused_gate _apply_qk_norm
+sglang/srt/utils/torch_memory_saver_adapter.py create
+nixl_cu13/_api.py create_backend nixlAgent
+torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
+torch/_inductor/fx_passes/mkldnn_fusion.py _linear_pointwise
+torch/_utils.py _utils _get_available_device_type _get_device_module
+torch/cuda/__init__.py synchronize
+torch/distributed/checkpoint/filesystem.py _FileSystemWriter
+torch/distributed/distributed_c10d.py _distributed_c10d all_to_all _abort_process_group
+    _get_default_store
+torch/distributed/rendezvous.py TCPStore
+torch/distributed/tensor/_api.py _local_tensor _dtensor_spec _redistribute
+torch/distributed/tensor/_random.py _random _rng_tracker
+torch/distributed/tensor/debug/__init__.py _clear_sharding_prop_cache
+torch/distributed/tensor/placement_types.py _StridedShard _StridedShardOffsetMode
+    _local_shard_size_and_offset
+torch/lib/libtorch_python.so _swap_data_ptr_ _dump_fr_trace _dump_nccl_trace _foreach_norm
+    _Options _devices _threads
+torch/utils/_pytree.py _pytree
+torchft/manager.py ManagerServer _client _store _quorum_future
+torchft/process_group.py allreduce _errored _pg
+torchtitan/components/checkpointer/dcp.py _flattened_model_states_sd
+torchtitan/components/loss.py _maybe_compile
+torchtitan/components/optimizer/optimizer.py _build_param_groups _resolve_optimizer_factory
+torchtitan/config/manager.py parse_args _load_config _validate_config
+torchtitan/models/common/decoder.py _skip_lm_head
+torchtitan/models/common/moe.py _grouped_mm
+torchtitan/models/qwen3/__init__.py _EMBEDDING_SKIP_INIT _LINEAR_INIT _NORM_INIT
+transformers/modeling_utils.py _init_weights
+opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
+""")
+
+OF_PYTHON = {"_asdict", "_clear", "_exit", "_fields", "_lru_cache_wrapper", "_replace"}
+OF_PYTHON |= {"_run_exitfuncs", "set_start_method"}
+
+
+@pytest.fixture(scope="module")
+def modules():
+    return {
+        ".".join(p.relative_to(PACKAGE).with_suffix("").parts): [
+            *ast.walk(ast.parse(p.read_text()))
+        ]
+        for p in PACKAGE.rglob("*.py")
+    }
+
+
+def is_library(module):
+    return module.split(".")[0] not in {PACKAGE.name, *sys.stdlib_module_names}
+
+
+def imports(nodes):
+    """Local name -> the dotted name that it stands for."""
+    return {
+        alias.asname or alias.name: f"{getattr(node, 'module', '')}.{alias.name}".lstrip(".")
+        for node in nodes
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+    }
+
+
+def from_libraries(nodes):
+    found = imports(nodes).items()
+    return {
+        name.split(".")[0] for name, full in found if is_library(full) or "trainer.titan." in full
+    }
+
+
+def root(node):
+    return re.split(r"\W", ast.unparse(node))[0]
+
+
+def classes(body, prefix=""):
+    for node in body:
+        if isinstance(node, ast.ClassDef):
+            yield prefix + node.name, node
+            yield from classes(node.body, f"{prefix}{node.name}.")
+
+
+def test_the_marked_methods_are_those_that_override_a_library(modules):
+    torchtitan_cpu.install()
+    marked, overriding = {}, {}
+    for module, nodes in modules.items():
+        libraries = from_libraries(nodes) - {"msgspec", "Struct"}
+        for name, node in classes(nodes[0].body):
+            if libraries.isdisjoint(map(root, node.bases)):
+                continue
+            cls = attrgetter(name)(importlib.import_module(f"{PACKAGE.name}.{module}"))
+            inherited = {
+                n for base in cls.__mro__ if is_library(base.__module__) for n in vars(base)
+            }
+            for method in (m for m in node.body if isinstance(m, FUNCTIONS)):
+                if "override" in map(root, method.decorator_list):
+                    marked.setdefault(f"{module}:{name}", set()).add(method.name)
+                if method.name in inherited - {"__init__"}:
+                    overriding.setdefault(f"{module}:{name}", set()).add(method.name)
+    assert overriding == marked == OVERRIDES
+
+
+@pytest.mark.parametrize("file", USED)
+def test_the_library_has_the_names(file):
+    text = f"{file} ".encode() + Path(sysconfig.get_path("purelib"), file).read_bytes()
+    patterns = {name: rf"{name}\b(?<!\w{name})".encode() for name in USED[file]}
+    assert [name for name, pattern in patterns.items() if not re.search(pattern, text)] == []
+
+
+def test_every_replaced_or_private_name_is_listed(modules):
+    defined, mentioned, replaced = set(), set(), set()
+    for nodes in modules.values():
+        mentioned |= {word for full in imports(nodes).values() for word in full.split(".")}
+        for node in nodes:
+            match node:
+                case ast.Call(func=ast.Name("patch"), args=[_, ast.Constant(name), _]):
+                    replaced.add(name)
+                case ast.Attribute(ast.Name("self"), name, ast.Store()) | ast.Name(
+                    name, ast.Store()
+                ):
+                    defined.add(name)
+                case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
+                    defined.add(name)
+                case ast.Attribute(attr=name):
+                    mentioned.add(name)
+    private = {name for name in mentioned - defined if re.match("_[^_]", name)}
+    listed = set().union(*USED.values())
+    assert (private | replaced) - listed - OF_PYTHON == set()
+    assert listed - mentioned - replaced == set()
+
+
+def test_nothing_of_a_library_is_replaced_by_assignment(modules):
+    assert not [
+        f"{module}: {ast.unparse(node)}"
+        for module, nodes in modules.items()
+        if (libraries := from_libraries(nodes))
+        for node in nodes
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if root(node) in libraries
+    ]
+
+
+def test_a_renamed_attribute_is_an_error():
+    with pytest.raises(AttributeError, match="library has no purge.*pinned versions"):
+        patch(ModuleType("library"), "purge", print)
