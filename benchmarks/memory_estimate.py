@@ -69,7 +69,7 @@ def sample(job: psutil.Process, shared: Path) -> collections.Counter[str]:
     used: collections.Counter[str] = collections.Counter()
     for process in (job, *job.children(recursive=True)):
         with contextlib.suppress(psutil.Error, OSError):
-            if fork_server.COMMAND[-1] in process.cmdline():
+            if fork_server.FORK_SERVER[-1] in process.cmdline():
                 continue  # the trainers share its pages, and count them
             role = role_of(process)
             used[role] += anonymous_bytes(process, forked=role == "engine-0")

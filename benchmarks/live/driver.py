@@ -240,7 +240,7 @@ def _fork_server_bytes(job: Job) -> int | None:
     """The proportional set size of the trainers' fork server, if the job has one."""
     with contextlib.suppress(psutil.Error):
         for child in psutil.Process(job.processes[SUPERVISOR].pid).children():
-            if tuple(child.cmdline()[:3]) == fork_server.COMMAND:
+            if tuple(child.cmdline()[:3]) == fork_server.FORK_SERVER:
                 return child.memory_full_info().pss
     return None
 

@@ -19,7 +19,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.engines.launch import SGLangCommands
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.roles import weight_limits
+from torchtitan_rl_ft.roles import serving
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
@@ -152,8 +152,8 @@ def test_an_export_of_rounded_weights_says_so(monkeypatch, values, dtype, warns)
 
 def test_default_limits_grow_with_the_model_and_given_ones_do_not(monkeypatch):
     def scaled(parameters, **values):
-        monkeypatch.setattr(weight_limits, "stored_parameters", lambda folder: parameters)
-        sections = weight_limits.with_scaled_limits(job(**values)).sections
+        monkeypatch.setattr(serving, "stored_parameters", lambda folder: parameters)
+        sections = serving.with_scaled_limits(job(**values)).sections
         return sections.rollout.install_timeout_s, sections.weights.fetch_timeout_s
 
     assert scaled(10**6) == (120, 60)

@@ -32,7 +32,7 @@ def test_numbers_grow_over_restarts(tmp_path: Path) -> None:
     assert seen == list(range(1, 13))
     newest = VersionStore(tmp_path).newest
     assert newest is not None
-    assert (newest.version, newest.weights.history_id) == (12, "t3.2")
+    assert (newest.number, newest.version.history_id) == (12, "t3.2")
 
 
 def test_find_gives_the_newest_of_a_state(tmp_path: Path) -> None:

@@ -172,7 +172,7 @@ class EnginePool:
         self._shared.changes.notify()
 
     def serving(self, version_number: int) -> list[Engine]:
-        """The engines that serve policy `version_number`. A prefill or decode engine counts only if its
+        """The engines that serve that version. A prefill or decode engine counts only if its
         unit also has the other half."""
         ready = [e for e in self.engines if e.plan.takes_versions and e.serves(version_number)]
         whole = {e.plan.unit for e in ready if e.group.role == "prefill"}
@@ -180,7 +180,7 @@ class EnginePool:
         return [e for e in ready if e.group.role == "regular" or e.plan.unit in whole]
 
     def answering(self, version_number: int) -> int:
-        """The number of engines that serve policy `version_number`, or will once a request makes them
+        """The number of engines that serve that version, or will once a request makes them
         take their memory back."""
         shared = self._shared
         if not shared.memory_lent or shared.memory_wanted or version_number != shared.version:
@@ -269,7 +269,7 @@ class EnginePool:
             await engine.gone.wait()
 
     def all_current(self, version_number: int) -> bool:
-        """Whether at least one engine serves `version_number`, and all that should. Starting, standby and
+        """Whether some engine serves that version, and all that should. Starting, standby and
         dying engines are ignored."""
         policy = [e for e in self.engines if e.plan.takes_versions]
         meant = [e for e in policy if e.live and e.role in TAKES_VERSIONS]

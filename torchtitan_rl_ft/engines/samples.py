@@ -60,7 +60,7 @@ class Leg:
     """
 
     def __init__(self, draft: Draft, engine: str, version_number: int) -> None:
-        """`version_number` is the version that the engine serves; an older one in a message is invalid."""
+        """The engine serves `version_number`; an older one in a message is invalid."""
         self.draft, self.engine = draft, engine
         self._start = len(draft.output_ids)
         self._oldest = self._newest = version_number

@@ -1,4 +1,4 @@
-"""A worker process. It sends its pid, then answers each JSON line by calling a method of `EnvironmentHost`.
+"""A worker process. It sends its pid, then answers each JSON line from its `EnvironmentHost`.
 It ends with its subprocesses when the pool is gone."""
 
 from __future__ import annotations

@@ -26,10 +26,7 @@ from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.run_folder import RUN_ENV
-from torchtitan_rl_ft.supervisor.launchers.base import Preload
-
-COMMAND = (sys.executable, "-m", "torchtitan_rl_ft.roles.fork_server")
-ON_NODES = Preload(COMMAND, library_env.of_fork_server)
+from torchtitan_rl_ft.supervisor.launchers.selection import FORK_SERVER
 
 LATE_IMPORTS = (
     "torchtitan_rl_ft.cli",
@@ -58,7 +55,7 @@ def client(
         with contextlib.suppress(OSError):  # a full disk
             ev.emit(events, ev.Warn, cause=f"the trainers' fork server {problem}")
 
-    return ForkServer(COMMAND, library_env.supervised(env), next_log, warn, inherited)
+    return ForkServer(FORK_SERVER, library_env.supervised(env), next_log, warn, inherited)
 
 
 def preload() -> None:

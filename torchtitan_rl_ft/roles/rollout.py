@@ -24,6 +24,10 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.host.storage import mount_of
+from torchtitan_rl_ft.job.rollout_failures import (
+    end_job_if_deterministic,
+    stop_trainers_when_fatal,
+)
 from torchtitan_rl_ft.journal import service as ledger_service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
@@ -44,10 +48,6 @@ from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, evaluation_sets
-from torchtitan_rl_ft.rollout.failures import (
-    end_job_if_deterministic,
-    stop_trainers_when_fatal,
-)
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy

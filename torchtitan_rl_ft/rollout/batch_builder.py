@@ -78,7 +78,7 @@ class BatchBuilder:
         return step is not None and self._policy().step < min(step, len(self._journal.plan))
 
     def why_too_old(self, version_number: int) -> str | None:
-        """Why tokens sampled by `version_number` cannot go into the next batch, or None if they can."""
+        """Why this version's tokens cannot go into the next batch, or None if they can."""
         age = self._age(version_number)
         return self._age_reason(age) if age > self.rules.max_age else None
 

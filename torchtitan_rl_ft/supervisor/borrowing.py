@@ -42,7 +42,7 @@ class EngineDevices:
         self._warned: dict[str, int] = {}
 
     async def ask_for(self, needs: Needs, start_number: int) -> None:
-        """Call it repeatedly while the group has no room. Warns of a refusal once per `start_number`."""
+        """Call it repeatedly while the group has no room. Warns of a refusal once per start."""
         among = list(self._nodes_for(needs.role))
         request = Vacate(needs.role, needs.nodes, needs.devices, among, self._job_id)
         try:

@@ -38,7 +38,7 @@ class Generation:
         task.add_done_callback(lambda _: progress.changes.notify())
 
     def answers(self, digest: int, version_number: int) -> bool:
-        """Whether the result is, or will be, valid for that request under the current `version_number`."""
+        """Whether the result is, or will be, valid for that request under the current version."""
         if digest != self._digest or self.task.cancelling():
             return False
         if not self.task.done():

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import sys
+
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.host import library_env
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
-from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
-from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessLauncher
+from torchtitan_rl_ft.supervisor.launchers.base import Needs, Preload, ProcessLauncher
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import RayLauncher
 from torchtitan_rl_ft.supervisor.role import Cluster
+
+FORK_SERVER = (sys.executable, "-m", "torchtitan_rl_ft.roles.fork_server")
+
 
 SERVING_RESTART_S = 60.0
 """The least time for which engines on other nodes wait for a new serving role."""
@@ -37,7 +42,9 @@ def trainer_cluster(
     ranks = sections.fault_tolerance.ranks_per_group
     launcher = _ray_launcher(resolved, job_id, mirror=RunMirror(folder, events))
     engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
-    preload = fork_server.ON_NODES if sections.recovery.fork_server else None
+    preload = (
+        Preload(FORK_SERVER, library_env.of_fork_server) if sections.recovery.fork_server else None
+    )
     return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes), engines, preload)
 
 

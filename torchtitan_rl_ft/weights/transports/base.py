@@ -14,7 +14,7 @@ from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 class NumberedVersion:
     """A published version and the number that serving gave it.
 
-    `path` is its folder on disk. It is empty if the weights are in the memory of the weight servers;
+    `path` is its folder on disk. It is empty if the version is in the memory of the weight servers;
     `layout_digest` and `nbytes` then describe their image.
     """
 
