@@ -42,7 +42,7 @@ def test_find_gives_the_newest_of_a_state(tmp_path: Path) -> None:
     store.add(Manifest(Version(1, "a"), {}), str(tmp_path / "x"))
     found = store.find(Version(1, "a"))
     assert found is not None
-    assert found.version == 3
+    assert found.number == 3
     assert store.find(Version(1, "b")) is None
 
 
@@ -51,10 +51,10 @@ def test_prune_keeps_the_newest_two_and_what_is_needed(tmp_path: Path) -> None:
     for step in range(5):
         store.add(Manifest(Version(step, str(step)), {}), str(folder_of(tmp_path, step)))
     gone = store.prune(needed=[1])
-    assert [r.version for r in gone] == [2, 3]
+    assert [r.number for r in gone] == [2, 3]
     assert sorted(p.name for p in tmp_path.glob("step-*")) == ["step-0", "step-3", "step-4"]
     assert store.prune(needed=[1]) == []
-    assert [r.version for r in store.prune(needed=[])] == [1]
+    assert [r.number for r in store.prune(needed=[])] == [1]
 
 
 def test_prune_removes_nothing_outside_the_run_and_nothing_shared(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_prune_removes_nothing_outside_the_run_and_nothing_shared(tmp_path: Path
     store.add(Manifest(Version(1, "b"), {}), str(shared))
     store.add(Manifest(Version(2, "c"), {}), str(folder_of(tmp_path / "weights", 2)))
     store.add(Manifest(Version(1, "b"), {}), str(shared))
-    assert [r.version for r in store.prune([])] == [1, 2]
+    assert [r.number for r in store.prune([])] == [1, 2]
     assert outside.is_dir()
     assert shared.is_dir()
 

@@ -1,0 +1,42 @@
+"""The examples run as their READMEs say, and learn."""
+
+from pathlib import Path
+
+import pytest
+from job_run import COMMAND, SUPERVISOR, Job
+from pretrained import require_smollm2
+
+from torchtitan_rl_ft.events.log import Kind
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+
+pytestmark = pytest.mark.timeout(700)
+
+
+def run(name, folder, *overrides):
+    with Job(folder / "run") as job:
+        words = str(EXAMPLES / name / "job.toml"), "--job.dump_folder=run", "--job.use_gpus=false"
+        job.spawn(SUPERVISOR, *COMMAND, "run", *words, *overrides)
+        assert job.end(timeout_s=600) == 0, job.story()
+    assert job.audit().ok
+    return job
+
+
+def test_own_loss(tmp_path):
+    job = run("own_loss", tmp_path)
+    assert job.events(Kind.EVAL)[-1].data["reward"] > job.metrics()[0]["reward/mean"] + 0.4
+
+
+@pytest.mark.parametrize("name", ["own_data", "lora"])
+def test_smollm2_learns(name, tmp_path):
+    require_smollm2()
+    before, after = (event.data["reward"] for event in run(name, tmp_path).events(Kind.EVAL))
+    assert after > before + 0.3
+
+
+def test_one_step_of_lookup(tmp_path):
+    """Its benchmark trains it to the end."""
+    require_smollm2()
+    short = "--training.steps=1", "--rl.groups_per_step=2", "--rl.eval_prompts=2"
+    (row,) = run("lookup", tmp_path, *short, "--checkpoint.enable=false").metrics()
+    assert row["episodes/calls"] > row["episodes/finished"] / 2
