@@ -18,6 +18,14 @@ NO_LOCKS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 
 
+def read_if_exists(path: Path) -> bytes | None:
+    """Raises OSError for a file that exists and cannot be read."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+
+
 def write_atomic(path: Path, data: bytes) -> None:
     """Replace `path` by `data`: a reader sees the old or the new bytes, also after a crash."""
     path.parent.mkdir(parents=True, exist_ok=True)

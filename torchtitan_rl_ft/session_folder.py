@@ -203,9 +203,8 @@ class SessionFolder:
     def read(self) -> SessionRecord | None:
         """None when there is no such session. Raises SessionUnreadable."""
         try:
-            return SessionRecord.from_json(json.loads(self.record_file.read_bytes()))
-        except (FileNotFoundError, NotADirectoryError):
-            return None
+            text = _read(self.record_file)
+            return None if text is None else SessionRecord.from_json(json.loads(text))
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
             raise SessionUnreadable(
                 f"{self.record_file} cannot be read ({type(e).__name__}: {e}): stop the "
@@ -239,12 +238,12 @@ class SessionFolder:
             return set()
         found = set()
         try:
-            for engine in json.loads(self.engines.read_bytes()).values():
+            if (text := _read(self.engines)) is None:
+                return set()
+            for engine in json.loads(text).values():
                 found |= {ProcessId(p["pid"], p["start_time"]) for p in engine["processes"]}
                 found |= {ProcessId(*member) for member in engine["members"]}
             return {p for p in found if p.alive()}
-        except (FileNotFoundError, NotADirectoryError):
-            return set()
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
             raise SessionUnreadable(
                 f"{self.engines} cannot be read ({type(e).__name__}: {e}): end the engines of the "
@@ -280,19 +279,13 @@ class SessionFolder:
         return self._on_cluster()[1] or f"{self.id}@{hashlib.sha256(where).hexdigest()[:8]}"
 
     def _on_cluster(self) -> tuple[str, str]:
-        try:
-            address, _, owner = (self.path / "cluster").read_text().partition("\n")
-        except (FileNotFoundError, NotADirectoryError):
-            return "", ""
+        address, _, owner = (_read(self.path / "cluster") or "").partition("\n")
         return address, owner
 
     # Secret and locks -------------------------------------------------------------------
 
     def secret(self) -> str | None:
-        try:
-            return (self.path / "token").read_text()
-        except (FileNotFoundError, NotADirectoryError):
-            return None
+        return _read(self.path / "token")
 
     def write_secret(self, secret: str) -> None:
         self._make()
@@ -339,3 +332,11 @@ class SessionFolder:
             yield
         finally:
             os.close(fd)
+
+
+def _read(path: Path) -> str | None:
+    """None if the file or its session does not exist."""
+    try:
+        return path.read_text(encoding="utf-8")
+    except (FileNotFoundError, NotADirectoryError):
+        return None

@@ -21,6 +21,7 @@ from pathlib import Path
 from torchtitan_rl_ft.chaos.proxy import HOST, TcpProxy
 from torchtitan_rl_ft.host import parent_bound
 from torchtitan_rl_ft.host.ports import free_port
+from torchtitan_rl_ft.host.process import proc_file
 
 BLACKHOLE = signal.SIGUSR1
 LIFT = signal.SIGUSR2
@@ -44,10 +45,7 @@ def make_interpreter(path: Path, python: str = "") -> Path:
 
 def is_wrapper(pid: int) -> bool:
     """Whether process `pid` runs this module."""
-    try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:
-        return False
+    words = proc_file(pid, "cmdline").split(b"\0")
     return MARKER.encode() in words
 
 

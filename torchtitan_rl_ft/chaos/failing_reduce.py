@@ -12,6 +12,7 @@ from collections.abc import MutableMapping
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.host.process import proc_file
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 
@@ -31,10 +32,7 @@ def install(environment: MutableMapping[str, str]) -> None:
 
 def is_wrapped(pid: int) -> bool:
     """Whether process `pid` was started with the wrapper."""
-    try:
-        words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-    except OSError:
-        return False
+    words = proc_file(pid, "environ").split(b"\0")
     paths = next((w[len(b"PYTHONPATH=") :] for w in words if w.startswith(b"PYTHONPATH=")), b"")
     return str(SITE).encode() in paths.split(os.pathsep.encode())
 

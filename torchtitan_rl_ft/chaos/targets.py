@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-import psutil
-
 from torchtitan_rl_ft.chaos.plan import SOURCE_OF
 from torchtitan_rl_ft.environments.names import PLAYING, STEPPING, find
 from torchtitan_rl_ft.events.log import Kind
@@ -169,14 +167,6 @@ def titled_below(root: ProcessId, title: str) -> ProcessId | None:
 
 def titled(processes: Iterable[ProcessId], title: str) -> ProcessId | None:
     for found in sorted(processes, key=lambda p: p.pid):
-        if " ".join(command_of(found)).startswith(title):
+        if process.command_line(found.pid).startswith(title):
             return found
     return None
-
-
-def command_of(found: ProcessId) -> list[str]:
-    """The command line of a process, or [] if it is gone."""
-    try:
-        return psutil.Process(found.pid).cmdline()
-    except psutil.NoSuchProcess:
-        return []

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from typing import Any
 
 import aiohttp
@@ -122,7 +123,7 @@ class EngineClient:
         limit = aiohttp.ClientTimeout(total=timeout_s)
         payload = await _payload(body)
         self._check_fence("/generate")
-        try:
+        with self._reaching("/generate", f"not done in {timeout_s:.3g} s"):
             async with self._http.post(
                 self.url + "/generate",
                 data=payload,
@@ -141,10 +142,6 @@ class EngineClient:
                         if event == DONE:
                             return
                         take(self._parse_event(event))
-        except TimeoutError:
-            raise EngineTimeout(f"{self.name} /generate: not done in {timeout_s:.3g} s") from None
-        except (aiohttp.ClientError, OSError) as e:
-            raise EngineUnreachable(f"{self.name} /generate: {type(e).__name__}: {e}") from e
         raise EngineUnreachable(f"{self.name} /generate: the answer broke off")
 
     async def _check_headers(self, response: aiohttp.ClientResponse) -> None:
@@ -184,12 +181,10 @@ class EngineClient:
         """The load that the scheduler last published, read without involving it. Returns the Unix
         time of the oldest rank's figures, and the prompt tokens processed since the start."""
         answer = await self._json("GET", "/v1/loads?include=core", timeout_s=timeout_s)
-        try:
+        with self._parsing("load figures"):
             loads = answer["loads"]
             published_s = min(float(rank["timestamp"]) for rank in loads)
             return published_s, sum(int(rank["total_prefill_uncached_tokens"]) for rank in loads)
-        except (KeyError, TypeError, ValueError) as e:
-            raise AnswerInvalid(f"{self.name}: load figures not understood: {e}") from e
 
     # Weights ------------------------------------------------------------------------------
 
@@ -233,10 +228,8 @@ class EngineClient:
         """Checksum of each parameter, by SGLang's parameter name, for each rank."""
         body = {"action": "checksum"}
         answer = await self._json("POST", "/weights_checker", body, timeout_s=timeout_s)
-        try:
+        with self._parsing("checksums"):
             ranks = [dict(rank["checksums"]) for rank in answer["ranks"]]
-        except (KeyError, TypeError) as e:
-            raise AnswerInvalid(f"{self.name}: no checksums in the answer: {e}") from e
         if not ranks:
             raise AnswerInvalid(f"{self.name}: no rank gave checksums")
         return ranks
@@ -248,7 +241,7 @@ class EngineClient:
         queues of disaggregated engines, whose requests count as neither running nor waiting."""
         answer = await self._json("GET", "/v1/loads", timeout_s=timeout_s)
         found: Counter[str] = Counter()
-        try:
+        with self._parsing("queues"):
             for rank in answer["loads"]:
                 found["running"] += int(rank["num_running_reqs"])
                 found["waiting"] += int(rank["num_waiting_reqs"])
@@ -257,8 +250,6 @@ class EngineClient:
                 for name, count in (rank.get("disaggregation") or {}).items():
                     if name.endswith("_queue_reqs"):
                         found[name.removesuffix("_reqs")] += int(count)
-        except (KeyError, TypeError, ValueError, AttributeError) as e:
-            raise AnswerInvalid(f"{self.name}: queues not understood: {e}") from e
         return dict(found)
 
     @property
@@ -295,6 +286,22 @@ class EngineClient:
 
     # Transport ----------------------------------------------------------------------------
 
+    @contextlib.contextmanager
+    def _reaching(self, path: str, if_late: str) -> Generator[None]:
+        try:
+            yield
+        except TimeoutError:
+            raise EngineTimeout(f"{self.name} {path}: {if_late}") from None
+        except (aiohttp.ClientError, OSError) as e:
+            raise EngineUnreachable(f"{self.name} {path}: {type(e).__name__}: {e}") from e
+
+    @contextlib.contextmanager
+    def _parsing(self, what: str) -> Generator[None]:
+        try:
+            yield
+        except (KeyError, TypeError, ValueError, AttributeError) as e:
+            raise AnswerInvalid(f"{self.name}: {what} not understood: {e}") from e
+
     async def _json(
         self, method: str, path: str, body: dict[str, Any] | None = None, *, timeout_s: float
     ) -> Any:
@@ -311,7 +318,7 @@ class EngineClient:
         payload = None if body is None else await _payload(body)
         self._check_fence(path)
         headers = self._admin_headers if method == "POST" and path != "/generate" else self._headers
-        try:
+        with self._reaching(path, f"no answer in {timeout_s:.3g} s"):
             async with self._http.request(
                 method, self.url + path, data=payload, headers=headers, timeout=limit
             ) as r:
@@ -320,10 +327,6 @@ class EngineClient:
                 if r.status != 200:
                     raise EngineRefused(r.status, await _message(r))
                 return data
-        except TimeoutError:
-            raise EngineTimeout(f"{self.name} {path}: no answer in {timeout_s:.3g} s") from None
-        except (aiohttp.ClientError, OSError) as e:
-            raise EngineUnreachable(f"{self.name} {path}: {type(e).__name__}: {e}") from e
 
     def _check_fence(self, path: str) -> None:
         if self._fenced:

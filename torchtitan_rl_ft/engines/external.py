@@ -97,12 +97,10 @@ class ExternalClient(EngineClient):
     async def same_layout(self, layout: EngineLayout, timeout_s: float) -> bool:
         """Whether its dtype, ranks and device match `layout`. Raises one of NO_ANSWER."""
         info = await self._json("GET", "/server_info", timeout_s=timeout_s)
-        try:
+        with self._parsing("server info"):
             ranks = int(info["tp_size"]) * int(info["pp_size"]) * int(info["dp_size"])
             on_cpu = info["device"] == "cpu"
             same_dtype = info["dtype"] == layout.dtype
-        except (KeyError, TypeError, ValueError) as e:
-            raise AnswerInvalid(f"{self.name}: server info not understood: {e}") from e
         return same_dtype and ranks == layout.ranks and on_cpu == (layout.hash is cpu_hash)
 
 

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.ray_launcher import ACTOR_START_S, RayLauncher
 from torchtitan_rl_ft.supervisor.process import ROOM_GRACE_S
@@ -28,7 +29,7 @@ from torchtitan_rl_ft.supervisor.process import ROOM_GRACE_S
 ROOM_POLL_S = 0.1
 
 
-class NotLent(Exception):
+class NotLent(RouteRefusal):
     """No slot can be lent or returned. The message says why."""
 
 

@@ -14,10 +14,13 @@ from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.errors import ENGINE_ERRORS
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, exclusive
+from torchtitan_rl_ft.rpc import RouteRefusal
 
 
-class ReleaseFailed(Exception):
+class ReleaseFailed(RouteRefusal):
     """An engine did not release its memory. It was retired, which also frees the memory."""
+
+    status = 504
 
 
 async def release(engine: Engine, limit_s: float) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import bisect
-import contextlib
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import SUSPECT_DELAY_S, Health
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartPolicy
 
 DRAIN_LIMIT_S = 5.0
@@ -78,10 +78,7 @@ class EnginePool:
             )
 
     async def close(self) -> None:
-        if self._assigning is not None:
-            self._assigning.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._assigning
+        await cancel_and_wait(self._assigning)
         await asyncio.gather(*(slot.close() for slot in self.slots))
         await asyncio.gather(*self._removals.values())
         await self._shared.deregistration.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any
 
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.engines.verdict import (
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.awake_clock import AwakeClock
+from torchtitan_rl_ft.host.tasks import wait_up_to
 
 REFUSED_DELAY_S = 5.0
 """The longest wait after a refused probe. Tokens may still arrive in this time."""
@@ -68,7 +68,7 @@ class Prober:
                     await self.check(engine)
                 else:
                     before_s = self._stalled_s()
-                    await _wait_for(engine.attention.wait(), verdict.again_s)
+                    await wait_up_to(engine.attention.wait(), verdict.again_s)
                     engine.history.moved_mono_s += self._stalled_s() - before_s
             return engine.dead_reason
         finally:
@@ -222,12 +222,3 @@ class _Check:
         except (EngineUnreachable, EngineRefused, AnswerInvalid):
             return None
         return Figures(published_s, prefilled, *await self._engine.process.activity())
-
-
-async def _wait_for(work: Coroutine[Any, Any, Any], timeout_s: float) -> None:
-    """Wait up to `timeout_s` for `work`."""
-    try:
-        async with asyncio.timeout(timeout_s if timeout_s < float("inf") else None):
-            await work
-    except TimeoutError:
-        pass

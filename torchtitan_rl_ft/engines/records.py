@@ -17,7 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.session_folder import SessionUnreadable
@@ -156,11 +156,11 @@ class EngineRecords:
 
     def read(self) -> list[EngineRecord]:
         """The records of an earlier serving role. Raises RecordsCorrupt."""
-        try:
-            given = json.loads(self.path.read_bytes())
-            return [EngineRecord.from_json(r) for r in given.values()]
-        except FileNotFoundError:
+        if (content := read_if_exists(self.path)) is None:
             return []
+        try:
+            given = json.loads(content)
+            return [EngineRecord.from_json(r) for r in given.values()]
         except (ValueError, KeyError, TypeError, AttributeError) as e:
             raise RecordsCorrupt(
                 f"{self.path} cannot be read ({type(e).__name__}: {e}): end the engines of this "

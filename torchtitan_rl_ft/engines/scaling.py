@@ -25,7 +25,8 @@ from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
 FILE_NAME = "scale.json"
@@ -35,7 +36,7 @@ DRAIN_WAIT_S = 15.0
 report as failed is not applied later."""
 
 
-class ScaleRefused(Exception):
+class ScaleRefused(RouteRefusal):
     """The pool keeps its size; the message says why."""
 
 
@@ -55,13 +56,13 @@ class Scaling:
     def restore(self, job_id: str) -> None:
         """Before the pool opens: use the slots that the job `job_id` last asked for."""
         self._job_id = job_id
+        if (content := read_if_exists(self._file)) is None:
+            return
         try:
-            stored = json.loads(self._file.read_bytes())
+            stored = json.loads(content)
             if (stored["attempt"], stored["configured"]) == (job_id, self._configured):
                 self._pool.plan(scaled_plans(self._shared.rollout, stored["slots"]))
                 self._scaled = True
-        except FileNotFoundError:
-            return
         except (ValueError, LookupError, TypeError) as e:
             cause = f"{self._file} cannot be read ({e!r}); using the configured number of engines"
             ev.emit(self._shared.events, ev.Warn, cause=cause)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import time
 from pathlib import Path
@@ -21,6 +20,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
@@ -86,10 +86,7 @@ class Slot(SupervisedProcess):
         """End the engine, whatever it is doing."""
         if self._incarnation is not None:
             self._incarnation.ending = True
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await cancel_and_wait(self._task)
 
     async def leave(self, limit_s: float) -> None:
         """Drain the engine within `limit_s`, end it and start no other."""

@@ -46,7 +46,7 @@ class Activity:
 
 def titles(server: ProcessId) -> dict[ProcessId, str]:
     """The first word of the title of each living descendant."""
-    return {p: _title(p) for p in process.descendants(server)}
+    return {p: process.command_line(p.pid).partition(" ")[0] for p in process.descendants(server)}
 
 
 async def exit_of(server: ProcessId, worker: ProcessId, title: str) -> WorkerGone | None:
@@ -82,11 +82,3 @@ def stopped(server: ProcessId) -> list[str]:
 
 def listens(server: ProcessId, port: int) -> bool:
     return any(footprint.listens(p, port) for p in (server, *process.descendants(server)))
-
-
-def _title(member: ProcessId) -> str:
-    """Empty if the process is gone."""
-    try:
-        return " ".join(psutil.Process(member.pid).cmdline()).partition(" ")[0]
-    except psutil.NoSuchProcess:
-        return ""

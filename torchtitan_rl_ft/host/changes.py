@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
+
+from torchtitan_rl_ft.host.tasks import wait_up_to
 
 
 class Changes:
@@ -34,9 +35,7 @@ class Changes:
         """Wait up to `timeout_s` for the next change."""
         for outer in self._outer:
             outer._awaited_inner.add(self)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._event.wait()
+        await wait_up_to(self._event.wait(), timeout_s)
 
     async def wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
         """Return True as soon as `predicate()` holds, or False after `timeout_s`."""

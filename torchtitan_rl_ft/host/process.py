@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound
+from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.run_folder import ProcessId
 
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
@@ -202,12 +203,10 @@ def scheduled(target: ProcessId) -> tuple[float, int] | None:
     Both grow while the process works, however busy the host is. Neither grows while it is
     stopped, hung or idle. Returns None if the process is gone or the kernel has no schedstat.
     """
-    try:
-        on_ns, waited_ns, runs = Path(f"/proc/{target.pid}/schedstat").read_text().split()
-    except (OSError, ValueError):
+    fields = proc_file(target.pid, "schedstat").split()
+    if len(fields) != 3 or not target.alive():
         return None
-    if not target.alive():
-        return None
+    on_ns, waited_ns, runs = fields
     return (int(on_ns) + int(waited_ns)) / 1e9, int(runs)
 
 
@@ -250,11 +249,21 @@ def _process_table() -> Iterator[_Entry]:
 
 def _stat(pid: int) -> list[bytes]:
     """The fields of /proc/<pid>/stat that follow the name (see proc(5)); empty if it is gone."""
+    return proc_file(pid, "stat").rpartition(b")")[2].split()
+
+
+def proc_file(pid: int, name: str) -> bytes:
+    """The content of /proc/<pid>/<name>. Empty if the process is gone or hides it."""
     try:
-        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
-            return file.read().rpartition(b")")[2].split()
+        with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
+            return file.read()
     except OSError:
-        return []
+        return b""
+
+
+def command_line(pid: int) -> str:
+    """The arguments of a process, or the title that it has set. Empty if it is gone."""
+    return os.fsdecode(proc_file(pid, "cmdline").replace(b"\0", b" "))
 
 
 def _zombie_returncode(pid: int) -> int | None:
@@ -294,9 +303,7 @@ async def stop_alone(
 ) -> None:
     """Signal `target` but not its descendants, and wait up to `timeout_s` for its exit."""
     kill(target, signum)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await wait_gone(target)
+    await wait_up_to(wait_gone(target), timeout_s)
 
 
 def freeze(roots: Iterable[ProcessId]) -> set[ProcessId]:

@@ -10,7 +10,7 @@ import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
 
 GENERATION_ENV = "TORCHTITAN_RL_FT_GENERATION"
 """The group's generation when the rank was started. Unset if the rank has no launcher."""
@@ -31,10 +31,9 @@ def write(folder: Path, group: str, found: Regrouping) -> None:
 
 
 def read(folder: Path, group: str) -> Regrouping | None:
-    try:
-        return Regrouping(**json.loads(_path(folder, group).read_bytes()))
-    except FileNotFoundError:
+    if (content := read_if_exists(_path(folder, group))) is None:
         return None
+    return Regrouping(**json.loads(content))
 
 
 def _path(folder: Path, group: str) -> Path:

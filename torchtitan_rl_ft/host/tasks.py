@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+import contextlib
+import math
+from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -29,3 +31,19 @@ async def race(*contenders: Coroutine[Any, Any, T]) -> T:
     finally:
         for task in tasks:
             task.cancel()
+
+
+async def wait_up_to(work: Awaitable[object], timeout_s: float | None) -> None:
+    """Return when `work` ends, or cancel it after `timeout_s`, which may be None or infinite."""
+    # Not wait_for: Python 3.11's can lose a cancellation that arrives with the result.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
+            await work
+
+
+async def cancel_and_wait(task: asyncio.Task[Any] | None) -> None:
+    """Return when `task` has cleaned up. Raises its error if it has failed."""
+    if task is not None:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.job.setup import trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
 from torchtitan_rl_ft.rpc import server
@@ -203,9 +204,7 @@ class Scaler:
     async def _remove(self, role: Role) -> None:
         while not role.gone.is_set():
             await self._ask_to_leave(role, "removed by torchtitan scale")
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ASK_AGAIN_S):
-                    await role.gone.wait()
+            await wait_up_to(role.gone.wait(), ASK_AGAIN_S)
         del self._supervisor.job.roles[role.name]
         self._devices.remove(role.name)
         role.unpark("removed")

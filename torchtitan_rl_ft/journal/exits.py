@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
 
 REQUEUE: Final = "requeue"  # the outcome of a job that stops in order to be started again
 LEFT: Final = "left"  # the outcome of one replica group that leaves a running job
@@ -101,10 +101,9 @@ class ExitNote:
 
     def read(self) -> tuple[int, str] | None:
         """The step and reason of the exit; None if there is no note from this job."""
-        try:
-            data = json.loads(self.path.read_bytes())
-        except FileNotFoundError:
+        if (content := read_if_exists(self.path)) is None:
             return None
+        data = json.loads(content)
         if data["attempt"] != self.job_id:
             return None
         return int(data["step"]), str(data["reason"])

@@ -7,7 +7,6 @@ exposes it over HTTP.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +18,7 @@ import msgspec
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import progress
+from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
@@ -236,11 +236,7 @@ class Ledger:
     async def changed(self, timeout_s: float) -> None:
         """Return at the next change of journal or outcome, or after `timeout_s`."""
         self._loop = asyncio.get_running_loop()
-        wakeup = self._wakeup
-        # Not wait_for: Python 3.11's can lose a cancellation that arrives with the wake-up.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await wakeup.wait()
+        await wait_up_to(self._wakeup.wait(), timeout_s)
 
     def _notify(self) -> None:
         """Wake all waiters. Any thread may call this."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
@@ -35,28 +36,26 @@ class OwnerLock:
             if self._folder in self._held:
                 raise JournalBusy(f"{self._folder} is already open in this process")
             try:
-                self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+                self._take(path)
             except OSError as e:
-                raise JournalWriteError(f"cannot open {path}: {e.strerror}") from e
-            try:
-                if not files.lock(self._fd, posix=True):
-                    raise BlockingIOError
-            except OSError as e:
-                owner = _describe(os.pread(self._fd, 4096, 0))
-                os.close(self._fd)
                 if e.errno in NO_LOCKS:
                     raise JournalWriteError(without_locks(self._folder, e.strerror)) from e
-                raise JournalBusy(
-                    f"{self._folder} is in use by {owner}: only one job can use a run folder. "
-                    "End that job, or give this one another job.dump_folder"
-                ) from e
-            try:
-                self._announce()
-            except OSError as e:
-                os.close(self._fd)
                 raise JournalWriteError(f"cannot write {path}: {e.strerror}") from e
             self._held.add(self._folder)
             self._released = False
+
+    def _take(self, path: Path) -> None:
+        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(os.close, self._fd)
+            if not files.lock(self._fd, posix=True):
+                owner = _describe(os.pread(self._fd, 4096, 0))
+                raise JournalBusy(
+                    f"{self._folder} is in use by {owner}: only one job can use a run folder. "
+                    "End that job, or give this one another job.dump_folder"
+                )
+            self._announce()
+            on_error.pop_all()
 
     def _announce(self) -> None:
         owner = {**asdict(ProcessId.current()), "host": socket.gethostname()}

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import runs_module
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.local_folder import local_mirror
+from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job import transport
@@ -191,9 +192,7 @@ async def _supervise(
         return outcome
     finally:
         for task in (shown, watching):
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+            await cancel_and_wait(task)
 
 
 def _fork_server(

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
 from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_ports
-from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.host.tasks import race, wait_up_to
 from torchtitan_rl_ft.platform.loopback import advertised_host
 from torchtitan_rl_ft.preflight.devices import trainer_env
 from torchtitan_rl_ft.reports.otel import export_events
@@ -321,9 +321,8 @@ class RankGroup:
         """Give the ranks time to exit. Releasing their place kills whatever is left."""
         await asyncio.gather(*(rank.inspect() for rank in self._ranks.values()))
         self._signal_ranks(signal.SIGINT if self._graceful else signal.SIGTERM)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RANK_EXIT_TIMEOUT_S):
-                await asyncio.gather(*(rank.wait() for rank in self._ranks.values()))
+        exits = asyncio.gather(*(rank.wait() for rank in self._ranks.values()))
+        await wait_up_to(exits, RANK_EXIT_TIMEOUT_S)
 
 
 def _exit_code(returncode: int) -> int:

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.host.turns import turn
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.rpc.limited_runner import LimitedRunner
 
 logger = logging.getLogger(__name__)
@@ -24,8 +25,8 @@ T = TypeVar("T")
 MAX_BODY_BYTES = 256 * 1024 * 1024
 
 
-class RequestError(Exception):
-    """The request cannot be served; the message goes to the caller as `{"error": ...}`."""
+class RequestError(RouteRefusal):
+    """A refusal that needs no type of its own."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -94,7 +95,7 @@ def authorised(secret: str) -> Any:
         try:
             require_epoch(request)
             return await handler(request)
-        except RequestError as e:
+        except RouteRefusal as e:
             return error_response(e.status, str(e))
         except web.HTTPException:
             raise

@@ -6,11 +6,10 @@ import asyncio
 
 from aiohttp import web
 
-from torchtitan_rl_ft.engines.lending import NotLent
-from torchtitan_rl_ft.rpc.server import RequestError, read_body
+from torchtitan_rl_ft.rpc.server import read_body
 from torchtitan_rl_ft.rpc.serving import Lend, Return, Vacate
 from torchtitan_rl_ft.serving.service import ServingService
-from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
+from torchtitan_rl_ft.serving.session.ownership import Ownership
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 
 
@@ -31,13 +30,10 @@ class LendingRoutes:
         Answers 409 if no slot can be spared.
         """
         asked = await read_body(request, Lend)
-        try:
-            borrows = self._ownership.borrower(asked.attempt)
-            slot = await self._service.lending.lend(
-                borrows, asked.borrower or "", asked.timeout_s, asked.devices
-            )
-        except (NotOwner, NotLent) as e:
-            raise RequestError(409, str(e)) from e
+        job_id = self._ownership.borrower(asked.attempt)
+        slot = await self._service.lending.lend(
+            job_id, asked.borrower or "", asked.timeout_s, asked.devices
+        )
         return web.json_response({"slot": slot, "devices": self._service.devices(slot)})
 
     async def vacate(self, request: web.Request) -> web.Response:
@@ -48,19 +44,13 @@ class LendingRoutes:
         """
         asked = await read_body(request, Vacate)
         needs = Needs(asked.borrower, asked.nodes, asked.devices)
-        try:
-            job_id = self._ownership.borrower(asked.attempt)
-            slots = await asyncio.shield(self._service.lending.vacate(job_id, needs, asked.among))
-        except (NotOwner, NotLent) as e:
-            raise RequestError(409, str(e)) from e
+        job_id = self._ownership.borrower(asked.attempt)
+        slots = await asyncio.shield(self._service.lending.vacate(job_id, needs, asked.among))
         return web.json_response({"slots": slots})
 
     async def give_back(self, request: web.Request) -> web.Response:
         """Start an engine in the lent `slot` again. Idempotent."""
         asked = await read_body(request, Return)
-        try:
-            self._ownership.borrower(asked.attempt)
-            await self._service.lending.give_back(asked.slot)
-        except (NotOwner, NotLent) as e:
-            raise RequestError(409, str(e)) from e
+        self._ownership.borrower(asked.attempt)
+        await self._service.lending.give_back(asked.slot)
         return web.json_response({})

@@ -10,8 +10,6 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from torchtitan_rl_ft.engines.memory import ReleaseFailed
-from torchtitan_rl_ft.engines.scaling import ScaleRefused
 from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_query
 from torchtitan_rl_ft.rpc.serving import (
     STATUS_ROUTE,
@@ -25,10 +23,9 @@ from torchtitan_rl_ft.rpc.serving import (
 from torchtitan_rl_ft.samples import GenerateRequest
 from torchtitan_rl_ft.serving.policy.holder_directory import HolderDirectory
 from torchtitan_rl_ft.serving.policy.offered import with_manifest
-from torchtitan_rl_ft.serving.policy.published import PublishLate, PublishRefused
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
-from torchtitan_rl_ft.serving.service import NotColocated, ServingService
-from torchtitan_rl_ft.serving.session.ownership import NotOwner, Ownership
+from torchtitan_rl_ft.serving.service import ServingService
+from torchtitan_rl_ft.serving.session.ownership import Ownership
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.messages import (
     CopyRequest,
@@ -119,25 +116,17 @@ class Routes:
         """See `PublishRequest`."""
         body = await read_body(request, PublishRequest)
         self._check_publisher(body.attempt)
-        try:
-            async with with_manifest(body, self._directory) as complete:
-                published = await self._service.versions.publish(
-                    complete, lambda: self._check_publisher(body.attempt)
-                )
-        except PublishRefused as e:
-            raise RequestError(409, str(e)) from e
-        except PublishLate as e:
-            raise RequestError(503, str(e)) from e
+        async with with_manifest(body, self._directory) as complete:
+            published = await self._service.versions.publish(
+                complete, lambda: self._check_publisher(body.attempt)
+            )
         if self._ownership is not None:
             await self._ownership.published(body.attempt)
         return web.json_response(msgspec.to_builtins(published))
 
     def _check_publisher(self, job_id: str | None) -> None:
-        try:
-            if self._ownership is not None:
-                self._ownership.check_publisher(job_id)
-        except NotOwner as e:
-            raise RequestError(409, str(e)) from e
+        if self._ownership is not None:
+            self._ownership.check_publisher(job_id)
 
     async def version(self, request: web.Request) -> web.Response:
         """Long poll for a served version above `after`. `awaits_publish` in the answer says why
@@ -183,12 +172,7 @@ class Routes:
     async def release(self, request: web.Request) -> web.Response:
         """Have colocated engines free their device memory for the trainer."""
         body = await read_body(request, ReleaseRequest)
-        try:
-            released = await self._service.release(body.timeout_s, body.wait_s)
-        except NotColocated as e:
-            raise RequestError(409, str(e)) from e
-        except ReleaseFailed as e:
-            raise RequestError(504, str(e)) from e
+        released = await self._service.release(body.timeout_s, body.wait_s)
         if released is None:
             return web.json_response({"released": [], "pending": True})
         return web.json_response({"released": released})
@@ -196,10 +180,7 @@ class Routes:
     async def scale(self, request: web.Request) -> web.Response:
         """Set the number of policy engines (null keeps it) and retry all parked processes."""
         body = await read_body(request, ScaleRequest)
-        try:
-            return web.json_response(await self._service.scale(body.engines, body.gpus))
-        except ScaleRefused as e:
-            raise RequestError(409, str(e)) from e
+        return web.json_response(await self._service.scale(body.engines, body.gpus))
 
     async def shutdown(self, request: web.Request) -> web.Response:
         await self._service.close()

@@ -34,6 +34,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.frozen import require_checkpoint
@@ -49,7 +50,7 @@ from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 
-class NotColocated(Exception):
+class NotColocated(RouteRefusal):
     """The engines share no devices with the trainer, so they have no memory to free."""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import socket
 import time
@@ -11,6 +10,7 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.phase_file import anyone_saves
+from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.journal.exits import AUTORESUME_FILE, ExitNote, ExitRules, Exits, RequestFile
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
@@ -91,10 +91,7 @@ class GracefulExit:
     async def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await cancel_and_wait(self._task)
 
 
 def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:

@@ -10,7 +10,7 @@ import contextlib
 import json
 from dataclasses import asdict, dataclass
 
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.run_folder import RunFolder
 
 FILE = ".fatal.json"
@@ -32,10 +32,9 @@ def declare(folder: RunFolder, exit_code: int, cause: str) -> bool:
 
 
 def declared(folder: RunFolder) -> Fatal | None:
-    try:
-        return Fatal(**json.loads((folder.live / FILE).read_bytes()))
-    except FileNotFoundError:
+    if (content := read_if_exists(folder.live / FILE)) is None:
         return None
+    return Fatal(**json.loads(content))
 
 
 def clear(folder: RunFolder) -> None:

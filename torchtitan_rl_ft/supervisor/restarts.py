@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import bisect
-import contextlib
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.host.tasks import wait_up_to
 
 START_BACKOFF_S = 0.5
 """The first pause between two restarts of an engine or sidecar."""
@@ -155,9 +155,7 @@ class RestartPolicy:
         """Sleep until the next start is due, or until `retry_now`."""
         self._wake = asyncio.Event()
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(retry.delay_s):
-                    await self._wake.wait()
+            await wait_up_to(self._wake.wait(), retry.delay_s)
         finally:
             self._wake = None
 

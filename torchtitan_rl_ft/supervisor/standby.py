@@ -8,7 +8,6 @@ killed and the group restarts normally.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
+from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot
@@ -132,9 +132,7 @@ class Standbys:
     async def wait_for_commit(self, group: str = "") -> None:
         """Wait a bounded time for a commit of the promoted `group`, or of any group if it is empty.
         A standby that started earlier would compete with the group for CPU time."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._settle_timeout_s):
-                await FirstCommit(self._folder.events, group).wait()
+        await wait_up_to(FirstCommit(self._folder.events, group).wait(), self._settle_timeout_s)
         if group and self._slots:
             await self._slots.on_first_commit(group)
 

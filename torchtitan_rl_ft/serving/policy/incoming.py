@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.serving.policy.weight_servers import WORK_LIMIT_S, WeightServers
 from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, read_manifest
@@ -18,12 +19,14 @@ from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 
-class PublishRefused(Exception):
+class PublishRefused(RouteRefusal):
     """The weights are not the announced ones, or belong to another model. Nothing has changed."""
 
 
-class PublishLate(Exception):
+class PublishLate(RouteRefusal):
     """The weights have no number yet. The sender should publish them again."""
+
+    status = 503
 
 
 class Incoming(Protocol):

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session.admission import Admission
 from torchtitan_rl_ft.session_folder import (
@@ -39,7 +40,7 @@ ORPHANS_END_S = 5.0
 Liveness = Callable[[HostProcess], bool | None]
 
 
-class NotOwner(Exception):
+class NotOwner(RouteRefusal):
     """The caller does not own the session, or may not take it over."""
 
 

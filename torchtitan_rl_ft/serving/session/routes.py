@@ -3,14 +3,13 @@ the caller may not own the session."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from torchtitan_rl_ft.rpc.server import RequestError, read_body
+from torchtitan_rl_ft.rpc.server import read_body
 from torchtitan_rl_ft.rpc.serving import Detach
-from torchtitan_rl_ft.serving.session.ownership import Claim, NotOwner, Ownership
+from torchtitan_rl_ft.serving.session.ownership import Claim, Ownership
 from torchtitan_rl_ft.session_folder import Trainer
 
 
@@ -37,33 +36,22 @@ class SessionRoutes:
 
     async def attach(self, request: web.Request) -> web.Response:
         """Give the session to the job in a `Claim`. Repeating the request is harmless."""
-        with _refusals():
-            claim = await read_body(request, Claim)
-            await self._ownership.attach(claim)
+        claim = await read_body(request, Claim)
+        await self._ownership.attach(claim)
         await self._serve(claim)
         return web.json_response({"version": self._version(), "engines": self._engines()})
 
     async def detach(self, request: web.Request) -> web.Response:
         """The owner leaves. The session is retained for the next job, or disposed of."""
-        with _refusals():
-            asked = await read_body(request, Detach)
-            if asked.outcome == "retain":
-                await self._ownership.detach(asked.attempt)
-            else:
-                self._ownership.check_own(asked.attempt)
-                await self._dispose()
+        asked = await read_body(request, Detach)
+        if asked.outcome == "retain":
+            await self._ownership.detach(asked.attempt)
+        else:
+            self._ownership.check_own(asked.attempt)
+            await self._dispose()
         return web.json_response({})
 
     async def trainers(self, request: web.Request) -> web.Response:
         """Register a `Trainer`, which the session kills if its job dies."""
-        with _refusals():
-            await self._ownership.register(await read_body(request, Trainer))
+        await self._ownership.register(await read_body(request, Trainer))
         return web.json_response({})
-
-
-@contextlib.contextmanager
-def _refusals() -> Generator[None]:
-    try:
-        yield
-    except NotOwner as e:
-        raise RequestError(409, str(e)) from e

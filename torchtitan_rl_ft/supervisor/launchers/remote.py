@@ -20,7 +20,7 @@ from signal import Signals
 from typing import Any, Protocol
 
 from torchtitan_rl_ft.host import epochs, ports
-from torchtitan_rl_ft.host.tasks import in_background, race
+from torchtitan_rl_ft.host.tasks import in_background, race, wait_up_to
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, PlaceLost, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.mirror import PlaceMirror
@@ -213,8 +213,7 @@ async def _probe(actor: Actor) -> None:
     then repeats the pending ones."""
     while True:
         await asyncio.sleep(PROBE_INTERVAL_S)
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(actor.call("identify"), PROBE_INTERVAL_S)
+        await wait_up_to(actor.call("identify"), PROBE_INTERVAL_S)
 
 
 @contextlib.contextmanager

@@ -68,10 +68,7 @@ class WeightServerApp:
         return [*posts, web.get(m.FILE_ROUTE, self.read_file)]
 
     async def read_file(self, request: web.Request) -> web.FileResponse:
-        try:
-            buffer, name = self._store[request.match_info["id"]], request.match_info["name"]
-        except UnknownBuffer as e:
-            raise RequestError(404, str(e)) from e
+        buffer, name = self._store[request.match_info["id"]], request.match_info["name"]
         if name not in (MANIFEST_FILE, WEIGHTS_FILE):
             raise RequestError(404, f"only {MANIFEST_FILE} and {WEIGHTS_FILE} can be read")
         return web.FileResponse(buffer.folder / name)
@@ -85,8 +82,6 @@ class WeightServerApp:
             answer = await self._handlers[type(message)](message)
         except msgspec.DecodeError as e:
             raise RequestError(400, f"invalid request: {e}") from e
-        except UnknownBuffer as e:
-            raise RequestError(404, str(e)) from e
         except agent.NixlError as e:
             raise RequestError(502, str(e)) from e
         except agent.NixlUnavailable as e:

@@ -29,6 +29,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.folder import copy_assets
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image
@@ -58,8 +59,10 @@ SHARED_FILE = ".shared"
 """Marks the folder of a shared upload, also for the next process."""
 
 
-class UnknownBuffer(Exception):
+class UnknownBuffer(RouteRefusal):
     """The buffer was abandoned or recycled, or it holds other weights."""
+
+    status = 404
 
 
 @dataclass(eq=False)
