@@ -4,10 +4,10 @@ A pool has slots, and a slot runs one engine after another. Start reading at `po
 then `incarnation`.
 
 The pool       pool, shared, groups (the plan of each slot), roles (active or standby), unit
-Its size       scaling, capacity, lending, lent_slots
+Its size       scaling, lending, lent_slots
 A slot         slot, external, incarnation, engine, states
 Processes      launch (command lines), environment, process, workers, records, adoption
 Health         verdict (decisions), prober, health_times
-Weights        updates, held_versions, memory (colocation)
+Weights        updates, memory (colocation)
 Requests       client, streaming, samples, sample_times, pair, drain, deregistration, profiles
 """

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import aiohttp
+
+from torchtitan_rl_ft.engines.client import EngineClient, EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState
 from torchtitan_rl_ft.engines.roles import STANDS_BY, EngineRole
+from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.supervisor.launchers.base import Place
 
 LENT = "its slot is lent"
+
+ASK_TIMEOUT_S = 2.0
 
 
 @dataclass
@@ -84,3 +91,18 @@ def inherited_roles(
             for i, p in enumerate(own)
         }
     return found
+
+
+async def highest_held(http: aiohttp.ClientSession, records: Iterable[EngineRecord]) -> int:
+    """The highest version number that an engine reports, or 0. Engines with their start weights
+    ("default") and engines that do not answer are ignored. Numbering continues above it, even if
+    the stored numbers were lost."""
+    return max(await asyncio.gather(*(_held(http, r) for r in records)), default=0)
+
+
+async def _held(http: aiohttp.ClientSession, record: EngineRecord) -> int:
+    client = EngineClient(http, record.url, f"engine-{record.slot}", api_key=record.api_key)
+    try:
+        return await client.held_version(ASK_TIMEOUT_S) or 0
+    except (EngineUnreachable, EngineRefused, AnswerInvalid):
+        return 0

@@ -31,7 +31,7 @@ class Colocation:
     def open(self, memory_lent: bool) -> None:
         """Call it before any engine starts. `memory_lent`: an earlier serving role had lent it."""
         if memory_lent or claimants(self._shared.folder):
-            self._lend(claimed=not memory_lent)
+            self._shared.lend_memory(claimed=not memory_lent)
 
     async def release(self, limit_s: float, wait_s: float | None = None) -> list[int] | None:
         """Have all engines release their memory, and return their slots. Returns None if that takes
@@ -41,7 +41,7 @@ class Colocation:
         back. In that case this raises ReleaseFailed, once the engine has exited.
         """
         if not self._shared.memory_lent:
-            self._lend(claimed=bool(claimants(self._shared.folder)))
+            self._shared.lend_memory(claimed=bool(claimants(self._shared.folder)))
         if self._releasing is None or self._releasing.done():
             self._releasing = asyncio.create_task(self._release_all(limit_s))
         done, _ = await asyncio.wait({self._releasing}, timeout=wait_s)
@@ -58,18 +58,11 @@ class Colocation:
             while True:
                 await shared.changes.wait_until(lambda: shared.memory_wanted, math.inf)
                 await self._wait_for_trainers()
-                shared.memory_lent = shared.memory_wanted = False
+                shared.regain_memory()
                 ev.emit(shared.events, ev.Memory, phase="take")
-                shared.changes.notify()
         finally:
             if self._releasing is not None:
                 self._releasing.cancel()
-
-    def _lend(self, *, claimed: bool) -> None:
-        """Engines that a trainer interrupts continue after it. Otherwise they wait for the next
-        version or request."""
-        self._shared.memory_lent, self._shared.memory_wanted = True, claimed
-        self._shared.changes.notify()
 
     async def _wait_for_trainers(self) -> None:
         """The hang detector bounds this wait: it kills a rank that makes no progress."""

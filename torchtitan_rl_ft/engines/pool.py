@@ -213,9 +213,7 @@ class EnginePool:
 
     def take_memory_back(self) -> None:
         """Let engines restore their memory with their next install, once no trainer claims it."""
-        if self._shared.memory_lent:
-            self._shared.memory_wanted = True
-            self._shared.changes.notify()
+        self._shared.want_memory()
 
     def groups(self) -> list[dict[str, Any]]:
         """The status of each group, including how many engines serve its target."""

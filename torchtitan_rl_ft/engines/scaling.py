@@ -6,11 +6,14 @@ completes the change. The count holds only for the job that asked for it.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import math
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
+
+import psutil
 
 from torchtitan_rl_ft.config.derived.groups import (
     engine_groups,
@@ -18,7 +21,6 @@ from torchtitan_rl_ft.config.derived.groups import (
     slot_groups,
     takes_versions,
 )
-from torchtitan_rl_ft.engines.capacity import device_problem, memory_problem, trainer_conflict
 from torchtitan_rl_ft.engines.groups import scaled_plans
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, EngineRole
@@ -26,6 +28,7 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
+from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
@@ -34,6 +37,9 @@ FILE_NAME = "scale.json"
 DRAIN_WAIT_S = 15.0
 """How long a request waits for earlier leavers. Callers wait longer, so that a request that they
 report as failed is not applied later."""
+
+MIN_ENGINE_BYTES = 256 << 20
+"""Importing torch alone takes this much."""
 
 
 class ScaleRefused(RouteRefusal):
@@ -100,7 +106,7 @@ class Scaling:
         added = self._free_slots(engines - previous)
         slots = [*added, *(s.index for s in self._pool.slots)]
         devices = [d for slot in slots for d in self._shared.commands.devices(slot)]
-        if self._on_this_host and (problem := trainer_conflict(devices, gpus)):
+        if self._on_this_host and (problem := _trainer_conflict(devices, gpus)):
             raise ScaleRefused(problem)
         if engines != previous:
             self._apply(added, self._leavers(previous - engines))
@@ -141,7 +147,7 @@ class Scaling:
                 return None
             devices = self._shared.commands.devices
             pids = [e.process.id.pid for e in self._pool.engines]
-            return memory_problem(more, pids) or device_problem(
+            return _memory_problem(more, pids) or _device_problem(
                 [d for slot in self._free_slots(more) for d in devices(slot)],
                 [d for slot in self._pool.slots for d in devices(slot.index)],
             )
@@ -176,3 +182,38 @@ class Scaling:
     def _write(self, slots: Sequence[int]) -> None:
         stored = {"attempt": self._job_id, "configured": self._configured, "slots": sorted(slots)}
         write_atomic(self._file, json.dumps(stored).encode())
+
+
+def _memory_problem(more: int, engine_pids: Iterable[int]) -> str | None:
+    """Why `more` engines cannot fit in main memory, judged by the running servers."""
+    each = MIN_ENGINE_BYTES
+    for pid in engine_pids:
+        with contextlib.suppress(psutil.Error):
+            each = max(each, psutil.Process(pid).memory_info().rss)
+    available = psutil.virtual_memory().available
+    if more * each <= available:
+        return None
+    return (
+        f"an engine needs at least {each >> 20} MiB of main memory and {available >> 20} MiB are "
+        f"available: add at most {available // each}"
+    )
+
+
+def _device_problem(wanted: Collection[int], taken: Collection[int]) -> str | None:
+    """Why new engines cannot have the GPUs `wanted`."""
+    if shared := set(wanted) & set(taken):
+        return f"GPU {min(shared)} already has an engine: remove --base-gpu-id from engine_args"
+    visible = len(visible_gpus())
+    if wanted and visible and max(wanted) >= visible:
+        return f"the engines would need {max(wanted) + 1} GPUs and {visible} are visible"
+    return None
+
+
+def _trainer_conflict(wanted: Collection[int], allowed: Collection[int] | None) -> str | None:
+    """Why engines cannot be on the GPUs `wanted`, if trainers leave them only `allowed`."""
+    if allowed is None or not (shared := set(wanted) - set(allowed)):
+        return None
+    return (
+        f"an engine and a replica group would both need GPU {min(shared)}: scale one of them down "
+        "first, and wait until it has stopped"
+    )

@@ -78,7 +78,7 @@ class Shared:
     @contextlib.asynccontextmanager
     async def launch(self, slot: int) -> AsyncGenerator[None]:
         """Wrap the launch of an engine, so that it neither takes lent memory nor goes unnoticed by
-        a release."""
+        a request to release memory."""
         await self.changes.wait_until(lambda: not self.memory_lent, math.inf)
         self.launching.add(slot)
         try:
@@ -86,6 +86,21 @@ class Shared:
         finally:
             self.launching.discard(slot)
             self.changes.notify()
+
+    def lend_memory(self, *, claimed: bool) -> None:
+        """If a trainer has `claimed` the memory, the engines continue when it is done. Otherwise
+        they wait for the next version or request."""
+        self.memory_lent, self.memory_wanted = True, claimed
+        self.changes.notify()
+
+    def want_memory(self) -> None:
+        if self.memory_lent:
+            self.memory_wanted = True
+            self.changes.notify()
+
+    def regain_memory(self) -> None:
+        self.memory_lent = self.memory_wanted = False
+        self.changes.notify()
 
     def unit(self, plan: SlotPlan) -> Unit:
         return self.units.setdefault(plan.unit, Unit())

@@ -14,12 +14,11 @@ import aiohttp
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.adoption import Inheritance, inherit
+from torchtitan_rl_ft.engines.adoption import Inheritance, highest_held, inherit
 from torchtitan_rl_ft.engines.colocation import Colocation
 from torchtitan_rl_ft.engines.deregistration import Deregistration
 from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
-from torchtitan_rl_ft.engines.held_versions import highest_held
 from torchtitan_rl_ft.engines.launch import EngineCommands
 from torchtitan_rl_ft.engines.lending import Lending
 from torchtitan_rl_ft.engines.lent_slots import FILE_NAME as LENT_SLOTS_FILE

@@ -63,7 +63,7 @@ from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, sig
 from torchtitan_rl_ft.trainer.process.fence import Fence
 from torchtitan_rl_ft.trainer.process.long_work import long_work
 from torchtitan_rl_ft.trainer.replica import nccl
-from torchtitan_rl_ft.trainer.replica.group import ReplicaGroup, epochs_of
+from torchtitan_rl_ft.trainer.replica.group import GroupHooks, ReplicaGroup, epochs_of
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
 from torchtitan_rl_ft.trainer.replica.peers import Peers
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
@@ -382,7 +382,21 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.loop.window is not None:
             state.add_tensors(self.loop.window.own_tensors)
         state.add_reader(self.checkpointer.maybe_wait_for_staging)
-        self.ft_manager.on_quorum = self.turns.take
+
+    def _hooks(self) -> GroupHooks:
+        def any_replaced(members: list[str]) -> bool:
+            if (fence := self._fence) is None:
+                return False
+            return self.link.ask(lambda: fence.any_revoked(epochs_of(members)))
+
+        return GroupHooks(
+            while_waiting=lambda: addresses.raise_if_job_failed(self.run_folder),
+            on_quorum=self.turns.take,
+            around_heal=lambda: long_work(self.link),
+            before_overwrite=self.checkpointer.maybe_wait_for_staging,
+            dead_groups=self.loop.recovery.dead_groups,
+            any_replaced=any_replaced,
+        )
 
     @property
     def _colocated(self) -> bool:
@@ -403,15 +417,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if self.device.type != "cpu":
             trim_heap()  # initialization and loading have freed large buffers
         state = self.train_state
-        self.ft_manager.while_waiting = lambda: addresses.raise_if_job_failed(self.run_folder)
-        self.ft_manager.before_overwrite = self.checkpointer.maybe_wait_for_staging
-        self.ft_manager.around_heal = lambda: long_work(self.link)
-        if (fence := self._fence) is not None:
-            self.ft_manager.any_replaced = lambda members: self.link.ask(
-                lambda: fence.any_revoked(epochs_of(members))
-            )
         self.ft_manager.join(
-            self.state, self.run_folder.secret(), state.step, state.batches_committed
+            self.state, self.run_folder.secret(), state.step, state.batches_committed, self._hooks()
         )
         # A colocated group's state is off its device while it waits.
         if (heal := self.ft_manager.idle_heal) is not None and not self._colocated:

@@ -106,6 +106,29 @@ class Quorum:
         return [member.split(":")[0] for member in self.members]
 
 
+@dataclass(frozen=True, kw_only=True)
+class GroupHooks:
+    """What a group calls in its trainer once it has joined."""
+
+    while_waiting: Callable[[], None] = lambda: None
+    """Called periodically during a long wait for a quorum; it raises to give up."""
+
+    on_quorum: Callable[[], None] = lambda: None
+    """Called on torchft's thread when a quorum has formed, before it connects or heals."""
+
+    around_heal: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
+    """All ranks are in this context while any member heals."""
+
+    before_overwrite: Callable[[], None] = lambda: None
+    """Called before a heal writes to this group's tensors."""
+
+    dead_groups: Callable[[], set[int]] = set
+    """Asks the ledger for the ids of dead groups. Called from other threads."""
+
+    any_replaced: Callable[[list[str]], bool] = lambda members: False
+    """Whether the supervisor has replaced one of these members. Called on torchft's thread."""
+
+
 class ReplicaGroup(TorchFTManager):
     """TorchTitan's manager with our timeouts, transport and rendezvous.
 
@@ -129,7 +152,7 @@ class ReplicaGroup(TorchFTManager):
         run = os.environ.get(RUN_ENV)
         self._leases = Leases(RunFolder(run)) if run else None
         self._renewal: LeaseRenewal | None = None
-        self._lost = LostMembers(self._leases, lambda: self.dead_groups())
+        self._lost = LostMembers(self._leases, lambda: self.hooks.dead_groups())
         self._process_group = InterruptibleGroup(
             config.process_group if config.enable else "gloo",
             timedelta(milliseconds=config.process_group_timeout_ms),
@@ -141,29 +164,12 @@ class ReplicaGroup(TorchFTManager):
         self._healing = contextlib.ExitStack()
         self.peers = Peers()
         self._deadline = QuorumDeadline(self.peers, config.quorum_timeout_s)
-        self.while_waiting: Callable[[], None] = lambda: None
-        """Called periodically during a long wait for a quorum; it raises to give up."""
-
-        self.on_quorum: Callable[[], None] = lambda: None
-        """Called on torchft's thread when a quorum has formed, before it connects or heals."""
-
+        self.hooks = GroupHooks()
         self.quorum_id = 0
         """The lighthouse's id of the last quorum."""
 
         self.collective_failed = False
         """Whether an error was reported in the last attempt, before its vote."""
-
-        self.around_heal: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
-        """All ranks are in this context while any member heals."""
-
-        self.before_overwrite: Callable[[], None] = lambda: None
-        """Called before a heal writes to this group's tensors."""
-
-        self.dead_groups: Callable[[], set[int]] = set
-        """Asks the ledger for the ids of dead groups. Called from other threads."""
-
-        self.any_replaced: Callable[[list[str]], bool] = lambda members: False
-        """Whether the supervisor has replaced one of these members. Called on torchft's thread."""
 
     @property
     @override
@@ -183,9 +189,12 @@ class ReplicaGroup(TorchFTManager):
         """For a promoted standby. Call it before `join`."""
         self.replica_id = self.config.replica_id = replica_id
 
-    def join(self, state: LiveState, secret: str, step: int, batches_committed: int) -> None:
+    def join(
+        self, state: LiveState, secret: str, step: int, batches_committed: int, hooks: GroupHooks
+    ) -> None:
         """Build torchft's manager. Call it only when the group is ready to train: a manager that
         sends heartbeats without asking for a quorum counts against the majority."""
+        self.hooks = hooks
         if not self.enabled:
             return
         c = self.config
@@ -196,7 +205,7 @@ class ReplicaGroup(TorchFTManager):
         def own_state() -> dict[str, Any]:
             assert self._manager is not None, "this group has left"
             self._manager.begin_overwrite()
-            self.before_overwrite()
+            self.hooks.before_overwrite()
             return {"user": {STATE_KEY: state.state_dict()}}  # as torchft nests it
 
         self._heal_barrier = HealBarrier(
@@ -219,7 +228,9 @@ class ReplicaGroup(TorchFTManager):
             self._manager = self._build_manager(host, timeout)
         if self._leases is not None and rank == 0:
             self._renewal = self._take_lease(self._leases, self._manager)
-        self._client = RendezvousClient(self._manager._client, self._on_quorum, self.any_replaced)
+        self._client = RendezvousClient(
+            self._manager._client, self._on_quorum, self.hooks.any_replaced
+        )
         patch(self._manager, "_client", self._client)
 
         def load(value: Any) -> None:
@@ -264,7 +275,7 @@ class ReplicaGroup(TorchFTManager):
         )
 
     def _while_waiting(self) -> None:
-        self.while_waiting()
+        self.hooks.while_waiting()
         if self._client is not None and self._client.latest is None:
             try:
                 self._deadline.check()
@@ -273,10 +284,10 @@ class ReplicaGroup(TorchFTManager):
                     raise
 
     def _on_quorum(self) -> None:
-        self.on_quorum()
+        self.hooks.on_quorum()
         latest = self._client.latest if self._client else None
         if latest is not None and latest.max_world_size < latest.replica_world_size:
-            self._healing.enter_context(self.around_heal())
+            self._healing.enter_context(self.hooks.around_heal())
 
     def _take_lease(self, leases: Leases, manager: torchft.Manager) -> LeaseRenewal:
         member = manager._store.get(REPLICA_ID_KEY).decode()
@@ -297,7 +308,8 @@ class ReplicaGroup(TorchFTManager):
         if self._client is None or (latest := self._client.latest) is None or not latest.heal:
             return
         donor = latest.replica_ids[latest.recover_src_replica_rank]
-        lost = LostMembers(self._leases, self.dead_groups)  # `_lost` has just asked the ledger
+        # Not `_lost`, which has just asked the ledger.
+        lost = LostMembers(self._leases, self.hooks.dead_groups)
         if lost.among(_replica_ids([donor]), self.replica_id, math.inf):
             raise HealFailed(f"{trainer_name(donor)} ended while this group fetched its state")
 

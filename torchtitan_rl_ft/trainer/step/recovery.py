@@ -51,9 +51,6 @@ class Recovery:
     _refused_members: list[str] = field(default_factory=list)  # until the next quorum
     _joined: bool = False  # this process has been in a quorum
 
-    def __post_init__(self) -> None:
-        self.group.dead_groups = self._dead_groups
-
     def attach(self) -> None:
         """Load the state that the ledger names for a new process, skipping damaged checkpoints."""
         self.phases.enter("attach")
@@ -76,9 +73,9 @@ class Recovery:
 
         def is_lost() -> bool:
             members, own_id = {"donor": donor.replica_id}, self.group.replica_id
-            return bool(LostMembers(None, self._dead_groups).among(members, own_id, math.inf))
+            return bool(LostMembers(None, self.dead_groups).among(members, own_id, math.inf))
 
-        with self.group.around_heal():
+        with self.group.hooks.around_heal():
             transfer = self.group.idle_heal.fetch(donor, self.link, is_lost)
         if transfer is None:
             self.attach()
@@ -145,7 +142,7 @@ class Recovery:
                 raise NumericStop(f"step {work.step}: {result.cause}")
         self._count_refusal(work.step, work.quorum.members, result.cause)
 
-    def _dead_groups(self) -> set[int]:
+    def dead_groups(self) -> set[int]:
         """Every rank asks for itself, because each waits in a process group of its own."""
         try:
             return self.ledger.client.dead_groups(DEAD_GROUPS_DEADLINE_S)
