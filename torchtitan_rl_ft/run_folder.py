@@ -9,7 +9,7 @@ Layout (`job.dump_folder` is the run folder itself):
     metrics.jsonl          one object per committed step
     journal/               ledger and sealed batches (SQLite, WAL)
     scratch/               the journal of a debug mode, while it runs
-    checkpoint/            TorchTitan checkpoints, step-N-<token>/
+    checkpoint/            TorchTitan checkpoints, step-N-<history id>/
     weights/               published policies, newest last
     adapters/              the LoRA adapters of the newest policies
     model/                 the tiny model directory, when the job makes its own
@@ -255,7 +255,7 @@ class RunFolder:
     def _role_file(self, name: str) -> Path:
         return self.live / "roles" / f"{name}.json"
 
-    # Token ------------------------------------------------------------------------------
+    # Secret -----------------------------------------------------------------------------
 
     def secret(self, create: bool = False) -> str:
         """The run's secret for every HTTP route.
@@ -271,7 +271,7 @@ class RunFolder:
             fd, temp = tempfile.mkstemp(dir=path.parent)  # mode 0600
             with os.fdopen(fd, "w") as f:
                 f.write(secrets.token_urlsafe(24))
-            with contextlib.suppress(FileExistsError):  # another role was first; use its token
+            with contextlib.suppress(FileExistsError):  # another role was first; use its secret
                 os.link(temp, path)
             os.unlink(temp)
         try:

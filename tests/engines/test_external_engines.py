@@ -175,7 +175,8 @@ async def test_an_address_that_never_answers_ends_the_pool_when_the_floor_needs_
                 await watch
         assert time.monotonic() - began > 1.0
         assert "0 of 2 engines are left, rollout.min_engines is 1: external-" in str(failure.value)
-        assert "rollout.external_urls) did not answer; 1.5 s are over" in str(failure.value)
+        assert "rollout.external_urls) did not become ready within 1.5 s" in str(failure.value)
+        assert "(engine_start_timeout_s): it did not answer" in str(failure.value)
 
 
 async def test_an_external_engine_with_an_admin_key(tmp_path, model, owners, monkeypatch):

@@ -77,7 +77,8 @@ def test_a_second_sigterm_leaves_a_save_a_bounded_time(start):
     time.sleep(SAME_SIGNAL_S + 0.5)
     job.process.send_signal(signal.SIGTERM)
     code, cause, _ = job.outcome()
-    assert code == ExitCode.REQUEUE and cause.startswith("SIGTERM again, and not saved within")
+    assert code == ExitCode.REQUEUE and cause.startswith("no checkpoint within")
+    assert "s of the second SIGTERM" in cause
 
 
 def test_ctrl_c_is_the_end_at_once_all_the_same(start):

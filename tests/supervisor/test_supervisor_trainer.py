@@ -279,7 +279,7 @@ def test_a_rank_that_is_killed_since_it_was_still_starting_is_not_counted(folder
         ("restart", "role", "trainer-1.1"),
         ("restart", "role", "trainer-1.0"),
     ]
-    assert events[1]["cause"] == "did not come to generation 1: starting"
+    assert events[1]["cause"] == "missed the rendezvous of in-process restart 1 (phase: starting)"
 
 
 def test_ranks_that_die_too_often_end_their_group(folder):

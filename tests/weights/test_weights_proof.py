@@ -203,7 +203,7 @@ def test_a_rank_that_keeps_its_weights_is_no_witness() -> None:
     assert "rank 1 are those from before" in (proof.problem(torn, old, "digest-1") or "")
     assert "a second load" in (proof.problem(torn, torn, None) or "")
     assert proof.problem(new, torn, None) is None
-    assert "1 ranks gave checksums" in (proof.problem(new[:1], old[:1], "digest-1") or "")
+    assert "checksums for 1 ranks" in (proof.problem(new[:1], old[:1], "digest-1") or "")
     # If rank 1 really has no new weights, a replacement shows that.
     proof, initial = Proof("digest-2", None), [{"a": "0"}, {"a": "0"}]
     assert proof.problem(torn, old, "digest-1") and proof.problem(torn, initial, None) is None

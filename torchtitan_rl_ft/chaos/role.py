@@ -38,9 +38,8 @@ def main(resolved: Resolved) -> int:
     """Inject the plan of `resolved`, until SIGTERM or SIGINT."""
     folder, chaos = resolved.run_folder, resolved.sections.chaos
     stop = stop_event()
-    start_number = start_count()
     events = EventLog(
-        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_count()
     )
     export_events(events, resolved.sections.otel, folder.secret())
     try:

@@ -231,7 +231,7 @@ class EngineClient:
         with self._parsing("checksums"):
             ranks = [dict(rank["checksums"]) for rank in answer["ranks"]]
         if not ranks:
-            raise AnswerInvalid(f"{self.name}: no rank gave checksums")
+            raise AnswerInvalid(f"{self.name}: no rank reported checksums")
         return ranks
 
     # Memory -------------------------------------------------------------------------------

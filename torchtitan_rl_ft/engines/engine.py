@@ -107,7 +107,7 @@ class Engine:
 
     @property
     def live(self) -> bool:
-        """Up and not on its way out."""
+        """Whether it is up and is not being stopped."""
         return self.state not in (
             EngineState.STARTING,
             EngineState.DRAINING,

@@ -72,7 +72,7 @@ class ExternalProcess(EngineProcess):
     async def end(self, timeout_s: float) -> list[ProcessId]:
         raise AssertionError(f"{self.url} is external, so it is never stopped")
 
-    def record(self, slot: int, group: str, duty: str) -> EngineRecord:
+    def record(self, slot: int, group: str, role: str) -> EngineRecord:
         raise AssertionError(f"{self.url} is external, so it has no record")
 
 
@@ -189,8 +189,8 @@ class ExternalSlot(Slot):
         if self._limit_left_s() <= 0 and self.parked_reason is None:
             limit_s = self._shared.rollout.engine_start_timeout_s
             self.park(
-                f"({self._url}, rollout.external_urls) {why}; {limit_s:g} s are over "
-                "(engine_start_timeout_s)",
+                f"({self._url}, rollout.external_urls) did not become ready within {limit_s:g} s "
+                f"(engine_start_timeout_s): it {why}",
                 self._shared.rollout.health_check_interval,
             )
 

@@ -157,7 +157,7 @@ class SGLangCommands:
         return Preload(argv, sglang_fork_server.shared_env)
 
     def fingerprint(self, slot: int) -> str:
-        """That of the command line on this host, wherever the engine runs."""
+        """Hash the command line for this host, even if the engine runs on another."""
         plan, program = slot_plan(self._rollout, slot), self._program(PROGRAMS)
         if not self.on_cpu:  # the name in sessions of release 5b6c6ea, whose engines stay adoptable
             program = [program[0], "-m", "sglang.launch_server"]

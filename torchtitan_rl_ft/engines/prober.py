@@ -49,7 +49,7 @@ class Prober:
         self._awake_s = AwakeClock()
 
     def _stalled_s(self) -> float:
-        """For how long so far serving itself could neither send a probe nor read an answer."""
+        """The total time for which serving itself could not send probes or read answers."""
         return time.monotonic() - self._awake_s()
 
     def judge_by(self, limits: HealthLimits) -> None:

@@ -241,7 +241,7 @@ class EngineProcess:
                 await place.call(remove_files, self.scratch.get(node), self.shared_memory[node])
         return sorted(set().union(*survivors), key=lambda p: p.pid)
 
-    def record(self, slot: int, group: str, duty: str) -> EngineRecord:
+    def record(self, slot: int, group: str, role: str) -> EngineRecord:
         return EngineRecord(
             slot=slot,
             url=self.url,
@@ -254,7 +254,7 @@ class EngineProcess:
             shared_memory=self.shared_memory.get(HERE, frozenset()),
             group=group,
             bootstrap_port=self.bootstrap_port,
-            duty=duty,
+            duty=role,
             admin_key=self.admin_key,
             api_key=self.api_key,
         )

@@ -60,6 +60,7 @@ class EngineRecord:
     group: str = "policy"
     bootstrap_port: int | None = None
     duty: str = "active"
+    """Its `EngineRole`, under the stored name."""
     up: bool = False
     """It has finished starting."""
 

@@ -74,7 +74,7 @@ class Scaling:
             ev.emit(self._shared.events, ev.Warn, cause=cause)
 
     def finish_removals(self, ended: Iterable[int]) -> None:
-        """Report the leavers among `ended`, the slots of an earlier role's rejected engines."""
+        """Report the removals that an earlier role began. `ended` lists the slots not adopted."""
         if self._scaled:
             for index in sorted(set(ended) - {s.index for s in self._pool.slots}):
                 self._report("removed", f"engine-{index}")
@@ -168,7 +168,7 @@ class Scaling:
         return sorted(slots, key=lambda s: (s.parked_reason is None, s.up, -s.index))[: max(0, n)]
 
     def _apply(self, added: Sequence[int], removed: Sequence[Slot]) -> None:
-        """Never yields, so no lent or promotion comes between the choice and its effect."""
+        """Never yields, so no slot is lent or promoted between the choice and its effect."""
         self._write([*(s.index for s in self._pool.slots if s not in removed), *added])
         self._scaled = True
         for slot in removed:

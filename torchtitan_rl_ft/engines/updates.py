@@ -40,7 +40,7 @@ class Retire(Exception):
 
 async def update(engine: Engine, target: Target, shared: Shared) -> None:
     """Have `engine` serve `target`, or leave it STALE if another target was set meanwhile. If the
-    release is damaged, the engine waits for another one. Raises Retire."""
+    version is damaged, the engine waits for another one. Raises Retire."""
     frozen = not engine.plan.takes_versions
     if engine.client.released:
         # Record this first: if serving dies now, its successor must not wait for the memory.
@@ -67,13 +67,13 @@ def _is_outdated(engine: Engine, target: Target, shared: Shared) -> bool:
 
 def _report_damage(engine: Engine, target: Target, shared: Shared, error: WeightsInvalid) -> None:
     """Emits one event per engine and version, although the engine keeps retrying."""
-    version = target.numbered.number
-    if engine.damage_told != version:
-        engine.damage_told = version
+    number = target.numbered.number
+    if engine.damage_told != number:
+        engine.damage_told = number
         lost = isinstance(error, WeightsLost)
-        cause = f"version {version} is {'lost' if lost else 'damaged'}: {error}"
-        ev.emit(shared.events, ev.Fault, cause=cause, version=version, subject=engine.name)
-    shared.damaged = version
+        cause = f"version {number} is {'lost' if lost else 'damaged'}: {error}"
+        ev.emit(shared.events, ev.Fault, cause=cause, version=number, subject=engine.name)
+    shared.damaged = number
     shared.changes.notify()
 
 
@@ -84,7 +84,7 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
     if engine.unproved:
         engine.unproved = False
         work = installer.prove(engine.client, numbered, proof)
-        if (problem := await _attempt(engine, target, shared, work)) is None:
+        if (problem := await _try_to_serve(engine, target, shared, work)) is None:
             return
         if isinstance(problem, EngineTimeout):  # an install would time out as well
             raise Retire(f"the adopted engine cannot report its weights: {problem}")
@@ -93,7 +93,7 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
     while True:
         digest_before, engine.digest = engine.digest, None
         work = _install(installer, engine, numbered, proof, digest_before, shared)
-        if (problem := await _attempt(engine, target, shared, work)) is None:
+        if (problem := await _try_to_serve(engine, target, shared, work)) is None:
             return
         if isinstance(problem, VersionSuperseded):  # the newer one is about to be the target
             await shared.changes.wait_until(
@@ -161,20 +161,20 @@ async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> N
         engine.move(EngineState.SERVING, reason)
 
 
-async def _attempt(
+async def _try_to_serve(
     engine: Engine, target: Target, shared: Shared, work: Coroutine[Any, Any, Installed]
 ) -> Exception | None:
     """Run `work` and return its error, or None if the engine now serves `target`. Raises Retire,
     WeightsInvalid."""
-    version = target.numbered.number
+    number = target.numbered.number
     with contextlib.closing(work):
         async with exclusive(engine, shared.rollout.install_timeout_s):
-            engine.move(EngineState.INSTALLING, f"takes version {version}")
+            engine.move(EngineState.INSTALLING, f"takes version {number}")
             try:
                 took = await work
             except (*ENGINE_ERRORS, WeightsInvalid) as e:
                 engine.version = None
-                engine.move(EngineState.STALE, f"version {version} not installed: {e}")
+                engine.move(EngineState.STALE, f"version {number} not installed: {e}")
                 if isinstance(e, WeightsInvalid):
                     raise
                 return e

@@ -82,7 +82,7 @@ class Scaler:
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
-        """Serve `POST /v1/scale` on loopback, behind the run's token."""
+        """Serve `POST /v1/scale` on loopback, behind the run's secret."""
         app = server.make_app(self._secret, [web.post("/v1/scale", self._scale)])
         url, runner = await server.start(app, grace_s=0.5)
         if self._supervisor.job.cluster is not None:

@@ -1,4 +1,4 @@
-"""Prepares a job's run folder, token and model, and lists its roles."""
+"""Prepares a job's run folder, secret and model, and lists its roles."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ def prepare(
 
 def join(resolved: Resolved) -> Resolved:
     """Prepare the run folder for a role that is started by hand. The first such role creates the
-    token and chooses the transport, and later ones reuse both.
+    secret and chooses the transport, and later ones reuse both.
 
     Returns the configuration with that transport. Raises ConfigError, OSError.
     """
@@ -299,8 +299,8 @@ def _spec(
 def role_env(
     folder: RunFolder, base: dict[str, str], session: Session | None = None
 ) -> dict[str, str]:
-    """The environment of every role. It carries the token, which is in no file of the run folder. A
-    serving role that was taken over keeps its token."""
+    """The environment of every role. It carries the secret, which is in no file of the run folder.
+    A serving role that was taken over keeps its secret."""
     secret = session.secret() if session is not None else None
     if secret is not None:
         folder.set_secret(secret)  # for roles that are started by hand

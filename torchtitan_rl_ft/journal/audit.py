@@ -113,7 +113,7 @@ def group_counts(rows: Callable[..., list[tuple[Any, ...]]], tip: int) -> dict[s
 
 def _history(rows: Rows, found: Audit, history_id: str) -> None:
     last_id = 0
-    for *row, adopted, shares, commit_id, prev_token, sealed_digest, state in rows.each(
+    for *row, adopted, shares, commit_id, previous, sealed_digest, state in rows.each(
         "SELECT c.step, c.batch_id, c.digest, c.token, c.participants, b.samples, b.tokens,"
         " c.reporter, c.adopted, c.shares, c.id, c.prev_token, b.digest, b.state FROM commits c"
         " LEFT JOIN batches b ON b.id = c.batch_id WHERE c.superseded_by IS NULL"
@@ -125,7 +125,7 @@ def _history(rows: Rows, found: Audit, history_id: str) -> None:
         where = f"commit of step {commit.step}"
         if commit.step != found.steps + 1:
             found.problems.append(f"{where}: expected step {found.steps + 1}")
-        if prev_token != history_id:
+        if previous != history_id:
             found.problems.append(f"{where}: it does not continue the previous commit")
         if commit_id <= last_id:
             found.problems.append(f"{where}: it was recorded before the previous step")

@@ -122,20 +122,20 @@ class LedgerClient:
         answer = self._post("duty", request, m.DutyResponse)
         return answer.granted, answer.reason
 
-    def duty_done(self, kind: str, version: Version, result: dict[str, Any]) -> list[str]:
+    def duty_done(self, kind: str, state: Version, result: dict[str, Any]) -> list[str]:
         """Report a publish with `{"version": number}`, or a durable save with `{"path": folder}`.
         Returns the checkpoint folders that the caller may remove."""
-        request = m.DutyDoneRequest(self.member, version.step, version.history_id, kind, result)
+        request = m.DutyDoneRequest(self.member, state.step, state.history_id, kind, result)
         return self._post("duty_done", request, m.DutyDoneResponse).removable
 
     def unusable(self, path: str, reason: str) -> None:
         """Report a damaged checkpoint. `attach` and `begin` then name an earlier one."""
         self._post("unusable", m.UnusableRequest(self.member, path, reason), dict)
 
-    def live(self, version: Version, phase: str, deadline_s: float) -> None:
+    def live(self, state: Version, phase: str, deadline_s: float) -> None:
         """Send a heartbeat."""
         request = m.HeartbeatRequest(
-            self.member, version.step, version.history_id, phase, self.state_addresses
+            self.member, state.step, state.history_id, phase, self.state_addresses
         )
         self._post("live", request, dict, deadline_s)
 

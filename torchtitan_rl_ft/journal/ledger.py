@@ -222,7 +222,7 @@ class Ledger:
         self._notify()
 
     def publish_awaited(self, by: str) -> None:
-        """Have the tip published again, once for each owner `by` of serving.
+        """Request one new publish of the tip per job (`by`) that takes over serving.
 
         Serving takes no request until a trainer of its current owner has published, even if the
         journal says that an earlier job published the tip.

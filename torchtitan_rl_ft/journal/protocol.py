@@ -445,6 +445,6 @@ def decide_refused(
     return after, at_limit, f"batch {batch_id} was refused {count} times on numeric grounds"
 
 
-def State(step: int, history_id: str) -> Version:
+def State(step: int, token: str) -> Version:
     """The released spelling of `Version`, for callers of `LedgerClient`."""
-    return Version(step, history_id)
+    return Version(step, token)

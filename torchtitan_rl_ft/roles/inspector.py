@@ -1,5 +1,5 @@
 """The inspector role (`recovery.run_workload_inspector_server`): a read-only HTTP view of the
-job's ranks. It listens on loopback and requires the run's token.
+job's ranks. It listens on loopback and requires the run's secret.
 
     GET /v1/phases                    each rank's phase, its duration and its time limit
     GET /v1/stacks?rank=trainer-1.0   the stacks of all threads of a rank, even if it hangs
@@ -46,9 +46,8 @@ MAX_EVENTS = 10_000
 def main(resolved: Resolved) -> int:
     """Serve until SIGTERM or SIGINT."""
     folder, nodes = resolved.run_folder, NodeCalls.of(resolved.sections.cluster)
-    start_number = start_count()
     events = EventLog(
-        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_count()
     )
     export_events(events, resolved.sections.otel, folder.secret())
     try:

@@ -45,7 +45,7 @@ def load_extension() -> Any:
     package = importlib.util.find_spec("torchft")
     if package is None or not package.submodule_search_locations:
         raise ModuleNotFoundError(
-            "torchft is not installed: pip install -r requirements-torchft.txt", name="torchft"
+            "torchft is not installed: pip install 'torchtitan_rl_ft[torchft]'", name="torchft"
         )
     folder = Path(package.submodule_search_locations[0])
     for suffix in importlib.machinery.EXTENSION_SUFFIXES:
@@ -116,13 +116,12 @@ def main(resolved: Resolved) -> int:
     """Serve until SIGTERM. Returns the exit code."""
     stop = stop_event()
     folder = RunFolder(resolved.sections.job.dump_folder)
-    start_number = start_count()
     events = EventLog(
         folder.events,
         run=folder.path.name,
         role="lighthouse",
         name="lighthouse",
-        attempt=start_number,
+        attempt=start_count(),
     )
     export_events(events, resolved.sections.otel, folder.secret())
     section = resolved.sections.fault_tolerance

@@ -87,10 +87,9 @@ def main(resolved: Resolved) -> int:
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
-    start_number = start_count()
     folder = resolved.run_folder
     events = EventLog(
-        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_count()
     )
     export_events(events, resolved.sections.otel, folder.secret(), metrics=folder.metrics)
     sinks = sinks_of(resolved, events)

@@ -102,9 +102,8 @@ def main(resolved: Resolved) -> int:
     if problem is not None:
         print(f"torchtitan: error: serving: {problem}", file=sys.stderr)
         return ExitCode.CONFIG
-    start_number = start_count()
     events = EventLog(
-        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_number
+        folder.events, run=folder.path.name, role=NAME, name=NAME, attempt=start_count()
     )
     export_events(events, resolved.sections.otel, folder.secret())
     gc.freeze()  # the imports make up most of a full collection
@@ -191,7 +190,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         reaper = ReaperProcess(ownership, events)
         await reaper.open()
         stack.push_async_callback(service.close)
-        await service.open(ownership.attempt)
+        await service.open(ownership.job_id)
         ownership.on_handover = service.lending.reclaim
 
         async def serve(claim: Claim) -> None:

@@ -197,9 +197,8 @@ async def _launch(group: RankGroup, *helpers: HangDetector | ForkServer | None) 
 
 
 def _events(folder: RunFolder, name: str) -> EventLog:
-    start_number = start_count()
     return EventLog(
-        folder.events, run=folder.path.name, role="trainer", name=name, attempt=start_number
+        folder.events, run=folder.path.name, role="trainer", name=name, attempt=start_count()
     )
 
 

@@ -1,4 +1,4 @@
-"""HTTP servers of the roles. They bind to loopback by default and require the run's auth token."""
+"""HTTP servers of the roles. They bind to loopback by default and require the run's secret."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def error_response(status: int, message: str) -> web.Response:
 
 
 def authorised(secret: str) -> Any:
-    """Middleware that answers 401 before a handler runs unless the run's token is presented, and
+    """Middleware that answers 401 before a handler runs unless the run's secret is presented, and
     403 to a process whose epoch has been revoked."""
 
     @web.middleware
@@ -107,7 +107,7 @@ def authorised(secret: str) -> Any:
 
 
 def make_app(token: str, routes: list[web.RouteDef]) -> web.Application:
-    """An application that requires the auth token on every route, also on ones added later."""
+    """An application that requires the secret `token` on every route, even one added later."""
     app = web.Application(middlewares=[authorised(token)], client_max_size=MAX_BODY_BYTES)
     app.router.add_routes(routes)
     return app

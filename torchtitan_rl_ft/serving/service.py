@@ -254,7 +254,7 @@ class ServingService:
     @property
     def version(self) -> int:
         """The version that engines must serve, or 0 before the first publish."""
-        return release.number if (release := self.versions.current) is not None else 0
+        return current.number if (current := self.versions.current) is not None else 0
 
     async def wait_version(self, after: int, timeout_s: float) -> dict[str, Any]:
         """The current version, once it is above `after` and served, or at the timeout."""
@@ -266,10 +266,10 @@ class ServingService:
         if self._shared.version > max(after, 0) and not served():
             self.pool.take_memory_back()  # the caller sends no request until an engine is back
         await self._changes.wait_until(served, timeout_s)
-        if (release := self.versions.current) is None:
+        if (current := self.versions.current) is None:
             return {"version": 0, "step": None, "token": None, "serving": 0}
-        serving = self.pool.answering(release.number)
-        return {"version": release.number, **release.version.to_json(), "serving": serving}
+        serving = self.pool.answering(current.number)
+        return {"version": current.number, **current.version.to_json(), "serving": serving}
 
     async def check(self, timeout_s: float) -> dict[str, Any]:
         """Probe all serving engines now. This is the answer of `/v1/check`."""
@@ -277,10 +277,10 @@ class ServingService:
         return {"checked": checked, "retired": retired}
 
     def status(self) -> dict[str, Any]:
-        target, release, servers = self.pool.target, self.versions.current, self.weight_servers
+        target, current, servers = self.pool.target, self.versions.current, self.weight_servers
         return {
             "version": self.version,
-            "step": release.version.step if release is not None else None,
+            "step": current.version.step if current is not None else None,
             "proof": target.proof.kind if target is not None else None,
             "dtype": self.versions.dtype,
             "groups": self.pool.groups(),

@@ -62,7 +62,8 @@ class GracefulExit:
             self._task = loop.create_task(self._keep_asking())
             self._wait_for_boundary(give_up)
         elif now_s - self._asked_mono_s > SAME_SIGNAL_S:
-            self._set_timer(self._hurry_limit_s, "SIGTERM again, and not saved within", give_up)
+            why = f"no checkpoint within {self._hurry_limit_s:g} s of the second SIGTERM"
+            self._set_timer(self._hurry_limit_s, why, give_up)
 
     def _wait_for_boundary(self, give_up: Callable[[str], None]) -> None:
         def at_limit(why: str) -> None:
@@ -71,13 +72,13 @@ class GracefulExit:
             else:
                 give_up(why)
 
-        self._set_timer(self._limit_s, "no step boundary within", at_limit)
+        self._set_timer(self._limit_s, f"no step boundary within {self._limit_s:g} s", at_limit)
 
     def _set_timer(self, limit_s: float, why: str, give_up: Callable[[str], None]) -> None:
         if self._timer is not None:
             self._timer.cancel()
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(limit_s, give_up, f"{why} {limit_s:g} s")
+        self._timer = loop.call_later(limit_s, give_up, why)
 
     async def _keep_asking(self) -> None:
         """A restarted ledger forgets the request, so repeat it."""

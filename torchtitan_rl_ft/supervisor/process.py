@@ -1,4 +1,4 @@
-"""The one restart loop behind roles, standbys, engines, sidecars and the session's reaper.
+"""The restart loop of roles, standbys, engines, sidecars and the session's reaper.
 
     wait_for_start -> reserve -> launch -> SPAWN -> watch -> (READY) -> EXIT
           ^                                                              |

@@ -69,7 +69,7 @@ class Regrouping:
     free_port: Callable[[], int]
     generation: int = 0
     _since_s: float | None = None
-    _attempt: int = 1
+    _start_number: int = 1
     _killed: set[int] = field(default_factory=set)
 
     def __post_init__(self) -> None:
@@ -89,7 +89,7 @@ class Regrouping:
                 subject=f"{self.name}.{rank}",
             )
             return False
-        self._attempt += 1
+        self._start_number += 1
         self._report_restart(rank, process.describe(returncode))
         return True
 
@@ -100,7 +100,7 @@ class Regrouping:
             phase=Rung.ROLE,
             cause=cause,
             subject=f"{self.name}.{rank}",
-            attempt=self._attempt,
+            attempt=self._start_number,
             delay_s=0.0,  # no back-off, because the other ranks are waiting
         )
 
@@ -116,8 +116,8 @@ class Regrouping:
         go, to_kill = decide(states, self.generation, now_s - (self._since_s or now_s))
         for rank in to_kill - self._killed:
             self._killed.add(rank)
-            phase = states[rank].phase
-            self._report_restart(rank, f"did not come to generation {self.generation + 1}: {phase}")
+            cause = f"missed the rendezvous of in-process restart {self.generation + 1}"
+            self._report_restart(rank, f"{cause} (phase: {states[rank].phase})")
             ranks[rank].signal(signal.SIGKILL)
         if not go:
             begun = to_kill or any(

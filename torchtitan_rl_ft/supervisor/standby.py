@@ -150,9 +150,8 @@ class Standbys:
 
     def _link_logs(self, standby: Standby, group: str, start_number: int) -> None:
         """Link the standby's logs under the name of its group."""
-        for log in self._folder.path.glob(
-            f"logs/{standby.name}*/attempt_{standby.start_number}.log"
-        ):
+        pattern = f"logs/{standby.name}*/attempt_{standby.start_number}.log"
+        for log in self._folder.path.glob(pattern):
             rank = log.parent.name.removeprefix(standby.name)  # ".1", or nothing
             if not rank or rank.startswith("."):
                 self._folder.link_log(group + rank, start_number, log)

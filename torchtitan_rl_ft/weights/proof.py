@@ -111,13 +111,16 @@ class Proof:
         """Why the engine may not serve, or None.
 
         `before` is what it reported before the load. `digest_before` is the `model_digest` of the
-        release that it held then, or None if that is unknown.
+        version that it held then, or None if that is unknown.
         """
         if self.exact is not None:
             return _difference(self.exact, shown[0], "the published weights imply")
         if self._witness is not None:
             if len(shown) != len(self._witness):
-                return f"{len(shown)} ranks gave checksums, of another engine {len(self._witness)}"
+                return (
+                    f"this engine reported checksums for {len(shown)} ranks, "
+                    f"another for {len(self._witness)}"
+                )
             for rank, (known, found) in enumerate(zip(self._witness, shown, strict=True)):
                 if found != known:
                     return _difference(known, found, f"another engine holds at rank {rank}")

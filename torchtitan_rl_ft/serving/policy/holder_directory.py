@@ -121,7 +121,7 @@ class HolderDirectory:
         return granted
 
     def _senders(self, manifest: Manifest) -> Iterator[tuple[bool, int, str, str, list[Range]]]:
-        """Whether each is a source, its leases so far, and its name, URL and bytes."""
+        """For each sender: whether it is a source, its lease count, name, URL and bytes."""
         whole = [(0, manifest.image.nbytes)]
         for server in self.servers.all:
             if server.client and server.responsive and server.holds(manifest.digest):

@@ -168,9 +168,9 @@ class PublishedVersions:
         answer: asyncio.Future[NumberedVersion] = asyncio.get_running_loop().create_future()
         # A separate task, so that a file system that hangs does not block the caller. The task
         # continues after the deadline, and a repeated request finds its result.
-        work = self._number(request, permit, self._store, self._numbering, answer)
+        work = self._number_and_verify(request, permit, self._store, self._numbering, answer)
         self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._number_ended)
+        task.add_done_callback(self._on_publish_done)
         await asyncio.wait(
             {task, answer}, timeout=request.deadline_s, return_when=asyncio.FIRST_COMPLETED
         )
@@ -193,14 +193,13 @@ class PublishedVersions:
         holders = servers.holders(numbered.manifest_digest) if servers is not None else None
         return Published(number, sorted(e.slot for e in pool.serving(number)), holders)
 
-    def _number_ended(self, task: asyncio.Task[NumberedVersion]) -> None:
+    def _on_publish_done(self, task: asyncio.Task[NumberedVersion]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            ev.emit(
-                self._events, ev.Warn, cause=f"not published: {error}"
-            )  # its caller may be gone
+            # The sender may have stopped waiting for the answer.
+            ev.emit(self._events, ev.Warn, cause=f"not published: {error}")
 
-    async def _number(
+    async def _number_and_verify(
         self,
         request: PublishRequest,
         permit: Permit,
@@ -343,9 +342,8 @@ class PublishedVersions:
         self._shapes = _specs(manifest)
         if self._servers is not None:
             self._servers.current = None if numbered.path else manifest
-        if (
-            target := self._pool.target
-        ) is not None and target.numbered.version == numbered.version:
+        target = self._pool.target
+        if target is not None and target.numbered.version == numbered.version:
             for proof in proofs:  # the same weights in another dtype change no engine's checksums
                 proof.model_digest = target.proof.model_digest
         pairs = zip(self._groups, proofs, strict=True)

@@ -65,11 +65,11 @@ class VersionStore:
         return self._recent[-1] if self._recent else None
 
     def find(self, version: Version) -> NumberedVersion | None:
-        """The newest version of these weights."""
-        return next((r for r in reversed(self._recent) if r.version == version), None)
+        """The latest publish of `version`."""
+        return next((v for v in reversed(self._recent) if v.version == version), None)
 
     def of(self, number: int | None) -> NumberedVersion | None:
-        return next((r for r in self._recent if r.number == number), None)
+        return next((v for v in self._recent if v.number == number), None)
 
     def add(self, manifest: Manifest, path: str) -> NumberedVersion:
         """Assign the next number, durably. `path` is empty for weights in memory."""
@@ -83,13 +83,13 @@ class VersionStore:
     def prune(self, needed: Iterable[int]) -> list[NumberedVersion]:
         """Forget the versions that are neither among the newest nor `needed`, and remove their
         folders. A folder outside the run's own weights folder is left alone."""
-        keep = {r.number for r in self._recent[-KEPT_VERSIONS:]} | set(needed)
-        gone = [r for r in self._recent if r.number not in keep]
+        keep = {v.number for v in self._recent[-KEPT_VERSIONS:]} | set(needed)
+        gone = [v for v in self._recent if v.number not in keep]
         if not gone:
             return []
-        self._recent = [r for r in self._recent if r.number in keep]
+        self._recent = [v for v in self._recent if v.number in keep]
         self._write()
-        for path in map(Path, {r.path for r in gone} - {"", *(r.path for r in self._recent)}):
+        for path in map(Path, {v.path for v in gone} - {"", *(v.path for v in self._recent)}):
             if path.parent == self._folder:
                 # The manifest goes first, so that a half-removed folder counts as incomplete.
                 (path / MANIFEST_FILE).unlink(missing_ok=True)
@@ -99,15 +99,15 @@ class VersionStore:
     def _write(self) -> None:
         versions = [
             _StoredVersion(
-                r.number,
-                r.version.step,
-                r.version.history_id,
-                r.path,
-                r.manifest_digest,
-                r.layout_digest,
-                r.nbytes,
+                v.number,
+                v.version.step,
+                v.version.history_id,
+                v.path,
+                v.manifest_digest,
+                v.layout_digest,
+                v.nbytes,
             )
-            for r in self._recent
+            for v in self._recent
         ]
         data = msgspec.json.encode(_Stored(self.next, versions))
         write_atomic(self._path, msgspec.json.format(data, indent=1))

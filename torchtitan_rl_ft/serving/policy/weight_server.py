@@ -179,7 +179,7 @@ class WeightServer(Sidecar):
 
     @property
     def unavailable(self) -> str:
-        """Why it is no use to wait for the server, or ""."""
+        """Why waiting for the server is pointless, or ""."""
         return self._gone or ("it is parked" if self.policy.parked else "")
 
     @property
@@ -196,7 +196,7 @@ class WeightServer(Sidecar):
     # Requests -------------------------------------------------------------------------------
 
     async def call(self, request: Request, answer: type[T], timeout_s: float) -> T:
-        """No answer or an internal error has the process replaced. Raises ServerError."""
+        """Restart the server if it times out or has an internal error. Raises ServerError."""
         if (client := self.client) is None:
             raise ServerError(f"{self.name} is down{self._gone and f': {self._gone}'}")
         try:
@@ -272,7 +272,7 @@ class WeightServer(Sidecar):
         }
 
     def describe(self) -> dict[str, Any]:
-        """The entry in `GET /v1/holders`. Copies are told apart by digest, so none conflicts."""
+        """The entry in `GET /v1/holders`. Digests identify copies, so they cannot conflict."""
         held = [
             {
                 **copy.version.to_json(),

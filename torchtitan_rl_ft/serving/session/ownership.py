@@ -234,10 +234,10 @@ class Ownership:
 
     async def _notify_handover(self) -> None:
         if self.on_handover is not None:
-            await self.on_handover(self.attempt)
+            await self.on_handover(self.job_id)
 
     @property
-    def attempt(self) -> str:
+    def job_id(self) -> str:
         """The owner's job id, or "" if there is no owner."""
         owner = self.record.owner
         return owner.attempt if owner is not None else ""
@@ -248,7 +248,7 @@ class Ownership:
         self.check_publisher(job_id)
         if self.record.owner is None and not self.record.by_hand:
             raise NotOwner(f"session {self.record.id} belongs to no job")
-        return self.attempt
+        return self.job_id
 
     # Trainers ---------------------------------------------------------------------------
 

@@ -44,7 +44,7 @@ class NodeHealth:
 
     @contextlib.contextmanager
     def silent(self, node_id: str) -> Generator[None]:
-        """Start nothing on the node while it owes an answer."""
+        """Start nothing on the node until it has answered."""
         self._silent[node_id] += 1
         try:
             yield

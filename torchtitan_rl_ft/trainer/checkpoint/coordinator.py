@@ -41,7 +41,7 @@ class LedgerCoordinator:
 
     def claim(self) -> bool:
         """Whether this group is the one that saves the current version."""
-        if granted := self.ledger.claim_task(SAVE):
+        if granted := self.ledger.claim_duty(SAVE):
             self.policy_version = self.ledger.policy_version()
         return granted
 
@@ -58,7 +58,7 @@ class LedgerCoordinator:
         )
 
     def saved(self, marker: Marker, path: str) -> list[str]:
-        return self.ledger.finish_task(SAVE, Version(marker.step, marker.token), {"path": path})
+        return self.ledger.finish_duty(SAVE, Version(marker.step, marker.token), {"path": path})
 
     def save_failed(self, step: int, reason: str) -> None:
         cause = f"checkpoint of step {step} not written; the run continues: {reason}"

@@ -73,14 +73,14 @@ def run_with_restarts(train: Callable[[], None], run: RunFolder, config: Recover
     """Raises an error that an in-process restart cannot fix, or that exceeds the restart limit."""
     limits = RestartLimits(config.inprocess_max_restarts, config.role_restart_window_s)
     policy = RestartPolicy(limits)
-    for attempt in itertools.count(1):
+    for restart in itertools.count(1):
         try:
             return train()
         except JobFailed:
             raise
         except Exception as e:
             replica_id = int(os.environ.get(REPLICA_ENV, "0"))  # a promotion changes it
-            if not _may_restart(e, attempt, policy, run, replica_id):
+            if not _may_restart(e, restart, policy, run, replica_id):
                 raise
             # The frames keep the trainer alive: model, process groups and manager.
             traceback.clear_frames(e.__traceback__)
@@ -88,7 +88,7 @@ def run_with_restarts(train: Callable[[], None], run: RunFolder, config: Recover
 
 
 def _may_restart(
-    error: Exception, attempt: int, policy: RestartPolicy, run: RunFolder, replica_id: int
+    error: Exception, restart: int, policy: RestartPolicy, run: RunFolder, replica_id: int
 ) -> bool:
     """Decide between a restart and escalation, and log the decision."""
     events, group, fault = event_sink(run, replica_id), f"trainer-{replica_id}", fault_of(error)
@@ -111,7 +111,7 @@ def _may_restart(
         phase=Rung.IN_PROCESS,
         cause=cause,
         subject=group,
-        attempt=attempt,
+        attempt=restart,
         delay_s=0.0,  # no backoff, because the other groups are waiting for this one
         fault=fault,
     )

@@ -120,8 +120,9 @@ async def _serve(name: str, run: RunFolder) -> Promotion:
     url, runner = await server.start(app, own_address())
     try:
         run.register(name, url)
-        attempt = start_count()
-        events = EventLog(run.events, run=run.path.name, role="standby", name=name, attempt=attempt)
+        events = EventLog(
+            run.events, run=run.path.name, role="standby", name=name, attempt=start_count()
+        )
         with contextlib.closing(events):
             ev.emit(events, ev.Ready, url=url)
         return await accepted

@@ -84,7 +84,7 @@ class Announcer:
         return self._ask(lambda: call(self._serving, request, deadline_s + ANSWER_S), optional)
 
     def _ask(self, send: Callable[[], Any], optional: bool) -> Any:
-        def attempt() -> tuple[Any, str | None]:
+        def send_once() -> tuple[Any, str | None]:
             try:
                 return send(), None
             except RoleUnreachable as e:
@@ -97,7 +97,9 @@ class Announcer:
                 raise
 
         # The request has its own deadline, so the phase limit must not end the wait.
-        answer, problem = ask_slowly(self._link, attempt, heartbeat.report_progress, time.monotonic)
+        answer, problem = ask_slowly(
+            self._link, send_once, heartbeat.report_progress, time.monotonic
+        )
         if problem is not None:
             raise RoleUnreachable(problem)
         return answer

@@ -64,7 +64,7 @@ class GroupLedger:
         """Wait for the next batch, or a group to heal from. Raises RunStopped, BatchWaitTimeout.
 
         Rollout may be waiting for weights that nobody has published, for example because a group
-        died after its commit. `on_publish` is called when the ledger gives this group that task.
+        died after its commit. `on_publish` is called when the ledger gives this group that duty.
         """
         deadline_s = time.monotonic() + self.batch_wait_timeout_s
         published = False
@@ -80,8 +80,8 @@ class GroupLedger:
                 case Offer(progressed=True):
                     deadline_s = time.monotonic() + self.batch_wait_timeout_s
                     self.phases.enter("waiting_for_batch")  # progress, for the hang detector
-                case Offer(duties=tasks) if PUBLISH in tasks:
-                    if self.claim_task(PUBLISH):
+                case Offer(duties=duties) if PUBLISH in duties:
+                    if self.claim_duty(PUBLISH):
                         on_publish()
                         if not published:  # a slow publish is progress, but its repetition is not
                             deadline_s = time.monotonic() + self.batch_wait_timeout_s
@@ -157,16 +157,16 @@ class GroupLedger:
         except (RoleUnreachable, RoleRefused):
             return set()
 
-    def claim_task(self, task: str) -> bool:
+    def claim_duty(self, duty: str) -> bool:
         """Ask to be the one group that publishes, or saves, the current version."""
-        granted, reason = self.link.ask(lambda: self.client.duty(task, self.state.version))
+        granted, reason = self.link.ask(lambda: self.client.duty(duty, self.state.version))
         if not granted:
-            logger.info("this group does not %s step %d: %s", task, self.state.step, reason)
+            logger.info("this group does not %s step %d: %s", duty, self.state.step, reason)
         return granted
 
-    def finish_task(self, task: str, version: Version, result: dict[str, Any]) -> list[str]:
+    def finish_duty(self, duty: str, version: Version, result: dict[str, Any]) -> list[str]:
         """Returns the paths of the checkpoints that may be removed."""
-        return self.link.ask(lambda: self.client.duty_done(task, version, result))
+        return self.link.ask(lambda: self.client.duty_done(duty, version, result))
 
     def policy_version(self) -> int | None:
         """The number of the newest published policy."""

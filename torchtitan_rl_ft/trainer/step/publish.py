@@ -50,7 +50,7 @@ class WeightPublisher:
             ev.emit(self.ledger.events, ev.Warn, cause=cause, step=version.step)
 
     def publish(self) -> None:
-        """If serving is unreachable, the task expires and the ledger offers it again."""
+        """If serving is unreachable, the duty expires and the ledger offers it again."""
         version = self.ledger.state.version
         self.ledger.phases.enter("publish")
         try:
@@ -59,7 +59,7 @@ class WeightPublisher:
             cause = f"publish failed: {e}"
             ev.emit(self.ledger.events, ev.Fault, cause=cause, step=version.step, subject="serving")
             return
-        self.ledger.finish_task(PUBLISH, version, {"version": number})
+        self.ledger.finish_duty(PUBLISH, version, {"version": number})
 
     def close(self) -> None:
         self.transport.close()
