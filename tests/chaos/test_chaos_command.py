@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
-from test_chaos_injector import Run, stopped, until
+from test_chaos_injector import Run, stopped
+from waiting import wait_for
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog, to_json
@@ -64,7 +65,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunningJob]
 def test_now_and_at_a_moment_and_over_when_all_is_lifted(run: RunningJob) -> None:
     rollout, trainer = run.victims["rollout"], run.victims["trainer-1"]
     command = run.command("kill trainer-1 at step 5", "stop rollout for 0.5 s")
-    until(lambda: stopped(rollout))
+    wait_for(lambda: stopped(rollout))
     assert trainer.alive()
     run.log.emit(Kind.COMMIT, step=5)
     out, err = command.communicate(timeout=50)
@@ -86,7 +87,7 @@ def test_now_and_at_a_moment_and_over_when_all_is_lifted(run: RunningJob) -> Non
 def test_ctrl_c_lifts_what_is_held(run: RunningJob) -> None:
     rollout = run.victims["rollout"]
     command = run.command("stop rollout", "kill trainer-0 at step 9")
-    until(lambda: stopped(rollout))
+    wait_for(lambda: stopped(rollout))
     command.send_signal(signal.SIGINT)
     out, _ = command.communicate(timeout=50)
     assert command.returncode == ExitCode.INTERRUPTED
@@ -100,7 +101,7 @@ def test_what_a_killed_command_held_is_lifted_by_the_next(run: RunningJob) -> No
     strange = run.folder.path / "chaos-command-notes.json"
     strange.write_text("of a person")
     killed = run.command("stop rollout")
-    until(lambda: stopped(rollout))
+    wait_for(lambda: stopped(rollout))
     killed.kill()
     killed.wait()
     command = run.command("kill trainer-1")

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import psutil
 import pytest
+from waiting import wait_for
 
 from torchtitan_rl_ft.chaos import engine_wrapper, faults
 from torchtitan_rl_ft.chaos.proxy import ProxyThread
@@ -48,13 +49,6 @@ def program(script: str, *, ready: bool = False) -> Iterator[ProcessId]:
         started.wait()
 
 
-def until(predicate: Callable[[], object], timeout_s: float = 10.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not predicate():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
 def status(victim: ProcessId) -> str:
     return psutil.Process(victim.pid).status()
 
@@ -64,12 +58,12 @@ def test_kill_takes_the_whole_tree_or_one() -> None:
         members = faults.tree(root)
         assert len(members) == 2
         assert faults.kill(root) == [root, *(m for m in members if m != root)]
-        until(lambda: not any(m.alive() for m in members))
+        wait_for(lambda: not any(m.alive() for m in members))
         assert faults.kill(root) == []
     with program(TREE, ready=True) as root:
         [child] = [m for m in faults.tree(root) if m != root]
         assert faults.kill(root, whole_tree=False) == [root]
-        until(lambda: not root.alive())
+        wait_for(lambda: not root.alive())
         assert child.alive()
         faults.kill(child)
 
@@ -85,8 +79,8 @@ def test_stopped_is_over_with_the_block() -> None:
     with program(TREE, ready=True) as root:
         with faults.stopped(root) as held:
             assert len(held) == 2
-            until(lambda: [status(p) for p in held] == [psutil.STATUS_STOPPED] * 2)
-        until(lambda: psutil.STATUS_STOPPED not in [status(p) for p in held])
+            wait_for(lambda: [status(p) for p in held] == [psutil.STATUS_STOPPED] * 2)
+        wait_for(lambda: psutil.STATUS_STOPPED not in [status(p) for p in held])
 
 
 def test_slow_takes_its_share_of_the_time() -> None:
@@ -109,12 +103,12 @@ def test_slow_takes_its_share_of_the_time() -> None:
         over.set()
         watching.join()
         assert 0.25 < sum(states) / len(states) < 0.75
-        until(lambda: status(busy) != psutil.STATUS_STOPPED)
+        wait_for(lambda: status(busy) != psutil.STATUS_STOPPED)
         with faults.slowed(busy, share=0.5):
             before = cpu_s(busy)
             time.sleep(0.6)
             assert cpu_s(busy) > before  # it does go on
-        until(lambda: status(busy) != psutil.STATUS_STOPPED)
+        wait_for(lambda: status(busy) != psutil.STATUS_STOPPED)
 
 
 # Connections ------------------------------------------------------------------------------------
@@ -175,7 +169,7 @@ def connect_waiting(proxy: ProxyThread) -> Iterator[Callable[[], bytes]]:
     found: list[bytes] = []
     thread = threading.Thread(target=lambda: found.append(get(connect(proxy.url))))
     thread.start()
-    until(lambda: proxy.accepted == 3)
+    wait_for(lambda: proxy.accepted == 3)
 
     def answer() -> bytes:
         thread.join(5)
@@ -213,22 +207,22 @@ def test_an_interpreter_puts_its_program_behind_a_proxy(tmp_path: Path, capfd) -
     python = engine_wrapper.make_interpreter(tmp_path / "chaos" / "engine_python")
     started = subprocess.Popen([str(python), str(script), "--x", f"--port={port}"])
     try:
-        until(lambda: answers(port), 20)
+        wait_for(lambda: answers(port), timeout_s=20)
         engine = ProcessId.of(started.pid)
         assert engine_wrapper.is_wrapper(engine.pid)
         assert not engine_wrapper.is_wrapper(1)
         [program] = [m for m in faults.tree(engine) if m != engine]
         assert engine_wrapper.HELD not in capfd.readouterr().out
         started.send_signal(engine_wrapper.BLACKHOLE)
-        until(lambda: not answers(port) and engine_wrapper.HELD in capfd.readouterr().out)
+        wait_for(lambda: not answers(port) and engine_wrapper.HELD in capfd.readouterr().out)
         started.send_signal(engine_wrapper.LIFT)
-        until(lambda: answers(port))
+        wait_for(lambda: answers(port))
         faults.kill(program, whole_tree=False)  # the wrapper dies as its program did
         assert started.wait(10) == -signal.SIGKILL
     finally:
         started.kill()
         started.wait()
-    until(lambda: not program.alive())
+    wait_for(lambda: not program.alive())
 
 
 def answers(port: int) -> bool:

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from config_jobs import GOOD, job
 from small_disks import mounted
-from test_chaos_injector import Run, running, until
+from test_chaos_injector import Run, running
+from waiting import wait_for
 
 from torchtitan_rl_ft.chaos import disk, failing_reduce
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
@@ -96,11 +97,11 @@ def test_one_sum_of_one_trainer_fails(run: Run, tmp_path: Path) -> None:
     with running(run.injector("fail trainer-1 all-reduce at step 1")):
         assert (one.sum(1), two.sum(1)) == ("2", "2")
         run.log.emit(Kind.COMMIT, step=1)
-        until(lambda: run.seen())
+        wait_for(lambda: run.seen())
         assert one.sum(2) == "4"
-        until(lambda: two.sum(2) == FAILED)
+        wait_for(lambda: two.sum(2) == FAILED)
         assert two.sum(3) == "6"
-        until(lambda: run.seen(phase="lift"))
+        wait_for(lambda: run.seen(phase="lift"))
     [event] = run.seen()
     assert (event.data["fault"], event.data["pid"]) == ("fail", two.id.pid)
     assert InjectionLog(run.folder).held == {}
@@ -114,9 +115,9 @@ def test_all_sums_of_a_time_fail(run: Run, tmp_path: Path) -> None:
     run.start()
     trainer = Trainer(run, "trainer-0", tmp_path)
     with running(run.injector("fail trainer-0 all-reduce for 0.5 s after 0.01 s")):
-        until(lambda: trainer.sum(1) == FAILED)
+        wait_for(lambda: trainer.sum(1) == FAILED)
         assert trainer.sum(2) == FAILED
-        until(lambda: trainer.sum(1) == "2")
+        wait_for(lambda: trainer.sum(1) == "2")
     assert len(run.seen(phase="lift")) == 1
 
 
@@ -133,7 +134,7 @@ def test_a_trainer_that_was_not_started_for_it(run: Run, tmp_path: Path) -> None
     run.start()
     trainer = Trainer(run, "trainer-0", tmp_path, wrapped=False)
     with running(run.injector("fail trainer-0 all-reduce after 0.01 s")):
-        until(lambda: run.seen(Kind.WARN, None))
+        wait_for(lambda: run.seen(Kind.WARN, None))
     assert "was not started with process groups that can fail" in str(
         run.seen(Kind.WARN, None)[0].cause
     )
@@ -147,7 +148,7 @@ def test_an_order_of_a_killed_injector_is_withdrawn(run: Run, tmp_path: Path) ->
     InjectionLog(run.folder).hold("fail #1", name="trainer-0", failing=trainer.id.pid)
     assert trainer.sum(1) == FAILED
     with running(run.injector()):
-        until(lambda: run.seen(phase="lift"))
+        wait_for(lambda: run.seen(phase="lift"))
     assert trainer.sum(1) == "2"
 
 
@@ -182,10 +183,10 @@ def test_a_full_disk_has_room_again_after_its_time(small_disk: Path) -> None:
         kept.write_bytes(bytes(1024**2))
         plan = ["fill disk of rollout for 1 s after 0.01 s", "stop serving for 0.1 s after 0.3 s"]
         with running(run.injector(*plan)):
-            until(lambda: full(small_disk))
+            wait_for(lambda: full(small_disk))
             kept.unlink()  # what is freed meanwhile is taken as well
-            until(lambda: full(small_disk))
-            until(lambda: len(run.seen(phase="lift")) == 2)
+            wait_for(lambda: full(small_disk))
+            wait_for(lambda: len(run.seen(phase="lift")) == 2)
             assert not full(small_disk)
         # What came meanwhile waited until it could be written down.
         [filled, stopped] = run.seen()
@@ -205,7 +206,7 @@ def test_a_fault_of_the_same_look_waits_for_a_full_disk(small_disk: Path) -> Non
         run.spawn("serving", script="print(flush=True); import time; time.sleep(600)")
         plan = ["fill disk of rollout for 0.5 s after 0.01 s", "kill serving after 0.01 s"]
         with running(run.injector(*plan)):
-            until(lambda: len(run.seen()) == 2)
+            wait_for(lambda: len(run.seen()) == 2)
         [lifted] = run.seen(phase="lift")
         filled, killed = run.seen()
         assert filled.data["fault"] == "fill"
@@ -222,7 +223,7 @@ def test_what_a_killed_injector_filled_is_removed(small_disk: Path) -> None:
     disk.Ballast(small_disk).fill()
     assert full(small_disk)
     with running(run.injector()):
-        until(lambda: run.seen(phase="lift"))
+        wait_for(lambda: run.seen(phase="lift"))
     assert not full(small_disk) and InjectionLog(run.folder).held == {}
     run.log.close()
 
@@ -234,7 +235,7 @@ def test_a_large_disk_is_left_alone(
     run.start()
     run.spawn("rollout")
     with running(run.injector("fill disk of rollout for 1 s after 0.01 s")):
-        until(lambda: run.seen(Kind.WARN, None))
+        wait_for(lambda: run.seen(Kind.WARN, None))
     assert "GiB: put the folder on a small file system" in str(run.seen(Kind.WARN, None)[0].cause)
     assert run.seen() == [] and not list(tmp_path.rglob(disk.NAME))
 

@@ -7,13 +7,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
+from waiting import wait_for
 
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
@@ -108,13 +109,6 @@ def children(pid: int) -> list[psutil.Process]:
         return []
 
 
-def until(predicate: Callable[[], object], timeout_s: float = 10.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not predicate():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
 @contextmanager
 def running(injector: Injector) -> Iterator[None]:
     stop = threading.Event()
@@ -142,7 +136,7 @@ def test_a_fault_strikes_once_while_its_victim_is_listed(run: Run) -> None:
         time.sleep(0.1)
         assert engine.alive() and run.seen() == []
         run.log.emit(Kind.COMMIT, step=2)
-        until(lambda: not engine.alive())
+        wait_for(lambda: not engine.alive())
         again = run.spawn("engine-1")
         run.engines[0].update(pid=again.pid, start_time=again.start_time)
         run.log.emit(Kind.COMMIT, step=3)
@@ -164,7 +158,7 @@ def test_a_fault_strikes_once_while_its_victim_is_listed(run: Run) -> None:
     assert again.alive()
     run.log.emit(Kind.COMMIT, step=2)
     run.injector(line).tick()
-    until(lambda: not again.alive())
+    wait_for(lambda: not again.alive())
 
 
 def test_parts_of_engines_and_roles(run: Run) -> None:
@@ -175,9 +169,9 @@ def test_parts_of_engines_and_roles(run: Run) -> None:
     injector = run.injector("kill engine-0.scheduler after 0.01 s", "kill serving after 0.01 s")
     time.sleep(0.02)
     injector.tick()  # serving does not answer: the events tell who it is
-    until(lambda: not psutil.pid_exists(scheduler.pid) or scheduler.status() == "zombie")
+    wait_for(lambda: not psutil.pid_exists(scheduler.pid) or scheduler.status() == "zombie")
     assert engine.alive()
-    until(lambda: not lone.alive())
+    wait_for(lambda: not lone.alive())
     assert child.is_running()  # a role is killed alone
     child.kill()
     assert [e.data["subject"] for e in run.seen()] == ["engine-0.scheduler", "serving"]
@@ -194,13 +188,13 @@ def test_holders_of_weights(run: Run) -> None:
     ]
     with running(run.injector(*lines)):
         run.log.emit(Kind.COMMIT, step=1)
-        until(lambda: not other.alive())
+        wait_for(lambda: not other.alive())
         run.log.emit(Kind.COMMIT, step=2)
-        until(lambda: first.status() == psutil.STATUS_STOPPED)
+        wait_for(lambda: first.status() == psutil.STATUS_STOPPED)
         assert not stopped(trainer)
-        until(lambda: run.seen(phase="lift"))
+        wait_for(lambda: run.seen(phase="lift"))
         run.log.emit(Kind.COMMIT, step=3)
-        until(lambda: not relay.alive())
+        wait_for(lambda: not relay.alive())
     assert trainer.alive()
     names = ["source of trainer-0.1", "source of trainer-0", "relay-0"]
     assert [e.data["subject"] for e in run.seen()] == names
@@ -216,7 +210,7 @@ def test_the_supervisor_is_found_by_its_registration(run: Run) -> None:
     injector = run.injector("kill supervisor after 0.01 s", "kill rollout after 0.01 s")
     time.sleep(0.02)
     injector.tick()
-    until(lambda: not supervisor.alive())
+    wait_for(lambda: not supervisor.alive())
     assert child.is_running()
     child.kill()
 
@@ -240,9 +234,9 @@ def test_a_stop_is_over_in_time_and_with_the_injector(run: Run) -> None:
     run.start()
     one, two = run.spawn("trainer-0"), run.spawn("rollout")
     with running(run.injector("stop trainer-0 for 0.3 s after 0.01 s", "stop rollout after 1 s")):
-        until(lambda: stopped(one))
-        until(lambda: not stopped(one))
-        until(lambda: stopped(two))
+        wait_for(lambda: stopped(one))
+        wait_for(lambda: not stopped(one))
+        wait_for(lambda: stopped(two))
     assert not stopped(two)
     [first, second] = run.seen(phase="lift")
     assert (first.data["subject"], second.data["subject"]) == ("trainer-0", "rollout")
@@ -257,10 +251,10 @@ def test_the_next_injector_lets_go_of_what_a_killed_one_held(run: Run) -> None:
     first = run.injector("stop rollout after 0.01 s")
     time.sleep(0.02)
     first.tick()  # and is never told to end
-    until(lambda: stopped(victim))
+    wait_for(lambda: stopped(victim))
     assert len(InjectionLog(run.folder).held) == 1
     with running(run.injector("stop rollout after 0.01 s")):
-        until(lambda: not stopped(victim))
+        wait_for(lambda: not stopped(victim))
         time.sleep(0.1)
     assert not stopped(victim)
     assert len(run.seen()) == 1
@@ -274,7 +268,7 @@ def test_a_missing_victim_is_waited_for(run: Run) -> None:
         run.log.emit(Kind.COMMIT, step=1)
         time.sleep(0.2)
         engine = run.spawn("engine-0")
-        until(lambda: not engine.alive())
+        wait_for(lambda: not engine.alive())
     assert run.seen()[0].data["late_s"] >= 0.2
 
 
@@ -298,10 +292,10 @@ def test_a_role_behind_a_black_hole_is_found_again(run: Run) -> None:
     )
     run.folder.announce(address)
     with running(run.injector("blackhole serving for 0.3 s after 0.01 s")):
-        until(lambda: run.folder.role("serving") != address)
+        wait_for(lambda: run.folder.role("serving") != address)
         aside = run.folder.role("serving")
         assert aside is not None and aside.pid == serving.pid and aside.alive()
-        until(lambda: run.folder.role("serving") == address)
+        wait_for(lambda: run.folder.role("serving") == address)
     assert len(run.seen(phase="lift")) == 1
 
 
@@ -331,7 +325,7 @@ def test_an_environment_fault_hits_only_this_runs_episodes(run: Run) -> None:
     for step, victim in enumerate((stepping, playing, playing), 1):
         run.log.emit(Kind.COMMIT, step=step)
         injector.tick()
-        until(lambda victim=victim: not victim.alive())
+        wait_for(lambda victim=victim: not victim.alive())
     assert [event.data["pid"] for event in run.seen()] == [stepping.pid, playing.pid]
     assert all(process.alive() for process in spared)
     assert [f.fault("step").target for f in load(run.folder.events)] == ["environment"] * 2

@@ -12,6 +12,7 @@ import time
 from cluster_job import ON_RAY, ClusterJob
 from job_run import COMMAND
 from ray_hosts import CHECKOUT, RAY_NODE, RayHosts
+from waiting import wait_for
 
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import resolve
@@ -202,7 +203,7 @@ def test_the_example_script_starts_a_cluster_that_passes_the_checks(tmp_path):
             script, log = CHECKOUT / "examples/ray/start_node.sh", tmp_path / f"{host.name}.log"
             with log.open("wb") as file:
                 host.spawn(str(script), role, *options, env=env, stdout=file, stderr=file)
-            wait_until(lambda: "Ray runtime started" in log.read_text())
+            wait_for(lambda: "Ray runtime started" in log.read_text(), timeout_s=60, interval_s=0.2)
 
         start(first, "head")
         start(second, first.address)
@@ -212,7 +213,7 @@ def test_the_example_script_starts_a_cluster_that_passes_the_checks(tmp_path):
         assert found["Ray token"]["ok"] and "placement" not in found
         (script,) = second.processes("ray_node.py")
         assert first.call(drain_while_busy, second.name, script.pid) > 600
-        wait_until(lambda: not second.processes("raylet/raylet"))
+        wait_for(lambda: not second.processes("raylet/raylet"), timeout_s=60, interval_s=0.2)
 
 
 def drain_while_busy(name, script_pid):
@@ -229,12 +230,5 @@ def drain_while_busy(name, script_pid):
 
     actor, deadlines_ms = Busy.remote(), ray._private.state.state.get_draining_nodes
     ray.get(actor.call.remote(os.kill, script_pid, signal.SIGTERM))
-    wait_until(deadlines_ms)
+    wait_for(deadlines_ms, timeout_s=60, interval_s=0.2)
     return deadlines_ms()[node] / 1000 - ray.get(actor.call.remote(time.time))
-
-
-def wait_until(condition):
-    end_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.2)

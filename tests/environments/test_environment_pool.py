@@ -8,6 +8,7 @@ import venv
 
 import pytest
 from environment_pools import ROW, call, opened, reply, started
+from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import names
@@ -80,11 +81,6 @@ async def run(instance, code, turn=1):
     return step.messages[0]["content"]
 
 
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.01)
-
-
 def living(folder):
     return names.find(folder / "run", names.TEMPLATE, names.IDLE, names.PLAYING, names.STEPPING)
 
@@ -101,7 +97,7 @@ async def test_workers_are_forked_bounded_reused_and_replaced(tmp_path):
         first.release()
         assert await run(third := await waiting, "os.getpid()") == pid
         third.release()
-        await until(lambda: names.find(tmp_path / "run", names.IDLE))
+        await until(lambda: names.find(tmp_path / "run", names.IDLE), timeout_s=None)
         os.kill(int(pid), signal.SIGKILL)
         process.kill(template)
         fourth = await started(pool)
@@ -157,7 +153,7 @@ async def test_an_exit_or_a_cancelled_call_costs_one_instance_and_its_subprocess
             await process.wait_gone(child)
         instance = await started(pool)
         running = asyncio.create_task(run(instance, "gated()"))
-        await until((tmp_path / "calls").exists)
+        await until((tmp_path / "calls").exists, timeout_s=None)
         running.cancel()
         instance.release()
         assert await run(await started(pool), "2") == await run(bystander, "2") == "2"
@@ -224,7 +220,7 @@ async def test_a_busy_environment_is_awaited_while_episodes_advance(tmp_path):
     async with opened(tmp_path, CODE, factory="@OneSeat", timeout_s=1.0) as pool:
         seated = await started(pool)
         waiting = asyncio.create_task(started(pool))
-        await until((tmp_path / "refused").exists)
+        await until((tmp_path / "refused").exists, timeout_s=None)
         for turn in range(20):  # longer than the timeout
             await seated.step(reply(), "e", turn)
         seated.release()
@@ -286,9 +282,9 @@ async def kill_role_in_a_step(tmp_path, monkeypatch):
         )
         shells.append(shell)
         role = ProcessId.of(int(await shell.stdout.readline()))
-        await until((tmp_path / "calls").exists)
+        await until((tmp_path / "calls").exists, timeout_s=None)
         await process.kill_sessions([role], float("inf"))
-        await until(lambda: len(living(tmp_path)) <= 1)
+        await until(lambda: len(living(tmp_path)) <= 1, timeout_s=None)
         return shell
 
     yield kill
@@ -311,7 +307,7 @@ async def test_a_step_outlives_its_role_and_is_not_repeated(tmp_path, kill_role_
         await process.wait_gone(orphan)
         (file,) = (tmp_path / "run/plugins/steps").iterdir()
         instance.release()
-        await until(lambda: not file.exists())
+        await until(lambda: not file.exists(), timeout_s=None)
 
 
 async def test_a_step_does_not_outlive_the_supervisor(tmp_path, kill_role_in_a_step):

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+from waiting import until
 
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking import client, safety
@@ -55,17 +56,11 @@ async def serving(folder, preload=""):
         await asyncio.gather(running, launcher.release([place]), return_exceptions=True)
 
 
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.02)
-
-
 async def test_a_fork_is_a_child_with_its_own_session_command_environment_and_log(tmp_path):
     async with serving(tmp_path) as s:
         assert await s.how_started() == FORKED
         started = await s.start(WAIT, ROLE="trainer-1")
-        await until(lambda: s.log.read_text() == "up\n")
+        await until(lambda: s.log.read_text() == "up\n", timeout_s=30)
         seen = psutil.Process(started.id.pid)
         assert seen.ppid() == os.getpid() and os.getsid(seen.pid) == seen.pid
         assert seen.cmdline() == [*COMMAND, "run", WAIT]
@@ -90,7 +85,7 @@ async def test_forks_outlive_a_failed_server_which_comes_back(tmp_path, monkeypa
         with monkeypatch.context() as patch:
             patch.setattr(client, "FORK_TIMEOUT_S", 0.2)
             assert await s.how_started() == COLD
-        await until(lambda: s.forks._ready)
+        await until(lambda: s.forks._ready, timeout_s=30)
         assert await s.how_started() == FORKED
         assert not server.id.alive() and not running.ended and s.warnings
 
@@ -134,9 +129,9 @@ async def test_a_fork_outlives_its_parent_unless_it_is_still_held(tmp_path):
         resumed, held = (ProcessId.of(int(parent.stdout.readline())) for _ in range(2))
         try:
             (server,) = {*process.descendants(ProcessId.of(parent.pid))} - {resumed, held}
-            await until(log.read_text)
+            await until(log.read_text, timeout_s=30)
             parent.kill()
-            await until(lambda: not (held.alive() or server.alive()))
+            await until(lambda: not (held.alive() or server.alive()), timeout_s=30)
             assert resumed.alive() and log.read_text() == "up\n"
         finally:
             process.kill(resumed)
@@ -166,7 +161,9 @@ async def test_a_place_imports_once_and_starts_a_repeated_request_once(tmp_path)
     async with on_a_node(tmp_path, "print('imported')") as start:
         first, repeated, second = await asyncio.gather(start("1"), start("1"), start("2"))
         assert first == repeated != second
-        await until(lambda: (tmp_path / "trainer-0/1.log").read_text().count("up") == 2)
+        await until(
+            lambda: (tmp_path / "trainer-0/1.log").read_text().count("up") == 2, timeout_s=30
+        )
     assert (tmp_path / "fork-server/trainer-0.log").read_text() == "imported\n"
 
 
@@ -182,7 +179,7 @@ async def test_other_settings_replace_the_server_of_a_place(tmp_path):
 async def test_a_place_that_ends_during_the_imports_starts_nothing(tmp_path):
     async with on_a_node(tmp_path, WAIT) as start:
         starting = start("1")
-        await until((tmp_path / "fork-server/trainer-0.log").exists)
+        await until((tmp_path / "fork-server/trainer-0.log").exists, timeout_s=30)
     assert starting.cancelled()
 
 

@@ -5,12 +5,12 @@ import os
 import re
 import signal
 import subprocess
-import time
 from pathlib import Path
 
 import psutil
 import pytest
 import yaml
+from waiting import wait_for
 
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.cluster_placement import Host, single_points_of_failure, spread
@@ -33,13 +33,6 @@ def checked(arguments):
     recovery = resolved.sections.recovery
     assert recovery.exit_signal_handler and recovery.auto_continue_train
     return resolved
-
-
-def wait_until(condition):
-    end = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def assert_survives_any_node(job, gpus):
@@ -96,7 +89,7 @@ def slurm(tmp_path, script):
 
     yield start
     # Slurm kills what is left of a job, such as a step that was still starting at the SIGTERM.
-    wait_until(lambda: not any(kill_session(job.pid) for job in jobs))
+    wait_for(lambda: not any(kill_session(job.pid) for job in jobs), timeout_s=20)
 
 
 def kill_session(leader):
@@ -128,7 +121,7 @@ def test_slurm_does_not_bring_a_cancelled_job_back(slurm, tmp_path, reason, requ
 
 def test_slurm_hands_the_signal_on_and_waits_for_the_save(slurm, tmp_path):
     script = slurm("forever", "--job.dump_folder", "x")
-    wait_until((tmp_path / "up").exists)
+    wait_for((tmp_path / "up").exists, timeout_s=20)
     script.send_signal(signal.SIGTERM)
     assert script.wait(timeout=20) == ExitCode.REQUEUE
     assert (tmp_path / "requeued").read_text() == "requeue 7\n"
@@ -158,7 +151,9 @@ def test_slurm_asks_for_the_gpus_and_the_time_that_its_recipe_needs():
 @pytest.mark.parametrize("script", [RAY_SBATCH])
 def test_slurm_runs_ray_on_each_node_with_a_token_and_ends_it(slurm, tmp_path):
     running, nodes = slurm("forever"), tmp_path / "nodes"
-    wait_until(lambda: (tmp_path / "up").exists() and nodes.read_text().count("\n") == 3)
+    wait_for(
+        lambda: (tmp_path / "up").exists() and nodes.read_text().count("\n") == 3, timeout_s=20
+    )
     running.send_signal(signal.SIGTERM)
     running.wait(timeout=20)
     text = nodes.read_text()
@@ -167,7 +162,7 @@ def test_slurm_runs_ray_on_each_node_with_a_token_and_ends_it(slurm, tmp_path):
     assert sorted(re.findall(r" on=(\w)", text)) == ["a", "b", "c"]
     assert text.count("monitor=0") == 3
     pids = [int(line.split()[0]) for line in text.splitlines()]
-    wait_until(lambda: not any(map(is_running, pids)))
+    wait_for(lambda: not any(map(is_running, pids)), timeout_s=20)
 
 
 def is_running(pid):

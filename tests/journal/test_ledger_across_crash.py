@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from journal_cases import member
 from rollout_parts import MEMBER, Host, ScriptedServing
+from waiting import until
 
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
@@ -49,12 +50,6 @@ def group_of(request) -> int:
     return int(request.request_id.removeprefix("group-").split(".")[0])
 
 
-async def until(condition, timeout_s: float = 20.0) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 async def crash(folder: Path, copy: Path) -> SlowServing:
     """Train up to step KILLED, whose policy is not published any more, and leave in `copy` what is
     on disk at that moment."""
@@ -68,10 +63,12 @@ async def crash(folder: Path, copy: Path) -> SlowServing:
             host.ledger.duty(MEMBER, SAVE, host.journal.tip)
             host.ledger.duty_done(MEMBER, SAVE, host.journal.tip, {"path": "saved"})
     serving.stale_waits = False
-    await until(lambda: host.journal.counts()["dropped"])
+    await until(lambda: host.journal.counts()["dropped"], timeout_s=20)
     await host.train(publish=False)
-    await until(lambda: host.journal.sealed_ahead == 1 and len(host.journal.accepted()) == 2)
-    await until(lambda: len(host.journal.pending()) == GROUPS - 2)
+    await until(
+        lambda: host.journal.sealed_ahead == 1 and len(host.journal.accepted()) == 2, timeout_s=20
+    )
+    await until(lambda: len(host.journal.pending()) == GROUPS - 2, timeout_s=20)
     shutil.copytree(folder, copy)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from otlp_receiver import OtlpReceiver
+from waiting import wait_for
 
 from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.reports import otel, otlp
@@ -18,13 +19,6 @@ TOKEN = "the-secret-of-the-run"
 
 def settings(endpoint, interval_s=0.02):
     return SimpleNamespace(endpoint=endpoint, export_interval_s=interval_s, service_name="job")
-
-
-def wait_for(condition, what):
-    end = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(0.01)
 
 
 AT_THE_END_S = otlp.CLOSE_TIMEOUT_S
@@ -163,13 +157,13 @@ def test_a_fault_is_a_span_with_its_phases_when_it_is_over(tmp_path, receiver):
     serving.emit(Kind.FAULT, cause="no answer in 3 s", subject="engine-1")
     time.sleep(0.02)
     serving.emit(Kind.EXIT, phase="fault", cause="killed by SIGKILL", subject="engine-1")
-    wait_for(lambda: len(receiver.logs) >= 1, "the start")
+    wait_for(lambda: len(receiver.logs) >= 1, "the start", timeout_s=20)
     assert not receiver.spans
     serving.emit(Kind.SPAWN, subject="engine-1", pid=1)
     serving.emit(Kind.READY, subject="engine-1")
     for old, new in (("starting", "stale"), ("stale", "installing"), ("installing", "serving")):
         serving.emit(Kind.TRANSITION, subject="engine-1", old=old, new=new)
-    wait_for(lambda: receiver.spans, "the recovery")
+    wait_for(lambda: receiver.spans, "the recovery", timeout_s=20)
     supervisor.close()
     recovery, *phases = receiver.spans
     assert recovery.name == "recovery" and recovery.attributes["of"] == "engine-1"
@@ -232,7 +226,7 @@ def test_a_receiver_that_fails_costs_one_warning(
     endpoint = request.getfixturevalue(kind)
     log, _ = start(endpoint)
     log.emit(Kind.READY, url="http://127.0.0.1:1")
-    wait_for(lambda: warnings_in(tmp_path), "a failure")
+    wait_for(lambda: warnings_in(tmp_path), "a failure", timeout_s=20)
     began_s = time.monotonic()
     for group in range(3000):  # more than the queues hold
         log.emit(Kind.ACCEPT, group=group)
@@ -261,10 +255,12 @@ def test_the_export_resumes_when_the_receiver_is_back(start, receiver, tmp_path)
     receiver.status = 500
     log, _ = start(receiver.endpoint)
     log.emit(Kind.READY)
-    wait_for(lambda: warnings_in(tmp_path), "a failure")
+    wait_for(lambda: warnings_in(tmp_path), "a failure", timeout_s=20)
     receiver.status = 200
     log.emit(Kind.STOP)
-    wait_for(lambda: any(r.name == "rl_ft.stop" for r in receiver.logs), "the next record")
+    wait_for(
+        lambda: any(r.name == "rl_ft.stop" for r in receiver.logs), "the next record", timeout_s=20
+    )
     assert len(warnings_in(tmp_path)) == 1
 
 
@@ -273,9 +269,9 @@ def test_a_short_outage_of_the_receiver_loses_and_repeats_nothing(start, receive
     log, _ = start(receiver.endpoint)
     for group in range(3):
         log.emit(Kind.ISSUE, first=group, last=group)
-    wait_for(lambda: receiver.requests, "a request")
+    wait_for(lambda: receiver.requests, "a request", timeout_s=20)
     receiver.status = 200
-    wait_for(lambda: len(receiver.logs) >= 3, "the records")
+    wait_for(lambda: len(receiver.logs) >= 3, "the records", timeout_s=20)
     log.close()
     assert [r.attributes["first"] for r in receiver.logs] == [0, 1, 2]
 
@@ -285,7 +281,7 @@ def test_a_receiver_of_traces_alone_gets_them(start, receiver, tmp_path):
     receiver.routes = ("/v1/traces",)
     log, _ = start(receiver.endpoint)
     log.emit(Kind.COMMIT, step=1)
-    wait_for(lambda: warnings_in(tmp_path), "a refusal")
+    wait_for(lambda: warnings_in(tmp_path), "a refusal", timeout_s=20)
     log.emit(Kind.COMMIT, step=2)
     log.close()
     assert [s.attributes["step"] for s in receiver.spans] == [1, 2]

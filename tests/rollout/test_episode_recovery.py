@@ -1,6 +1,5 @@
 """What an episode repeats after each kind of loss."""
 
-import asyncio
 import os
 import signal
 
@@ -8,15 +7,10 @@ import numpy as np
 import pytest
 from episode_hosts import EpisodeJob
 from test_episodes import ONCE, assert_trains_what_the_model_saw
+from waiting import until
 
 from torchtitan_rl_ft.environments import names
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def never(request, turn):
@@ -27,7 +21,7 @@ async def lose(job, what, meanwhile=lambda: None):
     """Lose `what` while all episodes write their third reply. Returns the batch and the events."""
     job.model.stalls = lambda request, turn: turn == 3
     async with job.running() as host:
-        await until(lambda: job.model.stalled == 3 == host.journal.partial_count(1))
+        await until(lambda: job.model.stalled == 3 == host.journal.partial_count(1), timeout_s=30)
         meanwhile()
         if what == "workers":
             for worker in names.find(job.folder, names.PLAYING):
@@ -95,10 +89,10 @@ async def test_episodes_keep_their_environments_while_steps_are_replayed(tmp_pat
     async with job.running(steps=2) as host:
         await host.batch(30)
         await host.train()
-        await until(lambda: job.model.stalled == 3)
+        await until(lambda: job.model.stalled == 3, timeout_s=30)
         host.journal.rewind(0, reason="all trainers died", member="uuid-0")
         host.publish()
-        await until(lambda: job.model.stalled == 0)
+        await until(lambda: job.model.stalled == 0, timeout_s=30)
         job.model.stalls = never
         await host.train()
         batch = await host.batch(30)
@@ -112,9 +106,9 @@ async def test_a_batch_waits_for_a_long_episode_even_after_a_restart(tmp_path):
     async with job.running(steps=3) as host:
         await host.batch(30)
         await host.train()
-        await until(lambda: job.model.stalled == 3 and host.journal.accepted())
+        await until(lambda: job.model.stalled == 3 and host.journal.accepted(), timeout_s=30)
     async with job.running(steps=3) as host:
-        await until(lambda: job.model.stalled == 3)
+        await until(lambda: job.model.stalled == 3, timeout_s=30)
         assert host.journal.head() is None
         job.model.stalls = never
         batch = await host.batch(30)

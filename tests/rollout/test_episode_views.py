@@ -6,7 +6,8 @@ import msgspec
 import pytest
 from episode_hosts import EpisodeJob, Questions
 from run_events import typed
-from test_episode_recovery import lose, never, until
+from test_episode_recovery import lose, never
+from waiting import until
 
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import Kind
@@ -64,7 +65,7 @@ async def test_the_counts_of_an_accepted_group_survive_a_restart(tmp_path):
     (tmp_path / "raise").touch()
     job.model.stalls = lambda request, turn: request.affinity == "group-2"
     async with job.running() as host:
-        await until(host.journal.accepted)
+        await until(host.journal.accepted, timeout_s=30)
     job.model.stalls = never
     (tmp_path / "raise").unlink()
     meta = (await job.batch()).meta

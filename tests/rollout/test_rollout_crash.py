@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from rollout_parts import Host, ScriptedServing
+from waiting import until
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.audit import audit
@@ -33,12 +34,6 @@ class Counting(ScriptedServing):
         if request.request_id == f"group-{SLOW}.0":
             await self.released.wait()
         return found
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def in_flight(host: Host) -> int:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 from rollout_parts import Host, ScriptedServing
+from waiting import until
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import EventList
@@ -21,12 +20,6 @@ async def started(host: Host) -> asyncio.Task:
     return asyncio.create_task(host.loop.run())
 
 
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 async def stopped(host: Host, running: asyncio.Task) -> None:
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
@@ -38,7 +31,7 @@ async def test_no_batch_before_its_check(tmp_path):
     serving = host.serving
     serving.check_held = asyncio.Event()
     running = await started(host)
-    await until(lambda: serving.checks)
+    await until(lambda: serving.checks, timeout_s=20)
     await asyncio.sleep(0.3)
     assert serving.checks == [2.0 + VERDICT_S]  # one, although the loop looked more often
     assert len(serving.requests) == 3
@@ -55,7 +48,9 @@ async def test_rollouts_go_on_during_a_check(tmp_path):
     host = Host(tmp_path, ScriptedServing(), mode="async", max_policy_age=2, steps=10)
     host.serving.check_held = asyncio.Event()
     running = await started(host)
-    await until(lambda: len(host.serving.requests) > 3)  # more than one batch of prompts
+    await until(
+        lambda: len(host.serving.requests) > 3, timeout_s=20
+    )  # more than one batch of prompts
     await asyncio.sleep(0.1)
     assert host.journal.head() is None
     await stopped(host, running)

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 from rollout_parts import Host, Running, ScriptedServing
+from waiting import until
 
 from torchtitan_rl_ft.rollout import schedule
 
@@ -33,12 +34,6 @@ class Stalling(ScriptedServing):
         finally:
             self.waiting.remove(group)
         return samples or await super().generate(request)
-
-
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 def trained_groups(host):

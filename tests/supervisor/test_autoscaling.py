@@ -6,7 +6,7 @@ import signal
 
 import pytest
 from inprocess_places import PretendRay
-from test_supervised_process import until
+from waiting import until
 
 from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.cluster_demand import bundles

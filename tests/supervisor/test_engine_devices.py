@@ -9,7 +9,7 @@ from inprocess_places import PretendRay
 from policies import tiny_model
 from serving_pool import TOKEN, open_pool
 from test_roles_on_nodes import groups_on, quick, started  # noqa: F401
-from test_supervised_process import until
+from waiting import until
 
 from torchtitan_rl_ft.engines.lending import Candidate, NotLent, choose_room
 from torchtitan_rl_ft.engines.roles import EngineRole

@@ -11,7 +11,7 @@ import time
 
 import pytest
 from inprocess_places import PretendRay
-from test_supervised_process import until
+from waiting import until
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventLog, Kind, read_events

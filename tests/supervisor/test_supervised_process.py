@@ -8,6 +8,7 @@ import socket
 from types import SimpleNamespace
 
 import pytest
+from waiting import until
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -53,12 +54,6 @@ class Shell(Sidecar):
 
     def story(self):
         return [(e["kind"], e.get("phase")) for e in self.events.events]
-
-
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 @contextlib.asynccontextmanager

@@ -9,12 +9,12 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from namespace_host import Host
 from ray_hosts import HEAD, RAY_NODE, RayHosts
+from waiting import wait_for
 
 from torchtitan_rl_ft.host.ports import free_port
 
@@ -160,10 +160,7 @@ class SlurmCluster:
         self.wait_for(lambda: self.command("sinfo", "-h", "-o", "%T") == "idle\n", "idle nodes")
 
     def wait_for(self, condition: Callable[[], object], what: str, timeout_s: float = 60) -> None:
-        end = time.monotonic() + timeout_s
-        while not condition():
-            assert time.monotonic() < end, f"waited {timeout_s} s for {what}\n{self.logs()}"
-            time.sleep(0.2)
+        wait_for(condition, what, timeout_s, interval_s=0.2, detail=self.logs)
 
     def logs(self) -> str:
         found = [*self.path.glob("*.log"), *self.path.glob("*.out"), *self.path.glob("munge.log")]

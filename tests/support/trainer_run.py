@@ -7,12 +7,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Protocol
 
 import httpx
 from forked_ranks import ForkedRank, forks
+from waiting import wait_for
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.files import write_atomic
@@ -226,10 +226,7 @@ class TrainerRun:
         return [p.wait(timeout=timeout_s) for p in self.processes[name]]
 
     def wait_for(self, condition, what: str, timeout_s: float = 90) -> None:
-        end = time.monotonic() + timeout_s
-        while not condition():
-            assert time.monotonic() < end, f"waited {timeout_s} s for {what}\n{self.logs()}"
-            time.sleep(0.05)
+        wait_for(condition, what, timeout_s, interval_s=0.05, detail=self.logs)
 
     def wait_step(self, step: int) -> None:
         self.wait_for(lambda: len(self.metrics()) >= step, f"step {step}")

@@ -7,6 +7,7 @@ import textwrap
 import time
 
 import pytest
+from waiting import wait_for
 
 RANK = textwrap.dedent(
     """
@@ -45,17 +46,10 @@ def rank(tmp_path):
     asked = tmp_path / "asked"
     command = [sys.executable, "-c", RANK, str(asked)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    wait_for(asked.exists)
+    wait_for(asked.exists, timeout_s=20)
     with process:
         yield process, asked
         process.kill()
-
-
-def wait_for(condition, timeout_s=20.0):
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def test_the_ledger_is_asked_at_once_and_again_and_again(rank):
@@ -63,7 +57,7 @@ def test_the_ledger_is_asked_at_once_and_again_and_again(rank):
     time.sleep(0.2)
     assert asked.read_text() == ""
     process.send_signal(signal.SIGTERM)
-    wait_for(lambda: len(asked.read_text()) >= 3)
+    wait_for(lambda: len(asked.read_text()) >= 3, timeout_s=20)
     assert process.stdout.readline() == "closed\n"
     assert process.poll() is None
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 
 import os
 import signal
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from relay_run import LIMIT_S, RelayRun
 from serving_role import ServingRole, fake_engine_program
+from waiting import wait_for
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -42,14 +42,6 @@ def relay_of(role: ServingRole) -> dict[str, Any]:
     return relay
 
 
-def until(found: Callable[[], Any], limit_s: float = LIMIT_S) -> Any:
-    end = time.monotonic() + limit_s
-    while not (value := found()):
-        assert time.monotonic() < end, f"not within {limit_s} s"
-        time.sleep(0.05)
-    return value
-
-
 def test_a_killed_role_leaves_the_version_in_memory_and_the_next_one_goes_on_with_it(
     run: RelayRun,
 ) -> None:
@@ -60,7 +52,7 @@ def test_a_killed_role_leaves_the_version_in_memory_and_the_next_one_goes_on_wit
     first.process.kill()
     first.process.wait(10)
     dead = ProcessId(relay["pid"], relay["start_time"])
-    until(lambda: not dead.alive())  # it ends with its parent
+    wait_for(lambda: not dead.alive(), timeout_s=LIMIT_S)  # it ends with its parent
     assert run.relay_memory(), "the session goes on"
     second = run.start()
     assert second.status()["version"] == 1, "it never falls back"
@@ -83,7 +75,7 @@ def test_memory_of_a_session_that_its_warden_ends_is_free(run: RelayRun) -> None
     run.publish(role, 1)
     role.process.kill()
     role.process.wait(10)
-    until(lambda: not run.relay_memory())
+    wait_for(lambda: not run.relay_memory(), timeout_s=LIMIT_S)
 
 
 def test_settings_that_nixl_cannot_work_with_end_the_role_with_one_clear_error(
