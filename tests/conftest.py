@@ -20,6 +20,20 @@ ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
 NOT_FAST = {*EXTENDED, *ALONE, *SLOW}
 
+# Show the values in these helpers' failed assertions.
+pytest.register_assert_rewrite(
+    "chaos_run",
+    "colocated_runs",
+    "episode_checks",
+    "job_progress",
+    "packed_runs",
+    "reference_jobs",
+    "simulated_runs",
+    "stand_in_job",
+    "supervised_trainers",
+    "trainer_results",
+)
+
 # How long an example takes depends on what runs beside it.
 hypothesis.settings.register_profile(
     "untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]

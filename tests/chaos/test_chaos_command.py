@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from chaos_run import Run, stopped
 from config_jobs import GOOD, job
-from test_chaos_injector import Run, stopped
 from waiting import wait_for
 
 from torchtitan_rl_ft import cli

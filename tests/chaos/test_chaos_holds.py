@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from chaos_run import Run, running
 from config_jobs import GOOD, job
 from small_disks import mounted
-from test_chaos_injector import Run, running
 from waiting import wait_for
 
 from torchtitan_rl_ft.chaos import disk, failing_reduce

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 
 import pytest
 from config_jobs import GOOD, job, write
+from session_records import HERE, session
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands import status as show_status
@@ -24,13 +23,10 @@ from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
     SessionFolder,
-    SessionRecord,
     SessionUnreadable,
     Trainer,
     boot_s,
 )
-
-HERE = socket.gethostname()
 
 
 @pytest.fixture(autouse=True)
@@ -58,14 +54,6 @@ def sleeper():
 def at(started: subprocess.Popen, *, earlier_s: float = 0.0) -> tuple[int, float, str]:
     me = ProcessId.of(started.pid)
     return me.pid, me.start_time - earlier_s, HERE
-
-
-def session(name: str = "s", **changed) -> SessionFolder:
-    folder = SessionFolder(name)
-    serving = ServingAt(1, 1.0, HERE, "http://127.0.0.1:9", "")
-    record = SessionRecord(name, "rollout.session_id", serving, retain_ttl_s=60.0)
-    folder.write(dataclasses.replace(record, **changed))
-    return folder
 
 
 def record_engine(folder: SessionFolder, started: subprocess.Popen, earlier_s: float = 0.0) -> None:

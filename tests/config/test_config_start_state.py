@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from config_jobs import job
+from start_state_table import FRESH, REFUSE, RESUME, TABLE
 
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.start_state import (
@@ -19,26 +20,6 @@ from torchtitan_rl_ft.config.derived.start_state import (
 )
 from torchtitan_rl_ft.journal import checkpoints, database
 from torchtitan_rl_ft.run_folder import RunFolder
-
-FRESH, RESUME, REATTACH, REFUSE = (
-    JobStart.FRESH,
-    JobStart.RESUME,
-    JobStart.REATTACH,
-    JobStart.REFUSE,
-)
-
-# (checkpoint, journal, session alive) -> without and with auto_continue_train; the same table is
-# in docs/configuration.md.
-TABLE = {
-    (False, False, False): (FRESH, FRESH),
-    (False, False, True): (REFUSE, REATTACH),
-    (False, True, False): (REFUSE, RESUME),
-    (False, True, True): (REFUSE, REATTACH),
-    (True, False, False): (REFUSE, REFUSE),
-    (True, False, True): (REFUSE, REFUSE),
-    (True, True, False): (REFUSE, RESUME),
-    (True, True, True): (REFUSE, REATTACH),
-}
 
 
 def found(checkpoint: bool, journal: bool, session_alive: bool) -> FolderState:

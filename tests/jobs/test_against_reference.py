@@ -4,44 +4,21 @@ To cover a feature, teach it to tests/support/reference_trainer.py, and add a `C
 that only this feature exposes. `pytest -rP` prints the distances.
 """
 
-import json
 import math
 import re
-from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 import token_rewards
 import torch
-from job_run import COMMAND, FAKES, SUPERVISOR, Job
 from phase_strike import strike
-from reference_trainer import Reference, Reward, SemiSyncReference, UpdatesReference, served_steps
+from reference_jobs import JOB, LIMIT, Case, run_job
+from reference_trainer import Reference, SemiSyncReference, UpdatesReference, served_steps
 from weight_distance import load_weights, share_of_update
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 
-LIMIT = 1e-4  # of the distance that training moved the weights
-
-# Other keys have their defaults, which the reference takes from the docs.
-JOB = {
-    "job.use_gpus": False,
-    "training.steps": 12,
-    "training.seq_len": 32,
-    "training.local_batch_size": 2,  # several micro-batches
-    "optimizer.lr": 2e-3,
-    "fault_tolerance.enable": True,
-    "fault_tolerance.replica_groups": 2,
-    "rl.groups_per_step": 6,
-    "rl.samples_per_prompt": 4,
-    "rl.eval_prompts": 0,
-    "rollout.engines": 1,
-    "rollout.max_prompt_tokens": 16,
-    "rollout.max_response_tokens": 10,
-    "rollout.retain_ttl": 0,
-    "rollout.save_debug_rollout_data": "dumps/{rollout_id}.safetensors",
-}
 SCHEDULE = {
     "lr_scheduler.warmup_steps": 3,
     "lr_scheduler.decay_ratio": 0.75,
@@ -168,20 +145,6 @@ def left_responses_unjudged(job):
 
 def skipped_samples(job):
     return any(row["skipped_samples"] for row in job.metrics())
-
-
-@dataclass(frozen=True)
-class Case:
-    keys: dict
-    reward: Reward = token_rewards.graded
-    reference: type[Reference] = Reference
-    faults: tuple[str, ...] = ()
-    meanwhile: Callable[[Job], None] = lambda job: None
-    exits: tuple[ExitCode, ...] = (ExitCode.DONE,)  # the job is started once for each
-    shows: tuple[Callable[[Job], bool], ...] = ()  # what must have happened in the job
-    # Each of these mistakes alone must make the reference disagree with the job.
-    wrong_keys: dict = field(default_factory=dict)
-    wrong_references: tuple[type[Reference], ...] = ()
 
 
 OWN = Path(__file__).parents[2] / "examples/own_loss/algorithm.py"
@@ -321,25 +284,6 @@ CASES = {
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_the_export_equals_the_reference(case, tmp_path):
     compare(run_job(tmp_path, case), case)
-
-
-def run_job(folder, case):
-    keys = {
-        **JOB,
-        **case.keys,
-        "job.dump_folder": str(folder / "run"),
-        "rl.reward": f"token_rewards:{case.reward.__name__}_reward",
-        "chaos.enable": bool(case.faults),
-        "chaos.faults": case.faults,
-    }
-    (folder / "job.toml").write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in keys.items()))
-    with Job(folder / "run") as job:
-        job.import_from(FAKES)
-        for code in case.exits:
-            job.spawn(SUPERVISOR, *COMMAND, "run", "job.toml")
-            case.meanwhile(job)
-            assert job.end(timeout_s=240) == code, job.story()
-    return job
 
 
 def compare(job, case):

@@ -7,8 +7,8 @@ import pytest
 import torch
 from moe_models import make_moe
 from peft_models import load, make_adapter
+from reference_jobs import JOB, LIMIT, Case, run_job
 from reference_trainer import UpdatesReference, served_steps
-from test_against_reference import JOB, LIMIT, Case, run_job
 from weight_distance import load_weights, share_of_update
 from wrapped_models import make_wrapped, released_class
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 from ettr_by_hand import strict_by_hand
+from job_progress import ENGINES, check_history, go_on, groups, settle
 from job_run import Job
-from lost_groups import lost_groups
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.events.ettr import measure
@@ -28,7 +28,6 @@ from torchtitan_rl_ft.run_folder import ProcessId
 pytestmark = pytest.mark.timeout(240)
 
 ROLES = ("lighthouse", "serving", "rollout", "trainer-0", "trainer-1")
-ENGINES = ("engine-0", "engine-1")
 STILL = ("rollout", "serving")  # while these are gone, all others stand still
 GROUPS_PER_STEP = 4  # as in rl_ft_debug.toml
 CHECKPOINT_INTERVAL = 10
@@ -69,30 +68,6 @@ def job(disturbed) -> Job:
     return disturbed.running()
 
 
-def settle(job: Job) -> None:
-    """Until both groups train and both engines serve."""
-    job.wait_for(lambda: groups(job) == 2 and serving(job) == set(ENGINES), "a whole job")
-
-
-def groups(job: Job) -> int:
-    """Groups in the last committed step."""
-    rows = job.metrics()
-    return rows[-1]["participants"] if rows else 0
-
-
-def serving(job: Job) -> set[str]:
-    """Engines that are in service: between versions or at one."""
-    states = {}
-    for event in job.events(Kind.TRANSITION):
-        states[event.data["subject"]] = event.data["new"]
-    return {name for name, state in states.items() if state in ("stale", "installing", "serving")}
-
-
-def go_on(job: Job, steps: int = 3, timeout_s: float = 60.0) -> None:
-    """Wait for `steps` more commits."""
-    job.wait_step(job.step() + steps, timeout_s)
-
-
 def stall_s(job: Job, since_mono_s: float) -> float:
     """The longest time without a commit."""
     times = [e.mono_s for e in job.events(Kind.COMMIT)]
@@ -116,15 +91,6 @@ def back(job: Job, name: str, since_mono_s: float) -> bool:
         elif event.kind is Kind.READY and event.name == name and "subject" not in event.data:
             return True
     return False
-
-
-def check_history(job: Job, *, reissues: bool = False) -> None:
-    """`reissues`: the job is asynchronous, so a late prompt may be generated again."""
-    found = job.audit()
-    assert found.problems == []
-    assert lost_groups(job.folder) == {}
-    assert reissues or found.dropped == {}
-    assert [c.step for c in found.history] == list(range(1, len(found.history) + 1))
 
 
 def check_record(job: Job, victim: str, killed_mono_s: float) -> None:

@@ -9,8 +9,8 @@ import random
 import time
 
 import pytest
+from job_progress import check_history, go_on, settle
 from job_run import Job
-from test_main_job_faults import check_history, go_on, settle
 
 from torchtitan_rl_ft.chaos import faults
 

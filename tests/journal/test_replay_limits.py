@@ -7,9 +7,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from commands.test_session_status import session
 from config_jobs import GOOD, job
 from journal_cases import make_ledger, member, record, seal
+from session_records import session
 
 from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
 from torchtitan_rl_ft.events.log import EventList

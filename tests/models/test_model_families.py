@@ -1,18 +1,16 @@
 """Every family computes what transformers computes, and other models are refused by name."""
 
-import json
 import shutil
 
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from hf_models import VARIANTS, make_model, titan_model, transformers_model
+from model_configs import edit_config, problems
 from safetensors.torch import load_file, save_file
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.config.rules.model import model_directory
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.export.dcp import checkpoint_weights
 from torchtitan_rl_ft.export.writer import write_export
@@ -30,15 +28,6 @@ LFS_POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1
 @pytest.fixture
 def folder(tmp_path):
     return make_tiny_model(tmp_path / "my-model", 0, TinySpec(tie_word_embeddings=True))
-
-
-def problems(folder, *more):
-    resolved = resolve([f"--model.hf_assets_path={folder}", *more])
-    return list(model_directory(CheckedJob(resolved, Machine(), starting=True)))
-
-
-def edit_config(folder, fields):
-    (folder / "config.json").write_text(json.dumps(read_hf_config(folder) | fields))
 
 
 @pytest.mark.parametrize("like_the_hub", [True, False])

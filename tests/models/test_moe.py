@@ -6,8 +6,8 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from hf_models import titan_model, transformers_model
+from model_configs import edit_config, problems
 from moe_models import make_moe
-from test_model_families import edit_config, problems
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine

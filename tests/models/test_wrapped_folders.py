@@ -5,8 +5,8 @@ import subprocess
 import sys
 
 import pytest
+from model_configs import edit_config, problems
 from safetensors.torch import load_file, save_file
-from test_model_families import edit_config, problems
 from wrapped_models import CONFIGS, QWEN, make_wrapped, released_class
 
 from torchtitan_rl_ft.config import deep_checks

@@ -1,36 +1,13 @@
 """What an episode repeats after each kind of loss."""
 
-import os
-import signal
-
 import numpy as np
 import pytest
+from episode_checks import ONCE, assert_trains_what_the_model_saw
 from episode_hosts import EpisodeJob
-from test_episodes import ONCE, assert_trains_what_the_model_saw
+from lost_episodes import lose, never
 from waiting import until
 
-from torchtitan_rl_ft.environments import names
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
-
-
-def never(request, turn):
-    return False
-
-
-async def lose(job, what, meanwhile=lambda: None):
-    """Lose `what` while all episodes write their third reply. Returns the batch and the events."""
-    job.model.stalls = lambda request, turn: turn == 3
-    async with job.running() as host:
-        await until(lambda: job.model.stalled == 3 == host.journal.partial_count(1), timeout_s=30)
-        meanwhile()
-        if what == "workers":
-            for worker in names.find(job.folder, names.PLAYING):
-                os.kill(worker.pid, signal.SIGKILL)
-            job.model.stalls = never
-            return await host.batch(30), host.kinds
-    job.model.stalls = never
-    async with job.running() as host:
-        return await host.batch(30), host.kinds
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ import json
 import msgspec
 import pytest
 from episode_hosts import EpisodeJob, Questions
+from lost_episodes import lose, never
 from run_events import typed
-from test_episode_recovery import lose, never
 from waiting import until
 
 from torchtitan_rl_ft.events.jsonl import read_jsonl

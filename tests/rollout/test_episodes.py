@@ -1,29 +1,13 @@
 """Episodes in the rollout loop: their tokens, limits and failures."""
 
 import asyncio
-from itertools import pairwise
 
 import numpy as np
 import pytest
+from episode_checks import ONCE, assert_trains_what_the_model_saw, rows
 from episode_hosts import CALLS, EpisodeJob
 
 from torchtitan_rl_ft.config.errors import ConfigError
-
-ONCE = {(turn, 1): 3 for turn in range(1, CALLS + 1)}
-
-
-def rows(batch, name="tokens"):
-    return [batch.arrays[name][a:b].tolist() for a, b in pairwise(batch.arrays["sample_offsets"])]
-
-
-def assert_trains_what_the_model_saw(batch, model):
-    for tokens, mask in zip(rows(batch), rows(batch, "loss_mask"), strict=True):
-        expected = [0] * len(tokens)
-        for seen, reply in model.seen:
-            if tokens[: len(seen) + len(reply)] == seen + reply:
-                expected[len(seen) : len(seen) + len(reply)] = [1] * len(reply)
-        assert mask == expected and mask[-1] == 1
-    assert batch.arrays["loss_mask"].sum() == model.generated
 
 
 async def test_only_replies_carry_loss_and_the_first_request_is_shared(tmp_path, monkeypatch):

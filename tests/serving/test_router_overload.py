@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 import pytest
-from test_router import ABORT, Bench, Script, ScriptedEngine, Take, answers, say, whole
+from router_bench import ABORT, Bench, Script, ScriptedEngine, Take, answers, say, whole
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.host.stall_limit import stall_limit

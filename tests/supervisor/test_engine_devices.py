@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from inprocess_places import PretendRay
 from policies import tiny_model
+from pretend_groups import groups_on, quick, started  # noqa: F401
 from serving_pool import TOKEN, open_pool
-from test_roles_on_nodes import groups_on, quick, started  # noqa: F401
 from waiting import until
 
 from torchtitan_rl_ft.engines.lending import Candidate, NotLent, choose_room

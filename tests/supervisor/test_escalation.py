@@ -3,7 +3,7 @@
 import pytest
 import torch
 import torch.distributed as dist
-from test_restart_policy import failed_at
+from restart_cases import failed_at
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.regroup import RESTARTING

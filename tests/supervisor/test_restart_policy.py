@@ -3,17 +3,9 @@
 import asyncio
 
 import pytest
+from restart_cases import LIMITS, failed_at
 
-from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartLimits, RestartPolicy
-
-LIMITS = RestartLimits(max_restarts=3, window_s=600.0)
-
-
-def failed_at(times_s, limits=LIMITS):
-    policy = RestartPolicy(limits)
-    for at_s in times_s:
-        policy.failed(at_s)
-    return policy
+from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartPolicy
 
 
 def test_pauses_grow_to_a_ceiling_and_stay_there_until_recovery():

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from test_job_supervisor import FOREVER, Job, end_all, sh
-from test_restart_policy import failed_at
+from restart_cases import failed_at
+from stand_in_job import FOREVER, Job, end_all, sh
 
 from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import EventList, Kind

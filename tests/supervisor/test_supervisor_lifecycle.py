@@ -1,7 +1,7 @@
 """What an exit means, as a table."""
 
 import pytest
-from test_restart_policy import failed_at
+from restart_cases import failed_at
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe

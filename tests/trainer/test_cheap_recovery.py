@@ -2,9 +2,9 @@
 
 import pytest
 import torch
+from joiner_runs import go_on, pair_of_free_ports
 from safetensors.torch import load_file
 from slow_link import SlowLinkThread
-from test_joiners import go_on, pair_of_free_ports
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
 pytestmark = pytest.mark.timeout(400)

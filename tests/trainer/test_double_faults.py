@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from test_exactly_once import KEYS, SLOWLY, Supervised, end_after
+from supervised_trainers import KEYS, SLOWLY, Supervised, end_after
 from trainer_run import TrainerRun, assert_groups_equal
 
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport

@@ -3,8 +3,8 @@
 import pytest
 import torch
 from moe_models import make_moe
+from packed_runs import BATCH, assert_first_step_is_that_of_padded_rows, train
 from safetensors.torch import load_file
-from test_packed_trainers import BATCH, assert_first_step_is_that_of_padded_rows, train
 from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint

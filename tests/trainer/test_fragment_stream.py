@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from test_windows import BATCH, SYNC_STEPS, Meeting, Trainer, assert_equal, heal, together
+from threaded_groups import BATCH, SYNC_STEPS, Meeting, Trainer, assert_equal, heal, together
 from torch.nn.utils import parameters_to_vector
 from torchft.local_sgd import DiLoCo
 

@@ -5,18 +5,16 @@ from __future__ import annotations
 import os
 import random
 import signal
-import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 
 import pytest
+from joiner_runs import go_on, pair_of_free_ports
 from slow_link import SlowLinkThread
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 
 from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.events.model import fold
-from torchtitan_rl_ft.host.ports import free_port
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -31,31 +29,6 @@ KEYS = {
     "checkpoint__enable": "false",
     "rollout__journal": "false",  # checked only: the host keeps a journal
 }
-
-
-def pair_of_free_ports(count: int = 2) -> int:
-    """The lowest of two, or `count`, neighbours."""
-    while True:
-        with ExitStack() as stack:
-            low = free_port()
-            try:
-                for port in range(low, low + count):
-                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return low
-
-
-def go_on(run: TrainerRun, participants: int, steps: int = 3) -> None:
-    """Until the last steps were committed by so many groups."""
-    enough = len(run.metrics()) + steps
-
-    def done() -> bool:
-        rows = run.metrics()
-        last = rows[-steps:]
-        return len(rows) >= enough and all(r["participants"] == participants for r in last)
-
-    run.wait_for(done, f"{steps} steps of {participants} groups")
 
 
 def longest_pause_s(run: TrainerRun, since_s: float) -> float:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from test_policy_loss import SAMPLES, sealed
+from sealed_batches import SAMPLES, sealed
 
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.checkpoints import CheckpointDamaged

@@ -5,10 +5,10 @@ import json
 import pytest
 import torch
 import transformers
+from family_gradients import ROW, SAMPLES, gradients
 from hf_models import make_model
 from moe_models import make_moe
 from peft_models import load, make_adapter
-from test_wrapped_families import ROW, SAMPLES, gradients
 from weight_distance import load_weights
 from wrapped_models import make_wrapped
 

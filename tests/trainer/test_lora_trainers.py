@@ -1,9 +1,9 @@
 """Real trainers reach the same adapter in every layout, and publish it merged into the base."""
 
+import colocated_runs as colocation
 import pytest
-import test_colocated_trainers as colocation
 import torch
-from test_simulated_device import GUARDS, STREAMED, SYNC, commits
+from simulated_runs import GUARDS, STREAMED, SYNC, commits
 from trainer_run import TrainerRun
 from weight_distance import load_weights, share_of_update
 

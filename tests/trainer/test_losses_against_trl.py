@@ -6,9 +6,9 @@ import json
 import numpy as np
 import pytest
 import torch
+from packed_batches import model_in
 from record_trl import CASES, DRIFTS, OUTPUTS, TEMPERATURE, VOCAB, engine_input
-from test_packing import model_in
-from test_policy_loss import sealed
+from sealed_batches import sealed
 
 from torchtitan_rl_ft.rollout.sealing import loss_weights
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss

@@ -5,8 +5,8 @@ import dataclasses
 import numpy as np
 import pytest
 import torch
-from test_packing import model_in
-from test_policy_loss import sealed
+from packed_batches import model_in
+from sealed_batches import sealed
 
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from test_windows import FakeGroup, Meeting, Trainer, assert_equal, together
+from threaded_groups import FakeGroup, Meeting, Trainer, assert_equal, together
 
 from torchtitan_rl_ft.trainer.semi_sync.outer_sum import BLOCK, LEVELS, decode, encode, start_sum
 

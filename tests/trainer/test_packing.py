@@ -9,14 +9,15 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from packed_batches import BATCH, model_in, packed
 from padded_rows import micro_batches
-from test_policy_loss import sealed
+from sealed_batches import sealed
 from torch.nn.attention.flex_attention import create_block_mask
 from torchtitan.config import TrainingConfig
 from torchtitan.models.common.attention import FlexAttention
 
 from torchtitan_rl_ft.journal.views import prefix_views
-from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.platform.packed_attention import QUERY_BLOCK, attends, packed_mask
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import CPU_CHUNK_TOKENS, packed_loss
@@ -26,19 +27,6 @@ from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy, build_ref
 from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
-
-def grouped_batch():
-    """Four prompts behind one system prompt, with eight answers each."""
-    rng = np.random.default_rng(0)
-    samples = []
-    for group in range(4):
-        prompt = [1, 2, 3, 4 + group, *rng.integers(3, 16, 20)]
-        for length in rng.integers(0, 24, 8):
-            samples.append((prompt, rng.integers(3, 6, length), rng.normal(), [-2.8] * length))
-    return sealed(samples)
-
-
-BATCH = grouped_batch()
 (PADDED,) = micro_batches(BATCH, np.arange(32), rows=32, length=48, count=1)
 words = st.lists(st.integers(0, 2), max_size=5)
 batches = st.lists(st.tuples(words, words), max_size=12).map(
@@ -46,29 +34,10 @@ batches = st.lists(st.tuples(words, words), max_size=12).map(
 )
 
 
-def packed(batch, capacity, fixed=False):
-    (samples,) = prefix_views(batch, np.arange(batch.n_samples), 1)
-    return list(
-        MicroBatcher(rows=1, seq_len=capacity, multiple=1, fixed=fixed).split(batch, [samples], 0)
-    )
-
-
 def distinct_tokens(batch, samples):
     """The size of the samples' prefix tree."""
     rows = np.split(batch.arrays["tokens"], batch.arrays["sample_offsets"][1:])
     return len({rows[i][: n + 1].tobytes() for i in samples for n in range(len(rows[i]))})
-
-
-def model_in(folder, *, tied=False, flex=False):
-    path = make_tiny_model(folder / "model", 0, TinySpec(tie_word_embeddings=tied))
-    config = build_model_spec("qwen3", "tiny", str(path)).model
-    if flex:
-        for layer in config.layers:
-            layer.attention.inner_attention = FlexAttention.Config()
-    torch.manual_seed(0)
-    model = config.build()
-    model.init_states()
-    return model
 
 
 def take_gradient(model):

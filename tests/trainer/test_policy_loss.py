@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 import torch
 from padded_rows import micro_batches, row_length
+from sealed_batches import SAMPLES, sealed
 from torchtitan.components.loss import IGNORE_INDEX
 
 from torchtitan_rl_ft.config.sections import RLSection
-from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
@@ -22,37 +22,6 @@ from torchtitan_rl_ft.trainer.losses.rows import (
 )
 
 VOCAB = 11
-
-
-def sealed(samples, weights=None):
-    """samples: (prompt ids, response ids, advantage, log-prob per response token)"""
-    tokens, offsets, prompts, logprobs, mask, versions = [], [0], [], [], [], []
-    for prompt, response, _, lp in samples:
-        tokens += [*prompt, *response]
-        offsets.append(len(tokens))
-        prompts.append(len(prompt))
-        logprobs += [0.0] * len(prompt) + list(lp)
-        mask += [0] * len(prompt) + [1] * len(response)
-        versions += [-1] * len(prompt) + [1] * len(response)
-    mask = np.array(mask, np.uint8)
-    if weights is None:
-        weights = mask / mask.sum()
-    return SealedBatch(
-        1,
-        {
-            "tokens": np.array(tokens, np.int32),
-            "sample_offsets": np.array(offsets, np.int64),
-            "prompt_lens": np.array(prompts, np.int32),
-            "logprobs": np.array(logprobs, np.float32),
-            "loss_mask": mask,
-            "versions": np.array(versions, np.int32),
-            "weights": np.asarray(weights, np.float32),
-            "advantages": np.array([s[2] for s in samples], np.float32),
-            "rewards": np.zeros(len(samples), np.float32),
-            "group_ids": np.zeros(len(samples), np.int64),
-        },
-        {},
-    )
 
 
 def only_micro_batch(batch, rows=None):
@@ -67,13 +36,6 @@ def logits_for(mb, seed=0):
     torch.manual_seed(seed)
     rows, length = mb.input_BS.shape
     return torch.randn(rows, length, VOCAB, requires_grad=True)
-
-
-SAMPLES = [
-    ([1, 2], [3, 4, 5], 1.0, [-1.0, -2.0, -3.0]),
-    ([1, 2, 6], [7], -0.5, [-2.5]),
-    ([1], [8, 9], 0.0, [-2.0, -2.2]),
-]
 
 
 def expected_loss(batch, logits, low=0.2, high=0.2, cap=2.0):

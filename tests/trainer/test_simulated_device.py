@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from simulated_runs import GUARDS, STREAMED, SYNC, commits
 from trainer_run import TrainerRun, assert_each_step_once
 
 pytestmark = pytest.mark.timeout(240)
@@ -31,45 +32,12 @@ with pytest.raises(RuntimeError, match=simulated_device.NO_BACKEND):
 DataParallel(0, 2).sum(vector.to(device))
 """
 
-GUARDS = {
-    "recovery__replica_hash_interval": 1,
-    "recovery__check_for_large_grads": True,
-    "recovery__anomaly_warmup_steps": 1,
-    "recovery__anomaly_factor": 1.0001,  # so that anomalies are reported
-}
-SYNC = {
-    "ranks": 2,
-    "rl__kl_coef": 0.1,
-    "rollout__weight_transport": "nixl",
-    "recovery__rerun_mode": "validate_results",
-    "rollout__save_debug_train_data": "dumps/{rollout_id}.pt",
-}
-STREAMED = {
-    "fault_tolerance__semi_sync_method": "diloco",
-    "fault_tolerance__sync_steps": 4,
-    "fault_tolerance__num_fragments": 2,
-    "fault_tolerance__fragment_sync_delay": 1,
-    "fault_tolerance__should_quantize": True,
-    "checkpoint__async_mode": "async",
-}
-
 
 def test_the_device_rejects_what_a_gpu_rejects():
     fakes = Path(__file__).parents[1] / "fakes"
     script = f"import sys; sys.path.insert(0, {str(fakes)!r})\n{STRICTNESS}"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-
-
-def commits(run: TrainerRun, participants: int) -> None:
-    seen = len(run.metrics())
-
-    def done() -> bool:
-        ranks = [rank for processes in run.processes.values() for rank in processes]
-        assert all(rank.poll() is None for rank in ranks), run.logs()
-        return [m["participants"] for m in run.metrics()[seen:][-2:]] == [participants] * 2
-
-    run.wait_for(done, f"two commits of {participants} groups", 60)
 
 
 @pytest.mark.parametrize("keys", [SYNC, STREAMED], ids=["sync", "semi_sync"])

@@ -6,8 +6,8 @@ import threading
 import numpy as np
 import pytest
 import torch
-from test_policy_loss import sealed
-from test_windows import WAIT_S, Meeting, Trainer, work
+from sealed_batches import sealed
+from threaded_groups import WAIT_S, Meeting, Trainer, work
 
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from test_packing import BATCH, model_in, packed
+from packed_batches import BATCH, model_in, packed
 from torch.utils.flop_counter import FlopCounterMode
 from torchtitan.components.metrics import MetricsProcessor
 from torchtitan.tools.utils import get_peak_flops

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from padded_rows import micro_batches, row_length
-from test_policy_loss import SAMPLES, sealed
+from sealed_batches import SAMPLES, sealed
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES

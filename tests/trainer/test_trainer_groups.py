@@ -4,16 +4,12 @@ import signal
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from trainer_results import TRAINED, gradient, trained
 from trainer_run import TrainerRun, assert_groups_equal, steps_of
 
 from torchtitan_rl_ft.journal.ledger_report import LedgerReport
-from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
 pytestmark = pytest.mark.timeout(240)
-
-
-TRAINED = "trained/{rollout_id}.safetensors"
 
 
 @pytest.fixture(scope="module")
@@ -90,20 +86,6 @@ def test_one_steps_gradient_does_not_depend_on_the_layout(two_groups, tmp_path, 
     assert here.arrays["index"].tolist() == there.arrays["index"].tolist()
     for name in ("policy_logprobs", "ratio"):
         np.testing.assert_allclose(here.arrays[name], there.arrays[name], atol=1e-5)
-
-
-def gradient(run_folder):
-    """The whole gradient of step 1, as one vector, the same in all groups and ranks."""
-    found = []
-    for file in sorted(run_folder.glob("gradients-*-1.safetensors")):
-        tensors = load_file(file)
-        found.append(np.concatenate([tensors[k].ravel() for k in sorted(tensors)]))
-    assert found and all(np.array_equal(found[0], other) for other in found)
-    return found[0].astype(np.float64)
-
-
-def trained(run_folder, step):
-    return load_train_dump(run_folder / TRAINED.format(rollout_id=step))
 
 
 def test_stop_and_resume_goes_on_with_the_same_batches(tmp_path):

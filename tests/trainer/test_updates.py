@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import test_windows
+import threaded_groups
 import torch
-from test_windows import BATCH, Killed, Meeting, assert_equal, work
+from threaded_groups import BATCH, Killed, Meeting, assert_equal, work
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -25,7 +25,7 @@ ALONE = Quorum(1, 0, 1)
 IN_THIRD_UPDATE = 17  # BATCH has 8 prompt groups of 4 samples
 
 
-class Trainer(test_windows.Trainer):
+class Trainer(threaded_groups.Trainer):
     def __init__(self, count=4, recovery=None, **loss):
         super().__init__()
         attempt, self.wrong_in = self.attempt, None

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from test_packed_trainers import SETTINGS, TP, tiny
-from test_trainer_groups import gradient
+from packed_runs import SETTINGS, TP, tiny
+from trainer_results import gradient
 from trainer_run import TrainerRun
 
 pytestmark = pytest.mark.timeout(240)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from test_packing import BATCH, model_in
+from packed_batches import BATCH, model_in
 from torch._dynamo.testing import CompileCounter
 from torch.nn.attention.flex_attention import flex_attention
 from torchtitan.models.common.attention import FlexAttention

@@ -1,44 +1,25 @@
 """On packed rows, the wrapped families compute what transformers computes on single samples."""
 
-import numpy as np
 import pytest
 import torch
-from test_policy_loss import sealed
+from family_gradients import BATCH, BRANCHES, ROW, SAMPLES, gradients
 from torch.nn.attention.flex_attention import create_block_mask
 from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
 from transformers import AutoConfig
 from wrapped_models import CONFIGS, make_wrapped, released_class
 
-from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.packed_layers import Paths
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
-from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-
-
-def samples():
-    """A long prompt and a short one with a common start, and a sample of one input."""
-    rng, found = np.random.default_rng(0), [([5], [6], 1.0, [-2.8])]
-    for size in (140, 3):
-        prompt = [1, 3, *rng.integers(0, 16, size)]
-        for n in (1, 2, 7, 12, 20):
-            found.append((prompt, list(rng.integers(3, 6, n)), rng.normal(), [-2.8] * n))
-    return found
-
-
-SAMPLES = samples()
-BATCH = sealed(SAMPLES)
-(BRANCHES,) = plan_rows(BATCH, prefix_views(BATCH, np.arange(len(SAMPLES)), 1)[0], 256)
-ROW = pack(BATCH, BRANCHES, 256)
 
 
 def wrapped_model(folder, checkpointing=None, flex=False):
@@ -53,11 +34,6 @@ def wrapped_model(folder, checkpointing=None, flex=False):
     model.to_empty(device="cpu").init_states()
     load_hf_weights([model], spec.state_dict_adapter(spec.model, str(folder)), str(folder))
     return model.train()
-
-
-def gradients(model, row=ROW):
-    packed_loss(model, PolicyLoss(PolicyLoss.Config()), row, row.labels_BAC).backward()
-    return [p.grad for p in model.parameters()]
 
 
 @pytest.mark.parametrize("variant", CONFIGS)

@@ -1,0 +1,17 @@
+"""Edit a model's config.json, and list the problems found in it."""
+
+import json
+
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.config.rules.model import model_directory
+from torchtitan_rl_ft.models.hf_config import read_hf_config
+
+
+def problems(folder, *more):
+    resolved = resolve([f"--model.hf_assets_path={folder}", *more])
+    return list(model_directory(CheckedJob(resolved, Machine(), starting=True)))
+
+
+def edit_config(folder, fields):
+    (folder / "config.json").write_text(json.dumps(read_hf_config(folder) | fields))
