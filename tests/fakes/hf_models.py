@@ -56,12 +56,17 @@ def make_model(folder, variant, *, like_the_hub=True):
     fields = json.dumps(SHARED | VARIANTS[variant])
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**json.loads(fields)))
+    return save_random(model, folder, json.loads(fields), like_the_hub, "30KB")
+
+
+def save_random(model, folder, fields, like_the_hub, shard_size):
+    """Draw all weights anew, and save them with a tokenizer."""
     for name, parameter in model.named_parameters():  # also biases and norms
         torch.nn.init.normal_(parameter, mean=float("norm" in name), std=0.2)
     if like_the_hub:
-        model.bfloat16().save_pretrained(folder, max_shard_size="30KB")
+        model.bfloat16().save_pretrained(folder, max_shard_size=shard_size)
         more = {"architectures": [type(model).__name__], "torch_dtype": "bfloat16"}
-        (folder / "config.json").write_text(json.dumps(json.loads(fields) | more))
+        (folder / "config.json").write_text(json.dumps(fields | more))
     else:
         model.save_pretrained(folder)
     for name, data in tiny_model_files(0, TinySpec()).items():

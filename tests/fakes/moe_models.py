@@ -1,11 +1,8 @@
 """A tiny random Qwen3-MoE, written by transformers."""
 
-import json
-
 import torch
+from hf_models import save_random
 from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
-
-from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
 
 # With more than ten experts, the order of their names is not that of their numbers.
 FIELDS = {
@@ -43,14 +40,4 @@ def make_moe(folder, *, like_the_hub=True, **changes):
     fields = FIELDS | changes
     torch.manual_seed(0)
     model = Qwen3MoeForCausalLM(Qwen3MoeConfig(**fields))
-    for name, parameter in model.named_parameters():
-        torch.nn.init.normal_(parameter, mean=float("norm" in name), std=0.2)
-    if like_the_hub:
-        model.bfloat16().save_pretrained(folder, max_shard_size="100KB")
-        (folder / "config.json").write_text(json.dumps(fields | {"torch_dtype": "bfloat16"}))
-    else:
-        model.save_pretrained(folder)
-    for name, data in tiny_model_files(0, TinySpec()).items():
-        if name.startswith("tokenizer"):
-            (folder / name).write_bytes(data)
-    return folder
+    return save_random(model, folder, fields, like_the_hub, "100KB")

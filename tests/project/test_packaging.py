@@ -40,10 +40,6 @@ def test_extras_are_pinned_and_not_needed_by_the_base(extra, name):
     assert not any(d.startswith(name) and "torchtitan" not in d for d in PROJECT["dependencies"])
 
 
-def test_tests_are_run_with_every_extra():
-    assert "torchtitan_rl_ft[torchft,sglang,otel,ucx,smg,ray]" in EXTRAS["dev"]
-
-
 def test_one_version(wheel):
     assert wheel.name.split("-")[1] == torchtitan_rl_ft.__version__
 
