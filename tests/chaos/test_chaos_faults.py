@@ -192,7 +192,7 @@ def test_a_proxy_passes_on_that_nobody_listens() -> None:
 
 SERVE = """
 import sys, threading
-sys.path.insert(0, {folder!r})
+sys.path[:0] = {path!r}
 from http.server import ThreadingHTTPServer
 from test_chaos_faults import Hello
 port = next(int(a.partition("=")[2]) for a in sys.argv if a.startswith("--port="))
@@ -202,7 +202,7 @@ ThreadingHTTPServer(("127.0.0.1", port), Hello).serve_forever()
 
 def test_an_interpreter_puts_its_program_behind_a_proxy(tmp_path: Path, capfd) -> None:
     script = tmp_path / "serve.py"
-    script.write_text(SERVE.format(folder=str(Path(__file__).parent)))
+    script.write_text(SERVE.format(path=sys.path))
     port = free_port()
     python = engine_wrapper.make_interpreter(tmp_path / "chaos" / "engine_python")
     started = subprocess.Popen([str(python), str(script), "--x", f"--port={port}"])
