@@ -49,7 +49,8 @@ def test_ranks_return_without_imports_and_end_with_the_supervisor(tmp_path):
 
         def imports_torch(pattern: str) -> bool:
             logs = job.folder.path.glob(f"logs/{pattern}/*.log")
-            return any(" torch.nn\n" in log.read_text() for log in logs)
+            of_trainers = (log for log in logs if not log.name.startswith("engine-"))
+            return any(" torch.nn\n" in log.read_text() for log in of_trainers)
 
         assert imports_torch("fork-server") and not imports_torch("trainer-*")
         job.kill()
