@@ -11,20 +11,18 @@ import json
 import os
 import shlex
 import sys
-import textwrap
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
-from torchtitan_rl_ft.config.schema.help_texts import help_texts
-from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
@@ -330,27 +328,11 @@ def _target(name: str | None, overrides: list[Override]) -> CommandTarget | None
 
 def _help(args: argparse.Namespace, overrides: list[Override]) -> int:
     with ignore_broken_pipe():
-        _explain(args.section)
+        if args.section is None:
+            key_help.list_keys()
+        else:
+            key_help.explain_section(args.section)
     return ExitCode.DONE
-
-
-def _explain(name: str | None) -> None:
-    sections = load_schema().sections
-    if name is None:
-        for each in sections.values():
-            keys = ", ".join(each.keys)
-            print(textwrap.fill(f"[{each.name}] {keys}", 96, subsequent_indent="    "))
-        return
-    section = sections.get(name.strip("[]").replace("-", "_"))
-    if section is None:
-        raise ConfigError(
-            f"unknown section [{name}]{near_miss(name, sections)}; `torchtitan help` lists them"
-        )
-    texts = help_texts(section)
-    for key in section.keys.values():
-        print(f"{key.path} = {key.default!r}  ({key.type})")
-        if text := texts.get(key.name):
-            print(textwrap.fill(text, 96, initial_indent="    ", subsequent_indent="    "))
 
 
 _COMMANDS = {

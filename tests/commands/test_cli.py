@@ -13,6 +13,7 @@ import pytest
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder
 
@@ -124,6 +125,15 @@ def test_help_of_a_section(tmp_path: Path) -> None:
     assert "rl.max_policy_age = 0  (int)" in done.stdout
     done = command("help", cwd=tmp_path)
     assert "[rl] mode, start_fraction, max_policy_age" in done.stdout
+
+
+def test_help_begins_with_twenty_common_keys(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli.main(["help"]) == ExitCode.DONE
+    common, rest = capsys.readouterr().out.split("All keys:")
+    paths = [line.split()[0] for line in common.splitlines() if line.startswith("  ")]
+    schema = load_schema()
+    assert len(paths) == 20 and [schema.find(path).path for path in paths] == paths
+    assert all(f"\n[{name}]" in rest for name in schema.sections)
 
 
 def test_the_quick_check_shows_values_with_their_origins(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What the console says of faults: who, how, what last output; once, then how often."""
+"""What the console says of faults: who, how, which log; once, then how often."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def event(kind: Kind, name: str = "serving", **fields: Any) -> TypedEvent:
     return typed(kind, name, data=fields, **known)
 
 
-def test_a_death_line_has_code_pid_uptime_and_last_words() -> None:
+def test_a_death_line_is_the_cause_and_the_log() -> None:
     died = event(
         Kind.EXIT,
         phase="fault",
@@ -29,15 +29,28 @@ def test_a_death_line_has_code_pid_uptime_and_last_words() -> None:
         log="logs/trainer-1/attempt_1.log",
         last_lines=["a", "step 3", "out of memory"],
     )
-    assert notice(died) == (
-        "trainer-1 ended: killed by SIGKILL (process 77, up 13.2 s, log: "
-        "logs/trainer-1/attempt_1.log); last output: step 3 | out of memory"
-    )
+    assert notice(died) == "trainer-1 ended: killed by SIGKILL (log: logs/trainer-1/attempt_1.log)"
     silent = {"phase": "fault", "cause": "no answer", "subject": "engine-0"}
     died = event(Kind.EXIT, **silent, pid=5, returncode=3)
-    assert notice(died) == "engine-0 ended: no answer (exit code 3) (process 5, log: ?)"
+    assert notice(died) == "engine-0 ended: no answer (exit code 3)"
     died = event(Kind.EXIT, **silent, signal=11)
     assert str(notice(died)).startswith("engine-0 ended: no answer (signal 11)")
+
+
+def test_an_error_from_gloo_is_cut_to_what_happened() -> None:
+    cause = (
+        "RuntimeError: [/pytorch/gloo/transport/tcp/pair.cc:561] Connection closed by peer "
+        "[127.0.0.1]:59058. This is typically caused by a remote worker crashing. GLHF!"
+    )
+    short = "Connection closed by peer [127.0.0.1]:59058"
+    refused = event(Kind.REFUSE, "trainer-1", step=7, cause=cause)
+    assert notice(refused) == f"step 7 refused by trainer-1: {short}"
+    assert notice(event(Kind.FAULT, cause=f"{cause}; log: L")) == f"fault: serving: {short}; log: L"
+
+
+def test_a_remedy_is_not_cut() -> None:
+    cause = "OSError: [Errno 28] The disk is full. Free some space; log: L"
+    assert notice(event(Kind.FAULT, cause=cause)) == f"fault: serving: {cause}"
 
 
 def test_a_refused_commit_is_one_line_with_replica_and_first_cause() -> None:

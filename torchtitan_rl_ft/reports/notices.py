@@ -10,12 +10,12 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
 
-LAST_LINES = 2
-LAST_CHARS = 300
+# An error from C++, such as Gloo's: "RuntimeError: [pair.cc:561] What happened. General advice."
+_NATIVE_ERROR = re.compile(r"(?:\b\w+Error: )?\[[^\s\[]+\.(?:cc|cpp|h):\d+\] (.*?)(?:\. [^;]*|$)")
 
 
 def notice(event: ev.TypedEvent) -> str | None:
-    subject, cause = event.subject, first_line(event.cause)
+    subject, cause = event.subject, _NATIVE_ERROR.sub(r"\1", first_line(event.cause))
     where = on_nodes(event.nodes)
     match event:
         case ev.Exit(lost_node=str(node)):
@@ -75,19 +75,13 @@ def _score(score: ev.Eval | ev.SetScore) -> str:
 
 
 def _exit_line(event: ev.Exit, cause: str) -> str:
+    """The pid, the uptime and the last output are left to the event log."""
     if event.signal is not None and "signal" not in cause and "killed by" not in cause:
         cause += f" (signal {event.signal})"
     elif event.returncode is not None and event.returncode >= 0 and "exit code" not in cause:
         cause += f" (exit code {event.returncode})"
-    about = [] if event.pid is None else [f"process {event.pid}"]
-    if event.uptime_s is not None:
-        about.append(f"up {event.uptime_s:.1f} s")
-    about.append(f"log: {event.log or '?'}")
-    output = " | ".join(line.strip() for line in event.last_lines[-LAST_LINES:])
-    if len(output) > LAST_CHARS:
-        output = f"...{output[-LAST_CHARS:]}"
-    tail = f"; last output: {output}" if output else ""
-    return f"{event.subject}{on_nodes(event.nodes)} ended: {cause} ({', '.join(about)}){tail}"
+    log = f" (log: {event.log})" if event.log and event.log not in cause else ""
+    return f"{event.subject}{on_nodes(event.nodes)} ended: {cause}{log}"
 
 
 @dataclass
