@@ -24,6 +24,7 @@ from torchtitan_rl_ft.environments.processes import Template, Worker, accepted, 
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
+from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerRefused, WorkerTimeout
@@ -85,9 +86,7 @@ class Instance:
                         f"(environment.timeout_s) while no episode advanced: {answer['busy']}"
                     )
                 freed = pool._waiting[self] = asyncio.Event()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await freed.wait()
+                await wait_up_to(freed.wait(), pause_s)
                 pause_s = min(2 * pause_s, MAX_BUSY_RETRY_S)
         finally:
             pool._waiting.pop(self, None)
@@ -313,9 +312,7 @@ class EnvironmentPool:
 
     async def _retire(self, workers: list[Worker]) -> None:
         quitting = [w.ask("quit", self._start_timeout_s) for w in workers if w.ready]
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._grace_s):
-                await asyncio.gather(*quitting, return_exceptions=True)
+        await wait_up_to(asyncio.gather(*quitting, return_exceptions=True), self._grace_s)
         await kill(workers)
         self._workers.difference_update(workers)
 

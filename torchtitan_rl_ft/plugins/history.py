@@ -13,7 +13,7 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.files import write_atomic
+from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.plugins.call_log import Crash
 from torchtitan_rl_ft.plugins.stacks import summarize
 
@@ -61,9 +61,8 @@ class PluginHistory:
         self.crash_streaks: Counter[str] = Counter()
         """By function: the prompts quarantined since its last success."""
         try:
-            self._load()
-        except FileNotFoundError:
-            pass
+            if (content := read_if_exists(path)) is not None:
+                self._load(content)
         except (ValueError, KeyError, TypeError, AttributeError) as e:
             logger.warning("ignoring the damaged file %s: %s", path, e)
 
@@ -100,8 +99,8 @@ class PluginHistory:
         }
         write_atomic(self._path, json.dumps(stored, indent=1).encode())
 
-    def _load(self) -> None:
-        stored = json.loads(self._path.read_bytes())
+    def _load(self, content: bytes) -> None:
+        stored = json.loads(content)
         if stored["fingerprint"] == self._fingerprint:
             self.suspects = {key: Suspect(**each) for key, each in stored["suspects"].items()}
             self.proven = set(stored["proven"])

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torchtitan_rl_ft.host.process import bound_to_parent, describe
+from torchtitan_rl_ft.host.tasks import wait_up_to
 
 EXIT_GRACE_S = 2.0
 """How long a worker may take to exit after it has closed its pipe, or we have closed ours."""
@@ -111,15 +112,9 @@ async def _end(worker: asyncio.subprocess.Process, grace_s: float = 0.0) -> None
     assert worker.stdin is not None
     worker.stdin.close()
     try:
-        await _exited(worker, grace_s)
+        await wait_up_to(worker.wait(), grace_s)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(worker.pid, signal.SIGKILL)
-    await _exited(worker, EXIT_GRACE_S)
-
-
-async def _exited(worker: asyncio.subprocess.Process, timeout_s: float) -> None:
-    """Bounded, since `wait` also waits for pipes that a detached subprocess may hold open."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await worker.wait()
+    # Bounded, since `wait` also waits for pipes that a detached subprocess may hold open.
+    await wait_up_to(worker.wait(), EXIT_GRACE_S)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Coroutine
 from typing import Any, Self
+
+from torchtitan_rl_ft.host.tasks import wait_up_to
 
 TICK_S = 1.0
 """The loop also wakes this often by itself, to check its timeouts."""
@@ -38,10 +39,7 @@ class Background:
 
     async def wait(self) -> None:
         """Wait for the next `wake`, at most TICK_S."""
-        # Not wait_for: in Python 3.11 it can lose a cancellation that coincides with the wake-up.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TICK_S):
-                await self._changed.wait()
+        await wait_up_to(self._changed.wait(), TICK_S)
         self._changed.clear()
         for task in self._essential:
             if task.done():

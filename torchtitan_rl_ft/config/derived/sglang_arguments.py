@@ -38,6 +38,14 @@ class SGLangArguments:
         if "--config" in words[:-1]:
             self._words[:0] = _file_words(Path(words[words.index("--config") + 1]))
 
+    @classmethod
+    def if_readable(cls, words: Sequence[str]) -> SGLangArguments | None:
+        """None if the `--config` file cannot be read, which `rules.engine_arguments` reports."""
+        try:
+            return cls(words)
+        except ValueError:
+            return None
+
     def value(self, name: str) -> str | None:
         """The option's last value, or None. For a flag, only "not None" has a meaning."""
         return option(self._words, (name,))

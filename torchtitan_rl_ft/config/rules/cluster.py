@@ -74,9 +74,7 @@ def spanning_problem(resolved: Resolved, nodes_per_group: int) -> str | None:
 def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
     """These messages do not repeat the arguments, which may hold a secret."""
     for group in engine_groups(rollout):
-        try:
-            arguments = SGLangArguments(engine_arguments(rollout, group))
-        except ValueError:  # `engine_arguments.problems` reports it
+        if (arguments := SGLangArguments.if_readable(engine_arguments(rollout, group))) is None:
             continue
         for name in _CHOSEN_PER_NODE:
             if arguments.value(name) is not None:

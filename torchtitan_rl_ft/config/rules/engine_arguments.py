@@ -29,10 +29,8 @@ def warnings(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     for group in filter(takes_versions, engine_groups(rollout)):
-        try:
-            context = SGLangArguments([*rollout.engine_args, *group.engine_args]).context_length()
-        except ValueError:  # `problems` reports it
-            continue
+        arguments = SGLangArguments.if_readable([*rollout.engine_args, *group.engine_args])
+        context = arguments.context_length() if arguments else None
         if context is not None and context < longest:
             yield job.broken(
                 f"group {group.name} rejects the longest prompts, because its --context-length of "

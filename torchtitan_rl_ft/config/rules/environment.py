@@ -6,12 +6,11 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.rules.engines import NO_SECRETS
-from torchtitan_rl_ft.config.rules.job import CheckedJob
+from torchtitan_rl_ft.config.rules.job import CheckedJob, is_url
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 
 TOOLS, FACTORY, AGENT = "environment.tools", "environment.factory", "environment.agent"
@@ -103,11 +102,7 @@ def _names(job: CheckedJob) -> Iterator[str]:
 def _is_id_or_url(factory: str) -> bool:
     if "://" not in factory:
         return bool(factory.partition(":")[2].strip())
-    try:
-        url = urlsplit(factory)
-        return url.scheme in ("http", "https", "ws", "wss") and bool(url.hostname) and url.port != 0
-    except ValueError:
-        return False
+    return is_url(factory, ("http", "https", "ws", "wss"))
 
 
 def _interpreter(job: CheckedJob) -> Iterator[str]:

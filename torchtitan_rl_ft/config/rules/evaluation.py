@@ -78,10 +78,10 @@ def require_context(resolved: Resolved, model: Path) -> None:
     if rollout.eval_max_response_tokens <= rollout.max_response_tokens:
         return
     for group in (g for g in engine_groups(rollout) if g.engines and takes_versions(g)):
-        try:
-            given = SGLangArguments([*rollout.engine_args, *group.engine_args]).context_length()
-        except ValueError:  # engine_arguments.py reports it
+        arguments = SGLangArguments.if_readable([*rollout.engine_args, *group.engine_args])
+        if arguments is None:
             continue
+        given = arguments.context_length()
         with model_errors(resolved):
             context = given or context_length(read_hf_config(model))
         if context < rollout.longest_sample:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
-from torchtitan_rl_ft.config.rules.job import CheckedJob
+from torchtitan_rl_ft.config.rules.job import CheckedJob, is_url
 
 OTEL_MODULES = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
 
@@ -15,7 +14,7 @@ def otel(job: CheckedJob) -> Iterator[str]:
     endpoint = job.resolved.sections.otel.endpoint
     if not endpoint:
         return
-    if not _is_http(endpoint):
+    if not is_url(endpoint):
         yield job.broken(
             "expected the base URL of an OTLP/HTTP collector, such as http://127.0.0.1:4318",
             "otel.endpoint",
@@ -57,11 +56,3 @@ def profiles(job: CheckedJob) -> Iterator[str]:
             path,
             "profiling.enable_profiling",
         )
-
-
-def _is_http(url: str) -> bool:
-    try:
-        parts = urlsplit(url)
-        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
-    except ValueError:  # invalid port
-        return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import math
@@ -111,15 +110,12 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
             case "bool":
                 if text.lower() in ("true", "false"):
                     return text.lower() == "true"
-            case "int":
-                with contextlib.suppress(ValueError):
-                    return int(text)
-            case "float":
+            case "int" | "float":
                 try:
-                    return self.accept(float(text))
-                except ValueError as e:
-                    if isinstance(e, WrongValue):
-                        raise
+                    number = int(text) if self.base == "int" else float(text)
+                except ValueError:
+                    raise WrongValue(f"expected {self}, got {text!r}") from None
+                return self.accept(number)
             case "list" if not text.lstrip().startswith("["):
                 assert self.item is not None
                 return [self.item.parse(part.strip()) for part in text.split(",") if part.strip()]
