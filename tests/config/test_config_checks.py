@@ -417,7 +417,7 @@ def test_torchft_that_is_missing_is_named(tmp_path: Path, by_file: bool) -> None
     text, argv = "[fault_tolerance]\nenable = true\n", ["--fault_tolerance.enable"]
     resolved = job(tmp_path, text) if by_file else job(tmp_path, "", *argv)
     assert any(
-        "torchft is not installed: pip install -r requirements-torchft.txt" in problem
+        "torchft is not installed: pip install 'torchtitan_rl_ft[torchft]'" in problem
         and f"{FT}.enable" in problem
         for problem in check(resolved, without).problems
     )

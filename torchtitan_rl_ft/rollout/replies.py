@@ -29,7 +29,7 @@ from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 class Evaluated(NamedTuple):
     """What makes a prompt group part of an evaluation."""
 
-    version: int
+    version_number: int
     """The only policy version that may answer."""
 
     sampling: Sampling
@@ -87,7 +87,7 @@ class Replies:
                     for episode, sample in zip(episodes, samples, strict=True):
                         episode.times.replied(sample, samples)
                 if self._evaluated:
-                    _require_version(samples, self._evaluated.version)
+                    _require_version(samples, self._evaluated.version_number)
                 return samples
             except ServingUnavailable as e:
                 context.starvation.unavailable(str(e))

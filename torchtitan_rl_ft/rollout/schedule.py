@@ -49,9 +49,9 @@ class Waiting:
 
 @dataclass(frozen=True)
 class Policy:
-    """A published policy: its version, and the committed step it was published from."""
+    """A published policy: its version number, and the committed step it was published from."""
 
-    version: int
+    version_number: int
     step: int
 
 
@@ -66,8 +66,8 @@ def known_policy(version_number: int, version: Version, history_ids: Sequence[st
 
 
 def version_at(policy: Policy, step: int) -> int:
-    """The version after `step` >= policy.step commits, if each of them is published."""
-    return policy.version + step - policy.step
+    """The version number after `step` >= policy.step commits, if each of them is published."""
+    return policy.version_number + step - policy.step
 
 
 def wanted(rules: Rules, policy_step: int, planned_steps: int) -> int:

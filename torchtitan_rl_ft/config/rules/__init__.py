@@ -1,2 +1,2 @@
-"""The rules that a configuration must obey, by subject. A rule is a function that takes a `Job` and
-yields one message per problem. `config/checks.py` lists them."""
+"""The rules that a configuration must obey, by subject. A rule is a function that takes a
+`CheckedJob` and yields one message per problem. `config/checks.py` lists them."""

@@ -22,8 +22,7 @@ PROCESS_GROUPS = ("gloo", "nccl")
 def torchft_installed(job: CheckedJob) -> Iterator[str]:
     if job.resolved.sections.fault_tolerance.enable and not job.machine.has_module("torchft"):
         yield job.broken(
-            "torchft is not installed: pip install -r requirements-torchft.txt "
-            "(or the extra torchtitan_rl_ft[torchft])",
+            "torchft is not installed: pip install 'torchtitan_rl_ft[torchft]'",
             "fault_tolerance.enable",
         )
 

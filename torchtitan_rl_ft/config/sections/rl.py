@@ -52,8 +52,8 @@ class RLSection:
     importance weight."""
 
     loss_function: str = ""
-    """Your own loss of a token, as file.py:name or module:name (docs/algorithms.md). It replaces
-    that of `loss`, but gets one ratio per response with gspo. Empty: use `loss`."""
+    """Your own per-token loss, as file.py:name or module:name (docs/algorithms.md). It replaces the
+    formula of `loss`. With gspo, it receives one ratio per response. Empty: use `loss`."""
 
     clip_ratio_low: Annotated[float, ZERO_TO_ONE] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
@@ -128,12 +128,12 @@ class RLSection:
     The overlong penalty does not count."""
 
     overlong_buffer_tokens: NonNegativeInt = 0
-    """Penalize responses that reach into the last this many tokens of rollout.max_response_tokens
-    (DAPO). Evaluation is not affected. 0: no penalty."""
+    """Penalize responses that come within this many tokens of rollout.max_response_tokens (DAPO).
+    Evaluation is not affected. 0: no penalty."""
 
     overlong_penalty: NonNegativeFloat = 1.0
-    """What a response of rollout.max_response_tokens loses of its reward. The penalty grows
-    linearly over overlong_buffer_tokens."""
+    """Penalty subtracted from the reward of a response that reaches rollout.max_response_tokens. It
+    grows linearly over overlong_buffer_tokens."""
 
     seed: int = 0
     """Seed for the order of prompts and for sampling."""
