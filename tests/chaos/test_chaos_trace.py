@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from config_jobs import GOOD, job
+from run_events import read_jsonl
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.chaos import job_plan
@@ -17,7 +18,6 @@ from torchtitan_rl_ft.chaos.plan import parse_action
 from torchtitan_rl_ft.chaos.schedule import Planned, Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import Recorded, load, record
 from torchtitan_rl_ft.config.sections import ChaosSection
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 ACTIONS = [parse_action("kill any trainer"), parse_action("stop rollout for 3 s")]

@@ -5,9 +5,9 @@ import shutil
 import pytest
 from namespace_host import why_impossible
 from ray_hosts import CHECKOUT, RayHosts
+from run_events import read_jsonl
 from slurm_cluster import PACKAGES, SlurmOnHosts, missing
 
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import Kind, read_events
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.run_folder import RunFolder

@@ -7,8 +7,8 @@ import sys
 import time
 
 import pytest
+from run_events import read_jsonl
 
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, ProcessId, RunFolder
 

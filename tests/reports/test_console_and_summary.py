@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 from rich.console import Console
-from run_events import Log, followed, typed
+from run_events import Log, followed, read_jsonl, typed
 from run_events import summary as summarise
 
 from torchtitan_rl_ft.events import jsonl
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.follower import RunFollower
-from torchtitan_rl_ft.events.jsonl import JsonlTail, read_jsonl
+from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Event, EventLog, Kind, read_events
 from torchtitan_rl_ft.events.model import JobRecord, RunModel
 from torchtitan_rl_ft.host.writable import writable

@@ -6,10 +6,9 @@ import msgspec
 import pytest
 from episode_hosts import EpisodeJob, Questions
 from lost_episodes import lose, never
-from run_events import typed
+from run_events import read_jsonl, typed
 from waiting import until
 
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import JobRecord, Measured, RunModel
 from torchtitan_rl_ft.events.types import GroupTrace

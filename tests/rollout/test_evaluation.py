@@ -5,8 +5,7 @@ import json
 
 import pytest
 from rollout_parts import Host, Running, ScriptedServing
-
-from torchtitan_rl_ft.events.jsonl import read_jsonl
+from run_events import read_jsonl
 
 
 class GatedServing(ScriptedServing):

@@ -10,11 +10,11 @@ import pytest
 from data_files import jsonl, source, write
 from episode_hosts import EpisodeJob, Questions
 from rollout_parts import Host, Running, ScriptedServing
+from run_events import read_jsonl
 from scripted_evaluation import evaluate_sets
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events import evaluation_file
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.reports.eval_samples import eval_samples
 from torchtitan_rl_ft.rollout.evaluation.accuracy import pass_at
 from torchtitan_rl_ft.rollout.evaluation.series import series_of, stored_figures

@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 from restart_cases import failed_at
+from run_events import read_jsonl
 from stand_in_job import FOREVER, Job, end_all, sh
 
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.setup import role_specs

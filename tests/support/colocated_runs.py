@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from run_events import read_jsonl
 from trainer_run import TrainerRun
-
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 
 STEPS = 3
 SCRAPS = 0.02

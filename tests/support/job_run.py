@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+from run_events import read_jsonl
 
 from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.commands import status
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.events.jsonl import read_jsonl
 from torchtitan_rl_ft.events.log import Event, Kind, read_events
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.footprint import SHM, Footprint

@@ -3,6 +3,7 @@
 import math
 
 from torchtitan_rl_ft.events.follower import RunFollower
+from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import Event, Kind
 from torchtitan_rl_ft.events.model import JobRecord, RunModel, fold
 from torchtitan_rl_ft.events.order import in_order
@@ -11,6 +12,11 @@ from torchtitan_rl_ft.reports.summary import summarise
 from torchtitan_rl_ft.run_folder import RunFolder
 
 START_S = 1000.0
+
+
+def read_jsonl(path):
+    """The complete lines of `path`, or none if it does not exist."""
+    return JsonlTail(path).read()
 
 
 def typed(kind, name="supervisor", at_s=0.0, *, pid=1, **fields):

@@ -136,8 +136,3 @@ def whole_lines(path: Path, offset: int = 0, until: int | None = None) -> Iterat
             lines, newline, rest = (rest + data).rpartition(b"\n")
             if newline:
                 yield lines + newline
-
-
-def read_jsonl(path: Path) -> list[dict[str, Any]]:
-    """The complete lines of `path`, or none if it does not exist."""
-    return JsonlTail(path).read()

@@ -195,8 +195,8 @@ class BatchBuilder:
     def _policy(self) -> schedule.Policy:
         watch = self._context.policy
         assert watch.current is not None
-        version, state = watch.current.version, watch.current.state
-        self._context.metrics.served(version, watch.seen_s)
+        number, version = watch.current.version, watch.current.state
+        self._context.metrics.served(number, watch.seen_s)
         if not self._context.trains:  # one policy serves every step
-            return schedule.Policy(version, len(self._journal.plan))
-        return schedule.known_policy(version, state, self._journal.history_ids)
+            return schedule.Policy(number, len(self._journal.plan))
+        return schedule.known_policy(number, version, self._journal.history_ids)
