@@ -5,7 +5,7 @@ import signal
 import time
 
 import pytest
-from test_job_supervisor import Job, end_all, sh
+from stand_in_job import Job, end_all, sh
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
