@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import os
 import sqlite3
 
 from torchtitan_rl_ft.commands.preview import opened
@@ -41,7 +41,7 @@ def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved
             f"no step of {batch}: add data or epochs, or lower {job.where('rl.groups_per_step')}"
         )
     why = f"{EPOCHS} = {rl.epochs:g} of {prompts:,} prompts, {batch} a step"
-    if surplus := _surplus(job, batch):
+    if surplus := _surplus(job, batch, warn):
         steps = max(1, (steps * batch - surplus) // batch)
         why += ", after steps of another size"
     overridden = job.origins[EPOCHS] == COMMAND_LINE != job.origins[STEPS]
@@ -53,15 +53,21 @@ def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved
     return job.with_choice(STEPS, steps, why)
 
 
-def _surplus(job: Resolved, batch: int) -> int:
+def _surplus(job: Resolved, batch: int, warn: Warn) -> int:
     """How many more prompts the run's sealed steps hold than steps of this `batch` would."""
-    query = (
-        f"SELECT count(*) - {batch} * (SELECT count(*) FROM plan) FROM all_groups "
-        "WHERE state = 'sealed'"
-    )
-    if journaling(job.sections.rollout):
-        with contextlib.suppress(sqlite3.Error):  # a new run; the rollout role reports damage
-            return start_state.journal_value(
-                job.run_folder.journal / start_state.JOURNAL_FILE, query
-            )
-    return 0
+    path = job.run_folder.journal / start_state.JOURNAL_FILE
+    if not journaling(job.sections.rollout) or not os.path.exists(path):
+        return 0
+    try:
+        # Format 2 has only `groups`. A journal whose first writer was killed may have neither.
+        table = start_state.journal_value(
+            path, "SELECT min(name) FROM sqlite_master WHERE name IN ('all_groups', 'groups')"
+        )
+        query = (
+            f"SELECT count(*) - {batch} * (SELECT count(*) FROM plan) FROM {table} "
+            "WHERE state = 'sealed'"
+        )
+        return start_state.journal_value(path, query) if table else 0
+    except sqlite3.Error as e:
+        warn(f"cannot read {path} ({e}), so {EPOCHS} assumes that every step had {batch} prompts")
+        return 0
