@@ -3,14 +3,17 @@
 import json
 
 import pytest
+from compat.harness import unpack
 from data_files import jsonl, sums, write
 from rollout_parts import Host, Running, ScriptedServing
 
 from torchtitan_rl_ft.cli import main
-from torchtitan_rl_ft.commands.epochs import with_steps
+from torchtitan_rl_ft.commands.epochs import _surplus, with_steps
 from torchtitan_rl_ft.commands.preview import check_inputs, opened
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.hub import HubModel
 
 JOB = 'data.path = "train.jsonl"\nrl.groups_per_step = 4\nrl.mode = "sync"\n'
 WINDOWS = "--fault_tolerance.semi_sync_method diloco --fault_tolerance.sync_steps 3"
@@ -154,3 +157,25 @@ def test_one_clear_error(job, capsys, text, error):
     assert main(["preview", job(text).get("job.config_file")]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert error in line
+
+
+def test_epochs_count_the_steps_in_the_journal_of_a_release(tmp_path):
+    resumed = resolve([f"--job.dump_folder={unpack(tmp_path)}"])
+    assert _surplus(resumed, 1, pytest.fail) > 0 > _surplus(resumed, 1000, pytest.fail)
+
+
+def test_epochs_warn_of_an_unreadable_journal(job, tmp_path):
+    resumed, warnings = job("rl.epochs = 3"), []
+    (tmp_path / "journal").mkdir()
+    (tmp_path / "journal/journal.sqlite").write_text("damaged" * 100)
+    assert with_steps(resumed, warnings.append).get("training.steps") == 12
+    assert ["every step had 4 prompts" in warning for warning in warnings] == [True]
+
+
+def test_preview_gives_the_hubs_reason_for_a_registry_flavor(job, monkeypatch):
+    def refuse(self):
+        raise ModelConfigError("the model is gated")
+
+    monkeypatch.setattr(HubModel, "fetch_metadata", refuse)
+    with pytest.raises(ConfigError, match="the model is gated"):
+        source_of(job(flags="--model.flavor 0.6B --model.hf_assets_path owner/name"))

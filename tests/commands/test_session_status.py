@@ -13,12 +13,12 @@ from config_jobs import GOOD, job, write
 from session_records import HERE, session
 
 from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.commands import scale, stop, target
 from torchtitan_rl_ft.commands import status as show_status
-from torchtitan_rl_ft.commands import stop, target
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.session import Session, kept_after, living_processes
-from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import (
     Owner,
     ServingAt,
@@ -307,3 +307,23 @@ def test_a_directory_with_the_name_of_a_session(home, capsys):
     session()
     (home / "s").mkdir()
     assert status(capsys, "s")["session"] == "s"
+
+
+def test_status_names_a_damaged_configuration(tmp_path, capsys):
+    folder = RunFolder(tmp_path)
+    folder.events.parent.mkdir(exist_ok=True)
+    folder.events.touch()
+    folder.resolved_config.write_text("{")
+    assert show_status.Run.of(folder) is None
+    assert f"{folder.resolved_config} cannot be read" in capsys.readouterr().err
+
+
+def test_scale_tells_a_missing_secret_from_a_missing_job(tmp_path, monkeypatch):
+    folder = RunFolder(tmp_path)
+    monkeypatch.delenv(SECRET_ENV, raising=False)
+    monkeypatch.setattr(scale, "is_running", lambda folder: True)
+    with pytest.raises(ConfigError, match="no job is running"):
+        scale.scale(folder, 2, None)
+    folder.control.write_text("unused")
+    with pytest.raises(ConfigError, match="the secret of the job"):
+        scale.scale(folder, 2, None)

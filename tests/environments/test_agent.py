@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import functools
 import os
 import socket
@@ -17,6 +18,7 @@ import pytest
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import openai_format
 from torchtitan_rl_ft.environments.adapters import agent
+from torchtitan_rl_ft.environments.endpoint import Endpoint
 from torchtitan_rl_ft.environments.openai_format import Refusal
 
 ASK = {"role": "user", "content": "Where is Ann?"}
@@ -355,3 +357,12 @@ def test_requests_bypass_a_proxy(load):
 def test_a_wrong_signature_is_refused_at_the_start(load, play, options, text):
     with pytest.raises(ConfigError, match=text):
         load(play, **options)
+
+
+def test_an_endpoint_that_cannot_accept_fails_the_episode():
+    error = OSError(errno.EMFILE, "Too many open files")
+    with (
+        mock.patch.object(socket.socket, "accept", side_effect=error),
+        pytest.raises(Refusal, match="Too many open files"),
+    ):
+        Endpoint().next_request()

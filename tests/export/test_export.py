@@ -96,6 +96,13 @@ def test_the_current_history_wins_over_a_rewound_one(run, out):
     assert export_checkpoint(run, out) == 5
 
 
+def test_a_damaged_journal_is_a_warning(run, out, caplog):
+    for file in run.glob("journal/journal.sqlite*"):
+        file.write_text("damaged" * 100)
+    assert export_checkpoint(run, out) == 4
+    assert "cannot tell whether the run was rewound" in caplog.text
+
+
 def test_nothing_to_export(run, out):
     with pytest.raises(ExportError, match="is not a run folder"):
         export_checkpoint(run / "checkpoint", out)

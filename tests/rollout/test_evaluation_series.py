@@ -106,3 +106,11 @@ async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
     assert await best_after(4, 1, [-9, -9, -10]) == 4
     assert await best_after(5, 0, [1, 0, 0]) == 1
     assert read_record(tmp_path / "export_best_series_1")["step"] == 4
+
+
+def test_a_damaged_list_does_not_reuse_the_number_of_a_series(job, tmp_path, caplog):
+    (tmp_path / "eval").mkdir()
+    (tmp_path / "eval/step-4.json").write_text('{"series": 2, "answers": []}')
+    (tmp_path / "eval_series.json").write_text('{"dig')
+    assert [series_of(job(), PROMPTS) for _ in range(2)] == [3, 3]
+    assert caplog.text.count("eval_series.json is damaged") == 1

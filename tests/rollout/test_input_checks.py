@@ -4,6 +4,7 @@ import asyncio
 import re
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from chat_models import save_tokenizer
@@ -108,3 +109,11 @@ async def test_a_job_checks_once_and_only_in_a_worker(tmp_path, monkeypatch, rew
         )
     assert ["no higher" in warning for warning in warnings] == [True] * warns
     assert source.state_dict() == position
+
+
+async def test_checks_that_fail_say_so():
+    inputs, warnings = mock.Mock(), []
+    inputs.warnings.side_effect = KeyError("level")
+    await input_checks._check_once_per_job(inputs, None, warnings.append)
+    (warning,) = warnings
+    assert "did not finish" in warning and "level" in warning

@@ -139,7 +139,7 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
     """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
     in for a model that is not on this machine."""
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
-        folder = preview_folder(resolved, Path(scratch))
+        folder = preview_folder(resolved, Path(scratch), required=not may_be_missing)
         if stand_in := may_be_missing and not folder.exists():
             folder = make_tiny_model(Path(scratch) / "stand-in", 0)
         codec = load_codec(resolved, folder)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.reports.liveness import is_running, require_head
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 
 TIMEOUT_S = 30.0
 
@@ -15,15 +16,18 @@ TIMEOUT_S = 30.0
 def scale(folder: RunFolder, replica_groups: int | None, engines: int | None) -> list[str]:
     """Returns what was accepted, as lines. Raises ConfigError, RoleUnreachable."""
     require_head(folder, "scale")
-    try:
-        url, secret = folder.control.read_text(), folder.secret()
-    except OSError:
-        url = secret = ""
-    if not url or not is_running(folder):
+    if not os.path.exists(folder.control) or not is_running(folder):
         raise ConfigError(
             f"no job is running in {folder.path}: name the job.dump_folder of a `torchtitan run` "
             "that you started on this host"
         )
+    try:
+        url, secret = folder.control.read_text(), folder.secret()
+    except OSError as e:
+        raise ConfigError(
+            f"cannot read the address or the secret of the job in {folder.path} ({e}): run this "
+            f"command as the job's user, with the same XDG_STATE_HOME and {SECRET_ENV}"
+        ) from None
     body = {"replica_groups": replica_groups, "engines": engines}
     with contextlib.closing(RoleClient("the supervisor", lambda: url, secret)) as client:
         try:

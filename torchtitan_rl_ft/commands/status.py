@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 import time
 from dataclasses import dataclass
 from typing import Any
@@ -83,7 +84,9 @@ class Run:
             return None
         try:
             resolved = Resolved.read(folder.path, only_to_look=True)
-        except ConfigError:
+        except ConfigError as e:
+            if folder.resolved_config.exists():
+                print(f"warning: the run's progress is not shown: {e}", file=sys.stderr)
             return None
         follower = follower_of(resolved)
         follower.poll()

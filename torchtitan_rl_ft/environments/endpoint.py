@@ -130,9 +130,14 @@ class Endpoint:
             raise Refusal("context_length_exceeded", "the episode has reached a limit")
 
     def _accept(self) -> None:
-        with self._listener, contextlib.suppress(OSError):
+        with self._listener:
             while True:
-                client = self._listener.accept()
+                try:
+                    client = self._listener.accept()
+                except OSError as e:
+                    if not self._over:  # or the agent may score the fault as a wrong answer
+                        self.refuse(Refusal("server_error", f"cannot accept a connection: {e}"))
+                    return
                 threading.Thread(target=self._serve, args=client, daemon=True).start()
 
     def _serve(self: Any, connection: socket.socket, address: tuple[str, int]) -> None:

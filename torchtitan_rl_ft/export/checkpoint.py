@@ -8,6 +8,7 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
+from torchtitan_rl_ft.config.derived.start_state import JOURNAL_FILE
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.adapters import write_adapter
@@ -105,7 +106,9 @@ def _candidates(job: Resolved, step: int | None) -> list[CheckpointFolder]:
 def _superseded_versions(run: RunFolder) -> set[tuple[object, ...]]:
     try:
         return superseded_versions(run.journal)
-    except JournalError:  # a lost journal must not keep the weights from being recovered
+    except JournalError as e:  # a lost journal must not keep the weights from being recovered
+        if (run.journal / JOURNAL_FILE).exists():
+            logger.warning("cannot tell whether the run was rewound past a checkpoint: %s", e)
         return set()
 
 

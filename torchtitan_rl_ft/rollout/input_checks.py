@@ -216,5 +216,6 @@ async def _check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn)
             for warning in inputs.warnings():
                 warn(warning)
         await inputs.check_reward_in_worker(warn)
-    except Exception:  # the user's code; the job reports what fails when it needs it
+    except Exception as e:  # the user's code; the job reports what fails when it needs it
         logger.info("the input checks did not finish", exc_info=True)
+        warn(f"the checks of the prompts and reward did not finish: {loading.describe_error(e)}")

@@ -49,9 +49,10 @@ def provide_model(resolved: Resolved) -> None:
         _make_tiny(resolved.run_folder.model, model.init_seed)
 
 
-def preview_folder(resolved: Resolved, scratch: Path) -> Path:
+def preview_folder(resolved: Resolved, scratch: Path, *, required: bool = False) -> Path:
     """A folder with the model's config and tokenizer. Downloads no weights and writes nothing to
-    the run folder; the tiny model is made in `scratch`. Raises ConfigError."""
+    the run folder; the tiny model is made in `scratch`. Unless the files are `required`, a
+    registry flavor does without a hub model that cannot be fetched. Raises ConfigError."""
     model = resolved.sections.model
     if not model.hf_assets_path:
         return _make_tiny(scratch / "model", model.init_seed)
@@ -64,9 +65,9 @@ def preview_folder(resolved: Resolved, scratch: Path) -> Path:
         try:
             snapshot = _wanted(resolved).fetch_metadata()
         except ModelConfigError:
-            if model.flavor in ("tiny", "hf"):
+            if required or model.flavor in ("tiny", "hf"):
                 raise
-            return Path(model.hf_assets_path)  # a registry flavor is checked without its folder
+            return Path(model.hf_assets_path)
         check_model(resolved, snapshot, weights=False)
         return snapshot
 

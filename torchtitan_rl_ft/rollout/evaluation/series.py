@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import json
+import logging
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,8 @@ from torchtitan_rl_ft.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
+
+logger = logging.getLogger(__name__)
 
 FILE = "eval_series.json"
 UNKNOWN = "unknown"
@@ -54,7 +57,11 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     text = json.dumps([rows, _scoring(resolved)], default=str)
     digest = hashlib.sha256(text.encode()).hexdigest()
     digests = _read(run.path / FILE).get("digests")
-    if digests is None:
+    if digests is None and (run.path / FILE).exists():
+        logger.warning("%s is damaged; starting a new series", run.path / FILE)
+        stored = [run.latest_evaluation, *run.evaluation(0).parent.glob("*.json")]
+        digests = [UNKNOWN] * (1 + max(stored_figures(path).get("series", 0) for path in stored))
+    elif digests is None:
         digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]
     if digest not in digests:
         digests.append(digest)
