@@ -111,7 +111,7 @@ def test_a_whole_share_takes_sync_steps_inner_steps(participants, sync_steps):
 
 def test_the_samples_of_a_prompt_share_an_inner_step():
     lengths = np.random.default_rng(0).integers(35, 66, 24 * 8)
-    made = plan(Status(np.zeros((2, len(lengths)), bool), np.zeros(2, bool)), lengths)
+    made = plan(WindowStatus(np.zeros((2, len(lengths)), bool), np.zeros(2, bool)), lengths)
     shares = (np.flatnonzero(made.owner == rank) for rank in range(2))
     batches = [b for s in shares for b in inner_batches(s, lengths, participants=2, sync_steps=4)]
     assert sum(len(set(batch // 8)) for batch in batches) < 24 + len(batches)
