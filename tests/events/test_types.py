@@ -42,7 +42,7 @@ def emitters() -> dict[Kind, dict[str, set[str | None]]]:
     found = defaultdict(dict)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
-        nodes = ast.walk(ast.parse(source)) if "ev." in source else ()
+        nodes = ast.walk(ast.parse(source)) if "emit(" in source or ".put" in source else ()
         for call in (node for node in nodes if isinstance(node, ast.Call)):
             keywords = {keyword.arg for keyword in call.keywords}
             if getattr(call.func, "attr", "") == "put_all":  # takes the fields as dictionaries

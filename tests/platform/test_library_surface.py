@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import pkgutil
 import re
 import sys
 import sysconfig
@@ -98,7 +99,7 @@ torch/distributed/tensor/debug/__init__.py _clear_sharding_prop_cache
 torch/distributed/tensor/placement_types.py _StridedShard _StridedShardOffsetMode
     _local_shard_size_and_offset
 torch/lib/libtorch_python.so _swap_data_ptr_ _dump_fr_trace _dump_nccl_trace _foreach_norm
-    _Options _devices _threads
+torch.distributed:ProcessGroupGloo._Options _Options _devices _threads
 torch/utils/_pytree.py _pytree
 torchft/manager.py ManagerServer _client _store _quorum_future
 torchft/process_group.py allreduce _errored _pg
@@ -181,7 +182,10 @@ def test_the_marked_methods_are_those_that_override_a_library(modules):
 
 @pytest.mark.parametrize("file", USED)
 def test_the_library_has_the_names(file):
-    text = f"{file} ".encode() + Path(sysconfig.get_path("purelib"), file).read_bytes()
+    if ":" in file:  # a compiled class
+        text = f"{file} {dir(pkgutil.resolve_name(file))}".encode()
+    else:
+        text = f"{file} ".encode() + Path(sysconfig.get_path("purelib"), file).read_bytes()
     patterns = {name: rf"{name}\b(?<!\w{name})".encode() for name in USED[file]}
     assert [name for name, pattern in patterns.items() if not re.search(pattern, text)] == []
 

@@ -6,7 +6,8 @@ import sys
 
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.events.log import EventLog, Kind
+from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.host import library_env
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient
@@ -53,7 +54,9 @@ def serving_launcher(resolved: Resolved, session_id: str, events: EventLog) -> P
     sections = resolved.sections
     if not sections.cluster.on_ray:
         return LocalLauncher(
-            warn=lambda problem: events.emit(Kind.WARN, cause=f"the engines' fork server {problem}")
+            warn=lambda problem: ev.emit(
+                events, ev.Warn, cause=f"the engines' fork server {problem}"
+            )
         )
     keep_s = max(SERVING_RESTART_S, sections.rollout.retain_ttl)
     return _ray_launcher(resolved, session_id, keep_s=keep_s)
