@@ -33,6 +33,8 @@ OURS = {
 
 
 class Bigram(torch.nn.Module):
+    _skip_lm_head = False
+
     def __init__(self, config):
         super().__init__()
         self.config, self.lm_head = config, torch.nn.Linear(VOCAB, VOCAB, bias=False)
