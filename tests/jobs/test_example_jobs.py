@@ -38,5 +38,5 @@ def test_one_step_of_lookup(tmp_path):
     """Its benchmark trains it to the end."""
     require_smollm2()
     short = "--training.steps=1", "--rl.groups_per_step=2", "--rl.eval_prompts=2"
-    (row,) = run("lookup", tmp_path, *short, "--checkpoint.enable=false").metrics()
+    (row,) = run("lookup", tmp_path, *short).metrics()
     assert row["episodes/calls"] > row["episodes/finished"] / 2
