@@ -99,7 +99,7 @@ def _with_transport(resolved: Resolved, session: Session, warnings: StartWarning
         warnings.add(choice.warning)
     elif resolved.sections.rollout.weight_transport != choice.transport:
         with ignore_broken_pipe():
-            print(f"weights travel by {choice.transport}: {choice.reason}", flush=True)
+            print(f"weight transport: {choice.transport} ({choice.reason})", flush=True)
     return decided
 
 
