@@ -153,11 +153,14 @@ async def test_the_page_shows_the_run(served, devtools, tmp_path):
         await tab.wait("document.querySelectorAll('#timeline rect').length >= 2")
         text = await tab.run("document.body.innerText")
         for part in (
-            f"{STEPS} / {2 * STEPS}", "trainer-1", "engine-1", "Policy version", *MEMBERS,
+            f"{STEPS} / {2 * STEPS}", "trainer-1", "engine-1", "Policy version", "Throughput kept",
             "too old 1", "serving", "killed by SIGKILL", "undisturbed step",
         ):  # fmt: skip
             assert part in text, part
-        assert await tab.run("document.getElementById('ettr-at').textContent") == "since the start"
+        members = await tab.run("document.getElementById('members').innerText")
+        assert "trainer-0" in members and "trainer-1" in members and MEMBERS[0] not in text
+        span = await tab.run("document.getElementById('ettr-at').textContent")
+        assert span == "since the job last started"
         assert await tab.run("document.querySelectorAll('#reward polyline').length") == 1
         assert await tab.run("document.querySelectorAll('#ettr polyline').length") == 4
         assert await tab.run("document.title") == f"step {STEPS}/{2 * STEPS} · run-1"
