@@ -91,6 +91,8 @@ class Series:
             except Exception as e:
                 traceback.print_exc()
                 run = Run([], [], [], [], 0.0, [repr(e)])
+        # A result is shared, so it keeps only the names of this machine's files.
+        run.arguments[:] = [Path(a).name if a.startswith("/") else a for a in run.arguments]
         self.runs[name] = run
         print(f"{name}: {'; '.join(_describe(run))}", flush=True)
         if self._out is not None:
