@@ -501,9 +501,11 @@ class Install(TypedEvent, frozen=True):
     transport: Info[str] = None
 
 
-TYPES: dict[Kind, type[TypedEvent]] = {
-    Kind(cls.__name__.lower()): cls for cls in TypedEvent.__subclasses__()
-}
+def kind_of(struct: Callable[..., TypedEvent]) -> Kind:
+    return Kind(struct.__name__.lower())
+
+
+TYPES: dict[Kind, type[TypedEvent]] = {kind_of(cls): cls for cls in TypedEvent.__subclasses__()}
 
 
 def emit(
@@ -512,7 +514,7 @@ def emit(
     """Write an event with exactly these fields, which must be passed by name."""
     assert not _
     given: dict[str, Any] = fields
-    events.emit(Kind(struct.__name__.lower()), **given)
+    events.emit(kind_of(struct), **given)
 
 
 def decode(event: Event) -> TypedEvent:

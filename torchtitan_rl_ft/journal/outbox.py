@@ -11,7 +11,7 @@ from typing import Any
 
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind, read_event
-from torchtitan_rl_ft.events.types import P, TypedEvent
+from torchtitan_rl_ft.events.types import P, TypedEvent, kind_of
 from torchtitan_rl_ft.journal.database import Database
 
 
@@ -36,7 +36,7 @@ class Outbox:
         **fields: P.kwargs,
     ) -> None:
         """Store an event in the open transaction. `Tables._change` emits it after the commit."""
-        self.put_all(db, Kind(struct.__name__.lower()), [fields])
+        self.put_all(db, kind_of(struct), [fields])
 
     def put_all(self, db: sqlite3.Connection, kind: Kind, events: Sequence[dict[str, Any]]) -> None:
         """Like `put`, for the fields of several events of one kind."""
