@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import venv
@@ -169,6 +170,15 @@ async def test_a_hang_is_killed_and_logs_its_stack(tmp_path, capfd):
         assert list(map(type, errors)) == [CallTimeout] * 2 and not child.alive()
     log = capfd.readouterr().err
     assert "in gated" in log and "in sleep" in log
+
+
+async def test_workers_that_hang_together_log_whole_stacks(tmp_path, capfd):
+    code = CODE + "def deep(n):\n    return deep(n - 1) if n else time.sleep(100)\n"
+    async with opened(tmp_path, code, tools="@run", timeout_s=1.0) as pool:
+        hangs = [run(await started(pool), "deep(59)") for _ in range(4)]
+        await asyncio.gather(*hangs, return_exceptions=True)
+    frames = r'(?:  File "[^"]+", line \d+ in deep\n){60}'
+    assert len(re.findall(frames, capfd.readouterr().err)) == 4
 
 
 async def test_another_interpreter_sees_none_of_our_packages(tmp_path, monkeypatch):

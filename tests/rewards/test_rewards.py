@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import math
 import os
+import re
 import subprocess
 import sys
 
@@ -264,6 +265,21 @@ class F:
 async def test_a_reward_that_cannot_be_loaded_is_one_error(load, source, message):
     with pytest.raises(ConfigError, match=f"mine.py:f.*{message}"):
         await load(source)
+
+
+async def test_workers_that_hang_together_log_whole_stacks(load, capfd):
+    source = """
+import time
+def deep(n):
+    return deep(n - 1) if n else time.sleep(100)
+def f(solution_str):
+    return solution_str == "3" or deep(59)"""
+    rewards = await load(source, "--rl.reward_timeout_s", "1", "--rl.reward_workers", "2")
+    assert await values(rewards, "3", "3") == [1, 1]
+    assert await values(rewards, "1", "2") == [None, None]
+    log = capfd.readouterr().err
+    whole = re.findall(r'(?:  File "[^"]+", line \d+ in deep\n){60}', log)
+    assert len(whole) >= 2 and log.count("deep") == 60 * len(whole)
 
 
 async def test_a_hanging_worker_dies_with_its_caller(tmp_path):

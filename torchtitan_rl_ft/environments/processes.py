@@ -23,10 +23,17 @@ from typing import Any
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.environments.worker import DUMP_SIGNAL, MAX_ANSWER_BYTES
+from torchtitan_rl_ft.environments.worker import MAX_ANSWER_BYTES
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.tasks import in_background
-from torchtitan_rl_ft.rewards.pool import EXIT_GRACE_S, WorkerDied, WorkerRefused, WorkerTimeout
+from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
+from torchtitan_rl_ft.rewards.pool import (
+    EXIT_GRACE_S,
+    StackLog,
+    WorkerDied,
+    WorkerRefused,
+    WorkerTimeout,
+)
 from torchtitan_rl_ft.run_folder import ProcessId
 
 logger = logging.getLogger(__name__)
@@ -63,8 +70,8 @@ class Channel:
 
 
 class Worker:
-    def __init__(self, channel: Channel, pid: int) -> None:
-        self._channel, self.id = channel, ProcessId.of(pid)
+    def __init__(self, channel: Channel, pid: int, stacks: StackLog) -> None:
+        self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks
         self.ready = True
         """False while a request has no answer, also if the caller has stopped waiting."""
         self._exit = in_background(process.wait_gone(self.id))
@@ -82,7 +89,7 @@ class Worker:
         except WorkerTimeout:
             children = await asyncio.to_thread(process.descendants, self.id)
             try:
-                await process.stop_alone(self.id, EXIT_GRACE_S, DUMP_SIGNAL)
+                await self._stacks.dump(self.id)
             finally:
                 await kill([self], children)
             raise
@@ -116,6 +123,7 @@ class Template:
         self._loaded: dict[str, Any] | None = None
         self._shares_import = True
         self._forking = asyncio.Lock()
+        self._stacks = StackLog()
         self._importing = asyncio.Semaphore(2 * len(os.sched_getaffinity(0)))
 
     async def fork(self, detach: bool) -> Worker:
@@ -158,7 +166,8 @@ class Template:
             kind = template.DETACH if detach else template.FORK
             with contextlib.ExitStack() as stack:
                 channel = stack.enter_context(contextlib.closing(await self._request(kind)))
-                worker = Worker(channel, (await channel.ask(None, FORK_TIMEOUT_S))["pid"])
+                greeting = await channel.ask(None, FORK_TIMEOUT_S)
+                worker = Worker(channel, greeting["pid"], self._stacks)
                 stack.pop_all()
             return worker
         except (EOFError, ConnectionError, ProcessLookupError) as e:

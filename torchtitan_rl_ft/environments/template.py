@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 from torchtitan_rl_ft.environments import names, worker
 from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
+from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 
 LOAD, FORK, DETACH = b"l", b"f", b"d"
 """DETACH forks twice. The supervisor adopts that worker, and so does not kill it with rollout."""
@@ -28,7 +29,7 @@ LOAD, FORK, DETACH = b"l", b"f", b"d"
 
 def serve(control_fd: int) -> None:
     faulthandler.enable()
-    faulthandler.register(worker.DUMP_SIGNAL, file=2, chain=True)
+    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
     names.take(names.TEMPLATE)
     os.set_inheritable(control_fd, False)
     control, host = socket.socket(fileno=control_fd), EnvironmentHost()

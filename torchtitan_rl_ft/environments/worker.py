@@ -25,12 +25,12 @@ from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.stacks import intercept_exit
-from torchtitan_rl_ft.rewards.worker import DUMP_AT, failure
+from torchtitan_rl_ft.rewards.worker import failure
 from torchtitan_rl_ft.run_folder import ProcessId
 
 MAX_ANSWER_BYTES = 64 << 20
-DUMP_SIGNAL = signal.SIGRTMAX
-"""Makes a worker or the template log its stack and end."""
+DUMP_AT = 0.9
+"""Share of its time limit after which a call's coroutines are logged."""
 
 OVERTIME_S = 10.0
 """A worker that nobody has killed ends this long after a call's timeout."""
@@ -114,8 +114,9 @@ def _end() -> None:
 def _dump_tasks() -> None:
     """A thread's stack does not show where its coroutines wait."""
     for task in asyncio.all_tasks():
-        print(f"{task.get_name()} is waiting at:", file=sys.stderr)
+        lines = [f"{task.get_name()} is waiting at:\n"]
         waiting: Any = task.get_coro()
         while frame := getattr(waiting, "cr_frame", None):
-            traceback.print_stack(frame, limit=1)
+            lines += traceback.format_stack(frame, limit=1)
             waiting = waiting.cr_await
+        sys.stderr.write("".join(lines))  # at once: all workers share the log

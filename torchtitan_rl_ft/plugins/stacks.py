@@ -6,11 +6,14 @@ import contextlib
 import itertools
 import os
 import re
+import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
 MAX_FRAMES = 12
+DUMP_SIGNAL = signal.SIGRTMAX
+"""Makes a worker or a template log its stack and end."""
 
 _THREAD = re.compile(r"^(?=(?:Current thread|Thread) 0x)", re.MULTILINE)
 _FRAME = re.compile(r'File "(.*)", line (\S+) in (.*)')

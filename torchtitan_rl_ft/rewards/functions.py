@@ -140,7 +140,6 @@ class PluginWorkers:
         self._name, self._settings = f"{key} = {spec!r}", settings
         setup = {
             "key": key,
-            "timeout_s": settings.timeout_s,
             "spec": spec,
             "seed": context.seed,
             "model_path": str(context.model_path),

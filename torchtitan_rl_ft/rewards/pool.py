@@ -11,8 +11,10 @@ from array import array
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from torchtitan_rl_ft.host.process import bound_to_parent, describe
+from torchtitan_rl_ft.host.process import bound_to_parent, describe, stop_alone
 from torchtitan_rl_ft.host.tasks import wait_up_to
+from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
+from torchtitan_rl_ft.run_folder import ProcessId
 
 EXIT_GRACE_S = 2.0
 """How long a worker may take to exit after it has closed its pipe, or we have closed ours."""
@@ -30,6 +32,20 @@ class WorkerRefused(WorkerDied):
     """The worker could not start, and said why."""
 
 
+class StackLog:
+    """Has late workers log their stacks one at a time. faulthandler writes a word at a time, so
+    the stacks of workers that hang together would be mixed."""
+
+    def __init__(self) -> None:
+        self._turn = asyncio.Lock()
+
+    async def dump(self, worker: ProcessId) -> None:
+        """Gives up after EXIT_GRACE_S. The caller must still kill the worker."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(EXIT_GRACE_S), self._turn:
+                await stop_alone(worker, EXIT_GRACE_S / 4, DUMP_SIGNAL)
+
+
 class WorkerPool:
     """At most `size` processes of `command`, started when first needed.
 
@@ -44,6 +60,7 @@ class WorkerPool:
         self._command = tuple(command)
         self._timeout_s, self._start_timeout_s = timeout_s, start_timeout_s
         self._free = asyncio.Semaphore(size)
+        self._stacks = StackLog()
         self._idle: list[asyncio.subprocess.Process] = []
         self._busy: set[asyncio.subprocess.Process] = set()
 
@@ -99,7 +116,11 @@ class WorkerPool:
             await _end(worker, EXIT_GRACE_S)
             raise WorkerDied(f"its process ended ({describe(worker.returncode)})") from e
         except TimeoutError as e:
-            await _end(worker)
+            try:
+                with contextlib.suppress(ProcessLookupError):
+                    await self._stacks.dump(ProcessId.of(worker.pid))
+            finally:
+                await _end(worker)
             raise WorkerTimeout(f"no answer within {timeout_s:g} s") from e
         except BaseException:
             await _end(worker)

@@ -8,7 +8,6 @@ import inspect
 import json
 import os
 import sys
-import threading
 import traceback
 from dataclasses import asdict
 from pathlib import Path
@@ -19,13 +18,11 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.plugins.stacks import intercept_exit
+from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL, intercept_exit
 from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, RewardCall, detect
 from torchtitan_rl_ft.rewards.scores import Score
 
 MAX_ERROR_CHARS = 500
-DUMP_AT = 0.9
-"""Share of its time limit after which a call's stack is logged, before the pool kills it."""
 
 
 class RewardWorker:
@@ -82,14 +79,11 @@ def _context(seed: int, model_path: str) -> PluginContext:
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
 
 
-def _answer(worker: RewardWorker | FilterWorker, line: str, timeout_s: float) -> dict[str, Any]:
-    faulthandler.dump_traceback_later(min(DUMP_AT * timeout_s, threading.TIMEOUT_MAX), file=2)
+def _answer(worker: RewardWorker | FilterWorker, line: str) -> dict[str, Any]:
     try:
         return worker.answer(json.loads(line))
     except Exception as e:  # the user's code
         return failure(e)
-    finally:
-        faulthandler.cancel_dump_traceback_later()
 
 
 def failure(error: BaseException) -> dict[str, Any]:
@@ -100,7 +94,7 @@ def failure(error: BaseException) -> dict[str, Any]:
     }
 
 
-def serve(key: str, timeout_s: float, args: dict[str, Any], **plugin: Any) -> None:
+def serve(key: str, args: dict[str, Any], **plugin: Any) -> None:
     # The function and its subprocesses must neither read requests nor print into the answers.
     requests, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -112,13 +106,14 @@ def serve(key: str, timeout_s: float, args: dict[str, Any], **plugin: Any) -> No
         return
     print(json.dumps(worker.greeting), file=answers)
     for line in requests:
-        print(json.dumps(_answer(worker, line, timeout_s)), file=answers)
+        print(json.dumps(_answer(worker, line)), file=answers)
     if isinstance(worker, RewardWorker):
         worker.close()
 
 
 def main() -> None:
     faulthandler.enable()
+    faulthandler.register(DUMP_SIGNAL, file=2, chain=True)
     with intercept_exit(lambda status: faulthandler.dump_traceback(2)):
         serve(**json.loads(sys.argv.pop()))
 
