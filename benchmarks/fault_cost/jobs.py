@@ -88,9 +88,10 @@ class _Killer:
 
         if is_trainer:
             cpu_s = tree_cpu_s(after(lambda x: (x["kind"], x["name"]) == (Kind.HEAL, name))["pid"])
+        elif name == "rollout":
+            cpu_s = tree_cpu_s(after(lambda x: (x["kind"], x["name"]) == (Kind.READY, name))["pid"])
         else:
-            ready = Kind.READY if name == "rollout" else Kind.INSTALL
-            after(lambda x: (x["kind"], x.get("data", {}).get("subject")) == (ready, name))
+            after(lambda x: x["kind"] == Kind.INSTALL and x["data"]["subject"] == name)
             cpu_s = tree_cpu_s(self._pid(name))
         self.train_to(self.watch.step + 3)
         first = min(step for step, mono_s in self.watch.commits_mono_s.items() if mono_s > at_s)
