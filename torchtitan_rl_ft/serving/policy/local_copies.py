@@ -15,8 +15,8 @@ from weakref import WeakKeyDictionary
 
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 
-SKEW_S = 1.0
-"""How far apart the groups may finish a commit."""
+SKEW_S = 2.0
+"""How far apart the groups may report a commit. One lost packet can delay a request by 1 s."""
 
 
 @dataclass
