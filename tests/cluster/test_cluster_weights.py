@@ -31,11 +31,12 @@ UCX_PORTS = "46000-46999"
 
 
 class Run:
-    """Two engines on node1 and one on node2. A version has 25 MB."""
+    """Two engines on node1 and one on node2. By default, a version has 25 MB."""
 
-    def __init__(self, hosts: RayHosts) -> None:
+    def __init__(self, hosts: RayHosts, width: int = 16384, piece_mb: int = 1) -> None:
+        self.piece_mb = piece_mb
         self.hosts, self.folder = hosts, RunFolder(hosts.folder / "run")
-        self.model = make_tiny_model(hosts.folder / "model", 0, TinySpec(intermediate_size=16384))
+        self.model = make_tiny_model(hosts.folder / "model", 0, TinySpec(intermediate_size=width))
         self.folder.path.mkdir()
         ClusterPlan(head_address=hosts.head.address, resource="GPU", nodes=PLAN).write(self.folder)
         self.start()
@@ -47,7 +48,7 @@ class Run:
             "run": str(self.folder.path),
             "model": str(self.model),
             "rollout": {"weight_transport": "nixl", **rollout},
-            "weights": {"stall_timeout_s": 2.0, "piece_mb": 1},
+            "weights": {"stall_timeout_s": 2.0, "piece_mb": self.piece_mb},
             "cluster": {"launcher": "ray", "node_timeout_s": 6.0},
             "job": {"use_gpus": False},
         }
@@ -94,9 +95,9 @@ class Run:
 
 
 @pytest.fixture
-def run(hosts: RayHosts):
+def run(hosts: RayHosts, request):
     with hosts.head.network():
-        made = Run(hosts)
+        made = Run(hosts, **getattr(request, "param", {}))
         yield made
         made.role.client.close()
 
@@ -132,6 +133,15 @@ def test_a_version_enters_each_engine_node_once_and_never_the_run_folder(run: Ru
     assert run.publish(4, "node3")["version"] == 4
     run.role.client.post("/v1/shutdown", {}, deadline_s=LIMIT_S)
     assert not any(map(run.memory, run.hosts.hosts))
+
+
+@pytest.mark.parametrize("run", [{"width": 1 << 18, "piece_mb": 32}], indirect=True)
+def test_pieces_shrink_on_a_slow_link(run: Run) -> None:
+    """Of 400 MB, the first pieces in flight need twice the stall timeout."""
+    run.hosts.network.limit(run.hosts["node2"], 200)
+    for step in (1, 2):
+        assert run.publish(step, "node1")["installed"] == [0, 1, 2]
+    assert [e["step"] for e in run.role.events("warn") if "failed to send" in e["cause"]] == [1]
 
 
 def test_versions_arrive_despite_partitions_and_lost_senders(run: Run) -> None:

@@ -33,8 +33,8 @@ class WeightsSection:
     `torchtitan doctor`."""
 
     piece_mb: int = 32
-    """Largest single write between weight servers. It is never less than one checksummed chunk of
-    up to 4 MB. Chunks that arrived intact are kept when a transfer fails."""
+    """Largest single write between weight servers. On a slow link, writes shrink to one
+    checksummed chunk of up to 4 MB. Chunks that arrived intact are kept when a transfer fails."""
 
     stall_timeout_s: float = 5.0
     """A transfer fails if no piece arrives for this long. Another weight server is then asked."""

@@ -26,6 +26,10 @@ POLL_S = 0.001
 MIN_PIECES = 16
 """A transfer has at least so many pieces if its chunks allow, so that hashing overlaps it."""
 
+PIECES_PER_STALL = 16
+"""Only a complete piece shows progress, and several share the link. So after a slow or stalled
+transfer, pieces shrink until this many would arrive within `weights.stall_timeout_s`."""
+
 Piece = dict[int, Chunk]
 """Adjacent chunks, by index, that are sent in one write."""
 
@@ -43,6 +47,7 @@ class Receiver:
 
     def __init__(self, make_agent: Callable[[], Agent], weights: WeightsSection, nixl: str) -> None:
         self._make_agent, self._weights, self._nixl = make_agent, weights, nixl
+        self._piece_bytes = weights.piece_mb << 20
         self._windows: dict[MappedFile, Window] = {}
         self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
         self.counts = {"done": 0, "failed": 0, "abandoned": 0}
@@ -55,7 +60,7 @@ class Receiver:
         """When this returns, the sender cannot write into `memory` any more. Raises OSError."""
         chunks = {index: request.manifest.chunks[index] for index in sorted(request.chunks)}
         transfer = secrets.token_hex(4)  # a note of the previous transfer may still arrive
-        cut = cut_pieces(chunks, self._weights.piece_mb << 20)
+        cut = cut_pieces(chunks, self._piece_bytes)
         pieces = {f"{transfer}-{n}": piece for n, piece in enumerate(cut)}
         try:
             window = await asyncio.to_thread(self._open, memory, chunks)
@@ -66,11 +71,18 @@ class Receiver:
         sent = asyncio.create_task(sender.call(send, dict, self._weights.fetch_timeout_s))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
-        pace = Pace(POLL_S, sleep=answered.wait)
+        pace, began_s = Pace(POLL_S, sleep=answered.wait), time.monotonic()
         try:
-            return await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
+            received = await asyncio.to_thread(self._collect, memory, pieces, sent, pace)
         finally:
             sent.cancel()
+        self._fit_pieces(request.manifest.bytes_in(received.chunks), time.monotonic() - began_s)
+        return received
+
+    def _fit_pieces(self, nbytes: int, seconds: float) -> None:
+        self._piece_bytes = self._weights.piece_mb << 20
+        if (stalls := seconds / self._weights.stall_timeout_s) >= 1:
+            self._piece_bytes = min(self._piece_bytes, int(nbytes / stalls / PIECES_PER_STALL))
 
     def _ask(
         self, request: Receive, pieces: list[tuple[str, int, int]], window: Window
