@@ -17,8 +17,6 @@ COLUMNS = {
 
 
 def overhead_headline(r: Result) -> str:
-    if "steps_s" not in r.figures:  # a result from two jobs
-        return "no measurable difference between jobs with and without the journal and monitoring."
     real = r.figures["pretrained"]
     return f"""waits for the journal and all monitoring take {mean_of(real["percents"], ".1f")} % of
         a step of SmolLM2-135M. {r.judged("pretrained_added_percent", " %")} With all of rollout's
@@ -27,8 +25,6 @@ def overhead_headline(r: Result) -> str:
 
 
 def overhead(r: Result) -> list[str]:
-    if "steps_s" not in r.figures:  # a result from two jobs
-        return [f"There is {overhead_headline(r)}"]
     loads = {"SmolLM2-135M": r.figures["pretrained"], "toy model, 1,024 samples": r.figures}
     head = ["load", "steps", *COLUMNS.values(), "% of a step", "with rollout"]
     rows = [
@@ -45,7 +41,8 @@ def overhead(r: Result) -> list[str]:
         its commit. It is charged these waits and all CPU time of the supervisor and the inspector,
         divided among the {r.figures["cores"]} cores.""",
         "\n".join(markdown_table(head, rows)),
-        """The waits include work that a job without a journal does too, such as building the batch.
+        """The waits include work that a job without a journal does too: building the batch, and
+        probing the engines before the seal, which is most of that wait on SmolLM2.
         No timer separates the journal's writes during generation from rollout's other work, so the
         last column adds all of rollout's CPU time. Neither figure includes the disk's latency for
         those writes, the events and traces that other roles write, or effects on CPU caches.""",

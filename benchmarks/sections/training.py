@@ -8,8 +8,6 @@ from benchmarks.sections.text import count, markdown_table, mean_of, span
 
 def train_throughput_headline(r: Result) -> str:
     f = r.figures
-    if "large/percents" not in f:  # a result from two jobs
-        return f"a step took {f['large/added_percent']:.1f} % longer than in plain TorchTitan."
     return f"""torchft and the ledger add {mean_of(f["large/percents"], ".1f")} % to a training
         step of {f["large/plain_ms"] / 1000:.1f} s, with one replica group.
         {r.judged("large/added_percent", " %")}"""
@@ -17,8 +15,6 @@ def train_throughput_headline(r: Result) -> str:
 
 def train_throughput(r: Result) -> list[str]:
     f = r.figures
-    if "large/percents" not in f:  # a result from two jobs
-        return [f"In separate runs, {train_throughput_headline(r)}"]
     phases = "quorum", "reduce", "commit", "report", "lighthouse"
     head = "passes and optimizer", "quorum", "coverage sum", "clip and vote", "report"
     rows = [
