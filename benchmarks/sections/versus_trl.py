@@ -100,13 +100,14 @@ def versus_trl(r: Result) -> list[str]:
         {count(f["trl_ranks"], "rank")}; its memory grows with the ranks. Both have the same
         model, prompts, reward, batch, optimizer, precision and cores. {lengths}""",
         _ratio_table(r, runs),
-        """A start lasts from the launch to the end of the first step, less a usual step. The
+        """A start lasts from the launch to the end of the first step, less a usual step. In
+        one profile of 31 s, SGLang's import took 19 s, loading 7 s and the checks 4 s. The
         intervals of start time and memory are over the loads. Those of speed are over the steps of
         one run per side, and a ratio varies by about 0.1 between runs. Tokens are means per
         sample. A sample is skipped if its advantage is 0.""",
         speed_table(runs),
-        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Generation takes about
-        half of our step, and forward and backward a third or more, mostly in matrix products. Each
+        """A step has 48 answers, 16 in `long_small` and 8 in `long_tiny`. Forward and backward
+        take 55 % of our `long` step and generation 41 %, mostly in matrix products. Each
         step also sums the gradients, and then publishes and verifies the weights. These fixed costs
         weigh most in a small batch. We compute a prompt once per group and TRL once per sample,
         which matters most with short answers.""",
