@@ -120,7 +120,7 @@ async def test_policy():
     state = {"version": 4, "step": 3, "token": "abc", "serving": 2}
     async with Served(answering(state)) as client:
         policy = await client.policy(3, 1.0)
-        assert (policy.version, policy.state) == (4, Version(3, "abc"))
+        assert (policy.number, policy.version) == (4, Version(3, "abc"))
         assert await client.policy(4, 1.0) is None
     async with Served(answering({**state, "serving": 0})) as client:
         assert await client.policy(3, 1.0) is None

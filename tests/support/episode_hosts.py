@@ -125,7 +125,7 @@ class CallingModel(ScriptedServing):
     def reply(self, request, seed, turn):
         text = call_text("add", sample=self.sample_of[seed], turn=turn)
         whole = reply_ids(self.codec, text if turn <= CALLS else "The end.")
-        ids, version = whole[: request.sampling["max_new_tokens"]], self.served.version
+        ids, version = whole[: request.sampling["max_new_tokens"]], self.served.number
         reason, n = "stop" if ids == whole else "length", len(ids)
         return Sample(ids, [-0.5] * n, [version] * n, reason, "engine", version, version)
 

@@ -78,7 +78,7 @@ class ScriptedServing:
         self._changed.set()
 
     async def policy(self, after: int, timeout_s: float) -> ServedPolicy | None:
-        while self.served is None or self.served.version <= after:
+        while self.served is None or self.served.number <= after:
             self._changed.clear()
             await self._changed.wait()
         return self.served
@@ -96,7 +96,7 @@ class ScriptedServing:
         await asyncio.sleep(0)
         if self.served is None:
             raise ServingUnavailable("no engine")
-        version = self.version_of(request) if self.version_of else self.served.version
+        version = self.version_of(request) if self.version_of else self.served.number
         if self.held is not None:
             await self.held.wait()
         if (error := self.fail(request)) is not None:
@@ -202,7 +202,7 @@ class Host:
     def publish(self) -> None:
         """Serve the policy of the tip as the next version."""
         served = self.serving.served
-        self.serving.serve(1 if served is None else served.version + 1, self.journal.tip)
+        self.serving.serve(1 if served is None else served.number + 1, self.journal.tip)
 
     async def batch(self, timeout_s: float = 5.0) -> SealedBatch:
         """The batch to train next, once it is sealed."""

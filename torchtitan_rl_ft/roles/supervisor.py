@@ -49,7 +49,7 @@ from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, LearnedLimits, job_limits
 from torchtitan_rl_ft.supervisor.job_supervisor import JobSupervisor
 from torchtitan_rl_ft.supervisor.launchers import selection as launchers
-from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER, LocalLauncher
+from torchtitan_rl_ft.supervisor.launchers.local import FORK_SERVER_LOGS, LocalLauncher
 from torchtitan_rl_ft.supervisor.lifecycle import RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
@@ -199,7 +199,7 @@ def _fork_server(
     resolved: Resolved, specs: Sequence[RoleSpec], env: Mapping[str, str], events: EventLog
 ) -> ForkServer | None:
     """Returns None if it is turned off, or if no trainer could use it."""
-    folder, name = resolved.run_folder, FORK_SERVER
+    folder, name = resolved.run_folder, FORK_SERVER_LOGS
     trainers = [s for s in specs if s.kind is RoleKind.WORKER and runs_module(s.argv)]
     if not (trainers and resolved.sections.recovery.fork_server):
         return None

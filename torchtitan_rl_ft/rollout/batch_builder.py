@@ -195,7 +195,7 @@ class BatchBuilder:
     def _policy(self) -> schedule.Policy:
         watch = self._context.policy
         assert watch.current is not None
-        number, version = watch.current.version, watch.current.state
+        number, version = watch.current.number, watch.current.version
         self._context.metrics.served(number, watch.seen_s)
         if not self._context.trains:  # one policy serves every step
             return schedule.Policy(number, len(self._journal.plan))

@@ -39,7 +39,7 @@ class RolloutContext:
         """Samples name their policy by number, and their age needs its step. The trainer reports
         that too, but may die first."""
         if self.trains:
-            self.journal.add_published(policy.version, policy.state)
+            self.journal.add_published(policy.number, policy.version)
         self.background.wake()
 
     def drop_group(self, group_id: int, reason: str, episodes: EpisodeSums | None = None) -> None:

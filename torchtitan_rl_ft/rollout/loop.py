@@ -137,7 +137,7 @@ class RolloutLoop:
             "step": journal.tip.step,
             "total_steps": self._batches.rules.total_steps,
             "sealed": len(journal.plan),
-            "policy": served and {"version": served.version, "step": served.state.step},
+            "policy": served and {"version": served.number, "step": served.version.step},
             "in_flight": self._groups.in_flight,
             "queued": len(self._groups.queue),
             "accepted": len(self._batches.accepted),

@@ -30,13 +30,15 @@ class PolicyWatch:
 
     def serving(self, version: Version) -> ServedPolicy | None:
         """The current policy, if it has the weights `version`."""
-        return self.current if self.current is not None and self.current.state == version else None
+        return (
+            self.current if self.current is not None and self.current.version == version else None
+        )
 
     async def run(self) -> None:
         """Long-poll serving until cancelled."""
         failures = 0
         while True:
-            after = self.current.version if self.current is not None else -1
+            after = self.current.number if self.current is not None else -1
             try:
                 found = await self._client.policy(after, POLL_S)
             except (ServingUnavailable, GenerationFailed) as e:

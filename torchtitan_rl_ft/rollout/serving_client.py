@@ -61,8 +61,8 @@ class GenerationFailed(Exception):
 class ServedPolicy:
     """Weights that an engine serves, and the version number that serving gave them."""
 
-    version: int
-    state: Version
+    number: int
+    version: Version
 
 
 class _Samples(msgspec.Struct):

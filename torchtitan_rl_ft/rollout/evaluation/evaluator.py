@@ -65,7 +65,7 @@ class Evaluator:
         if not self._sets:
             ev.emit(events, ev.Warn, cause="no evaluation: the data source has no held_out(n)")
             return
-        answers = await sample_answers(self._rollout, self._sets, policy.version, config)
+        answers = await sample_answers(self._rollout, self._sets, policy.number, config)
         record = await asyncio.to_thread(record_of, self._sets, answers, policy, self._log.floor)
         record["series"] = self._log.series
         ranked = record | record.get("sets", {}).get(config.export.best_set, {})
@@ -81,15 +81,15 @@ class Evaluator:
     async def _store(self, record: dict[str, Any], policy: ServedPolicy) -> None:
         events = self._context.events
         warnings = await asyncio.to_thread(_warnings, record)
-        await self._log.add(record, policy.state.history_id)
+        await self._log.add(record, policy.version.history_id)
         for cause in warnings:
             ev.emit(events, ev.Warn, cause=cause)
         if record["reward/mean"] is not None:
             ev.emit(
                 events,
                 ev.Eval,
-                step=policy.state.step,
-                version=policy.version,
+                step=policy.version.step,
+                version=policy.number,
                 series=self._log.series,
                 **_headline(record),
             )

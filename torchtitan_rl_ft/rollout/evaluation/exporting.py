@@ -52,8 +52,8 @@ class PolicyExporter:
         """Write `policy` to `target`, with `extra` in its record, and return the dtype in which it
         was published. Serving keeps only the newest versions, so training must not advance
         meanwhile. Raises ExportError."""
-        record = {**(extra or {}), "run": str(self.run.path), "version": policy.version}
-        record |= policy.state.to_json()
+        record = {**(extra or {}), "run": str(self.run.path), "version": policy.number}
+        record |= policy.version.to_json()
         deadline, failures = time.monotonic() + self.timeout_s, 0
         while True:
             try:
@@ -61,7 +61,7 @@ class PolicyExporter:
             except (RoleRefused, RoleUnreachable, WeightsInvalid, OSError) as e:
                 final = isinstance(e, RoleRefused) and e.status != 503
                 if final or time.monotonic() >= deadline:
-                    raise ExportError(f"cannot export step {policy.state.step}: {e}") from e
+                    raise ExportError(f"cannot export step {policy.version.step}: {e}") from e
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1
 
@@ -69,10 +69,10 @@ class PolicyExporter:
         serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.secret())
         with closing(serving):
             answer = serving.get(
-                WEIGHTS_ROUTE, deadline_s=REQUEST_TIMEOUT_S, **policy.state.to_json()
+                WEIGHTS_ROUTE, deadline_s=REQUEST_TIMEOUT_S, **policy.version.to_json()
             )
         with open_version(msgspec.convert(answer, Location), self.run.secret()) as (manifest, data):
-            if manifest.version != policy.state:
+            if manifest.version != policy.version:
                 raise WeightsInvalid(f"{answer['path']} holds another policy")
             weights = Weights({n: (t.dtype, t.shape) for n, t in manifest.tensors.items()}, data)
             record = {**record, "published_dtype": weights.dtype}

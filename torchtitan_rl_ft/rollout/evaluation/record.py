@@ -38,12 +38,12 @@ def record_of(
     record = {
         **_figures(sets, by_set, floor),
         "reward/floor": floor,
-        "policy_version": policy.version,
-        "step": policy.state.step,
+        "policy_version": policy.number,
+        "step": policy.version.step,
     }
     if named := {each.name: _figures([each], by_set, floor) for each in sets if each.name}:
         record["sets"] = named
-    lines = [_line(a, each, policy.version) for each in sets for a in by_set[each.name]]
+    lines = [_line(a, each, policy.number) for each in sets for a in by_set[each.name]]
     return record | {"answers": lines}
 
 

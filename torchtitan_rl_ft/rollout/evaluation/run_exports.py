@@ -70,7 +70,7 @@ class RunExports:
                 await asyncio.to_thread(
                     adapters.export_published,
                     self._job,
-                    policy.state,
+                    policy.version,
                     adapters.beside(target),
                     extra,
                 )
@@ -83,7 +83,7 @@ class RunExports:
             return
         if self._precision.loses(published):  # the trainer did not expect this step to be the last
             cause = (
-                f"{target} holds the weights of step {policy.state.step} as the engines got them, "
-                f"rounded to {published}; {remedy} in {self._precision.exported}"
+                f"{target} holds the weights of step {policy.version.step} as the engines got "
+                f"them, rounded to {published}; {remedy} in {self._precision.exported}"
             )
             ev.emit(self._events, ev.Warn, cause=cause)

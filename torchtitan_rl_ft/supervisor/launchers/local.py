@@ -27,7 +27,7 @@ from torchtitan_rl_ft.supervisor.launchers.base import (
 
 RELEASE_TIMEOUT_S = 5.0
 
-FORK_SERVER = "fork-server"
+FORK_SERVER_LOGS = "fork-server"
 """The folder for the logs of fork servers, beside those of the roles."""
 
 
@@ -184,7 +184,7 @@ class LocalLauncher:
 
     def _server(self, preload: Preload, spec: ProcessSpec) -> ForkServer:
         env, logs = preload.env(spec.env), spec.log.parent
-        log = logs.parent / FORK_SERVER / f"{logs.name}.log"
+        log = logs.parent / FORK_SERVER_LOGS / f"{logs.name}.log"
 
         def warn(problem: str) -> None:
             with contextlib.suppress(OSError), log.open("a") as out:  # a full disk
