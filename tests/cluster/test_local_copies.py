@@ -1,4 +1,4 @@
-"""A real semi-sync job on two hosts, each with a replica group and an engine."""
+"""Real jobs on two hosts, each with a replica group and an engine."""
 
 import signal
 
@@ -11,19 +11,20 @@ KEYS = """--training.steps 100000 --fault_tolerance.semi_sync_method diloco
     --fault_tolerance.sync_steps 2 --fault_tolerance.should_quantize"""
 
 
+def sources(job, step):
+    fetches = (e for e in job.events(Kind.FETCH) if e.step == step)
+    return sorted(source for e in fetches for source in e.data["bytes_from"])
+
+
 def test_weights_cross_the_link_only_while_a_group_is_down(tmp_path):
     with RayHosts(tmp_path, workers=2) as hosts, ClusterJob(hosts) as job:
-
-        def sources(step):
-            fetches = (e for e in job.events(Kind.FETCH) if e.step == step)
-            return sorted(source for e in fetches for source in e.data["bytes_from"])
 
         def assert_local_once_both_train():
             known = len(job.events(Kind.COMMIT, participants=2))
             job.wait_event(Kind.COMMIT, known + 3, 240, participants=2)
             job.wait_step((first := job.step()) + 5)
             for step in range(first, first + 4):
-                assert sources(step) == ["trainer-0", "trainer-1"]
+                assert sources(job, step) == ["trainer-0", "trainer-1"]
 
         job.start(*KEYS.split()).wait_for_both_engines()
         assert_local_once_both_train()
@@ -32,7 +33,23 @@ def test_weights_cross_the_link_only_while_a_group_is_down(tmp_path):
         job.host_of("trainer-1").signal(rank, signal.SIGKILL)
         job.wait_event(Kind.COMMIT, alone + 1, participants=1)
         assert_local_once_both_train()
-        assert any("relay" in name for s in range(step, job.step()) for name in sources(s))
+        assert any("relay" in name for s in range(step, job.step()) for name in sources(job, s))
+        assert job.attempts("engine-0") == job.attempts("engine-1") == 1
+        job.stop()
+        assert not job.audit().problems
+
+
+def test_sharded_groups_merge_an_adapter_into_equal_copies_in_async_mode(tmp_path):
+    keys = """--training.steps 100000 --rl.mode async --lora.rank 4
+        --fault_tolerance.ranks_per_group 2 --fault_tolerance.min_replica_size 2"""
+    with RayHosts(tmp_path, workers=2, gpus=3) as hosts, ClusterJob(hosts) as job:
+        job.start(*keys.split()).wait_for_both_engines()
+        job.wait_event(Kind.COMMIT, 3, 240, participants=2)
+        job.wait_step((first := job.step()) + 12)
+        # A version may be skipped. A copy whose checksums differ would add a third source.
+        found = [sources(job, step) for step in range(first, first + 10)]
+        assert found.count(["trainer-0", "trainer-1"]) >= 5, found
+        assert max(map(len, found)) == 2, found
         assert job.attempts("engine-0") == job.attempts("engine-1") == 1
         job.stop()
         assert not job.audit().problems
