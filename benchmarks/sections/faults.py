@@ -106,10 +106,13 @@ def soak(r: Result) -> list[str]:
     if marks := r.data["parts"].get("growth", {}).get("marks"):
         early, late = marks
         disk_mb = sum(late["disk_mb"].values()) - sum(early["disk_mb"].values())
+        cpu = [100 * (late["cpu_ms"][role] / ms - 1) for role, ms in early["cpu_ms"].items() if ms]
         blocks.append(
             f"""From step {early["step"]:,} to {late["step"]:,} of a job without faults, step time
             changes by {100 * (r.value("step time ratio") - 1):+.0f} %, a role's memory by at most
             {100 * (r.value("largest memory ratio") - 1):+.0f} %, and the job's files by
-            {disk_mb:+.0f} MB."""
+            {disk_mb:+.0f} MB. The roles' CPU time per step changes by {min(cpu):+.0f} to
+            {max(cpu):+.0f} %. Each end covers only 100 steps, so a change of the machine's
+            speed counts as growth, in all roles alike."""
         )
     return blocks
