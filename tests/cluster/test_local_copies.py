@@ -40,7 +40,7 @@ def test_weights_cross_the_link_only_while_a_group_is_down(tmp_path):
 
 
 def test_sharded_groups_merge_an_adapter_into_equal_copies_in_async_mode(tmp_path):
-    keys = """--training.steps 100000 --rl.mode async --lora.rank 4
+    keys = """--training.steps 100000 --rl.mode async --rl.max_policy_age 2 --lora.rank 4
         --fault_tolerance.ranks_per_group 2 --fault_tolerance.min_replica_size 2"""
     with RayHosts(tmp_path, workers=2, gpus=3) as hosts, ClusterJob(hosts) as job:
         job.start(*keys.split()).wait_for_both_engines()

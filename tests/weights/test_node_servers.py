@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import ProcessId
+from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.messages import Location
 from torchtitan_rl_ft.weights.version_reader import open_version
@@ -204,6 +205,23 @@ async def test_a_node_takes_its_own_groups_copy_or_else_a_transfer(tmp_path, mod
         await cluster.announce(body, wait="none")
         await cluster.until(lambda: cluster.pool.seen("install", version=7))
         assert policy.is_in(folder)
+
+
+async def test_an_early_copy_is_not_sent_to_the_publishers_node(tmp_path, model, monkeypatch):
+    async with open_cluster(tmp_path, model, {"a": 1, "b": 1}, engines=2) as cluster:
+        await cluster.publish(1, "a", wait="all")
+        body, commit = await cluster.upload(2, "a"), WeightServers.commit
+        (upload,) = await cluster.reserve_copy(2, "b")
+        (policy := cluster.policy(2)).write(upload["file"])
+
+        async def commit_after_the_copy(*arguments):
+            await cluster.commit_copy(upload, policy)
+            await asyncio.sleep(1)  # time for a transfer
+            return await commit(*arguments)
+
+        monkeypatch.setattr(WeightServers, "commit", commit_after_the_copy)
+        assert (await cluster.announce(body, wait="all"))["installed"] == [0, 1]
+        assert cluster.sources(2, "a") == ["trainer"] and cluster.sources(2, "b") == ["own"]
 
 
 async def test_an_engine_that_spans_nodes_gets_one_path(tmp_path, model):

@@ -66,7 +66,7 @@ class WeightServers:
         self._http = shared.http
         self._publishing: list[Manifest] = []
         self._kept: list[Manifest] = []
-        self._uncommitted: list[Manifest] = []
+        self._spreading: set[str] = set()
         self._verifying: set[str] = set()
         self._transfers = Transfers(
             self.all, setup.weights, shared, self._changes, self.wanted, self.needed
@@ -103,24 +103,27 @@ class WeightServers:
 
     def wanted(self) -> list[Manifest]:
         """What the engines' servers should hold, most urgent first."""
-        spreading = (m for m in reversed(self._publishing) if m not in self._uncommitted)
+        spreading = (m for m in reversed(self._publishing) if m.digest in self._spreading)
         return [*spreading, *filter(None, [self.current])]
 
     def needed(self) -> set[str]:
         """The digests that must stay in memory."""
         moving = (transfer.manifest for transfer in self._transfers.running.values())
-        manifests = (*self.wanted(), *self._kept, *self._uncommitted, *moving)
+        manifests = (*self.wanted(), *self._kept, *self._publishing, *moving)
         return {*self.in_use(), *(manifest.digest for manifest in manifests)}
 
     @contextlib.contextmanager
     def publishing(self, manifest: Manifest) -> Iterator[None]:
-        """Keep and spread a version that is not current yet."""
+        """Keep a version that is not current yet. Its transfers begin once its uploads are
+        committed. Before that, a node could be sent what it already has."""
         self._publishing.append(manifest)
         self.recent.append(manifest.version)
         try:
             yield
         finally:
             self._publishing.remove(manifest)
+            if manifest not in self._publishing:
+                self._spreading.discard(manifest.digest)
             self._verifying.discard(manifest.digest)
             self._changes.notify()
 
@@ -212,25 +215,23 @@ class WeightServers:
         `publishing`. Raises ServerError, WeightsLost."""
         servers = {server.name: server for server in self.all}
         # A single server derives the proofs in the same request. With several, transfers should
-        # run meanwhile, but not before each upload is known: it would be fetched a second time.
+        # run meanwhile.
         at_once = layouts if len(self.all) == 1 else []
         self._local.publish_written(request.step)
-        self._uncommitted.append(manifest)
-        try:
-            for upload, chunks in request.uploads:
-                if (server := servers.get(upload.server)) is None:
-                    raise ServerError(f"there is no weight server {upload.server}")
-                answer = await self._commit(server, Commit(upload.id, manifest, chunks), at_once)
-                server.record(answer.copy, bytes_from={request.writer: manifest.bytes_in(chunks)})
-                if answer.copy.complete and at_once == layouts:
-                    return _proofs(manifest, layouts, answer)
-        finally:
-            self._uncommitted.remove(manifest)
+        for upload, chunks in request.uploads:
+            if (server := servers.get(upload.server)) is None:
+                raise ServerError(f"there is no weight server {upload.server}")
+            answer = await self._commit(server, Commit(upload.id, manifest, chunks), at_once)
+            server.record(answer.copy, bytes_from={request.writer: manifest.bytes_in(chunks)})
+            if answer.copy.complete and at_once == layouts:
+                self._spreading.add(manifest.digest)
+                return _proofs(manifest, layouts, answer)
         return await self.prove(manifest, layouts)
 
     async def prove(self, manifest: Manifest, layouts: Sequence[EngineLayout]) -> list[Proof]:
         """Derive the proofs on the first server with a complete copy, which verifies it again. The
         caller bounds the wait. Raises ServerError, WeightsLost."""
+        self._spreading.add(manifest.digest)
         while True:
             for server in list(self.all):
                 if server.responsive and (copy := server.holds(manifest.digest)):
