@@ -12,7 +12,7 @@ repeats: the tiny model plays 32 episodes a step, of ten turns with slow calls (
     counted. Each role is killed three times with the recovery "resume". So are a worker and
     rollout with "replay", which applies to no other role. The cost of restarting the victim's
     episodes is computed from the same log. Aim: "resume" repeats under 5 % of the work in flight.
-speed: two steps of examples/lookup after a warm-up step, at a learning rate that changes nothing.
+speed: four steps of examples/lookup after a warm-up step, at a learning rate that changes nothing.
     They have 4 of the example's 6 prompts, because TRL takes minutes a step. TRL is set up as in
     benchmarks.versus_trl. It gets the example's tool, reward and limits, and a chat template whose
     prompts must have our tokens. Aim: 1.5 times as fast.
@@ -44,7 +44,7 @@ PARTS = REPEATS, SPEED, LEARNING = "repeats", "speed", "learning"
 KILLED = {"resume": ROLES, "replay": (WORKER, ROLLOUT)}
 
 NO_EVALUATION = "--rl.eval_prompts 0"
-TIMED = f"{NO_EVALUATION} --optimizer.lr 1e-9 --training.steps 3 --rl.groups_per_step 4"
+TIMED = f"{NO_EVALUATION} --optimizer.lr 1e-9 --training.steps 5 --rl.groups_per_step 4"
 QUICK = f"{TIMED} --training.steps 2 --rl.groups_per_step 2"
 
 
