@@ -79,10 +79,12 @@ def _learning(runs: Mapping[str, Run]) -> Iterator[Row]:
 def episodes_headline(r: Result) -> str:
     runs, found = stored_runs(r.figures), []
     if shares := [name for name in r.aims if "_repeats_" in name]:
-        worst = max(shares, key=lambda name: r.aims[name].get("interval", [r.value(name)])[-1])
+        verdicts = {r.word(name) for name in shares}
+        worst = next(word for word in ("**missed**", "undecided", "met") if word in verdicts)
         found.append(
-            f"""a killed role repeats up to {r.value(worst):.1f} % of the tokens or tool time in
-            flight with the recovery `resume` ({r.verdict(worst, " %")})"""
+            f"""a killed role repeats a mean of up to {max(map(r.value, shares)):.1f} % of the
+            tokens or tool time in flight with the recovery `resume`
+            (aim: {r.aims[shares[0]]["aim"]:g} %, {worst})"""
         )
     if "speedup" in r.aims:
         found.append(

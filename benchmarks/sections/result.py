@@ -30,15 +30,15 @@ class Result:
         found = self.aims[aim]
         interval = found.get("interval")
         spread = "95 % interval {:.3g} to {:.3g}; ".format(*interval) if interval else ""
-        return f"{spread}aim: {number(found['aim'])}{unit}, {self._word(aim)}"
+        return f"{spread}aim: {number(found['aim'])}{unit}, {self.word(aim)}"
 
     def judged(self, aim: str, unit: str = "") -> str:
         """The verdict as a sentence, or nothing if the run had no such aim."""
         if aim not in self.aims:
             return ""
-        return f"The aim of {number(self.aims[aim]['aim'])}{unit} is {self._word(aim)}."
+        return f"The aim of {number(self.aims[aim]['aim'])}{unit} is {self.word(aim)}."
 
-    def _word(self, aim: str) -> str:
+    def word(self, aim: str) -> str:
         found = self.aims[aim]
         return "undecided" if "undecided" in found else "met" if found["met"] else "**missed**"
 

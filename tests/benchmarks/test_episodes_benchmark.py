@@ -8,6 +8,8 @@ from benchmarks.episodes import figures, lookup_runs, repeats
 from benchmarks.episodes.work import Work
 from benchmarks.learning import example_job
 from benchmarks.learning.record import Kill, Loss, Repeat, Run, Step
+from benchmarks.sections.episodes import episodes_headline
+from benchmarks.sections.result import Result
 from benchmarks.versus_trl.trl_side import Setup
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 
@@ -107,3 +109,13 @@ def test_trl_gets_the_limits_of_the_job(tmp_path):
     assert config["max_tool_calling_iterations"] == 2
     assert config["generation_kwargs"] == {"max_new_tokens": 20}
     assert config["max_completion_length"] == job.get("rollout.max_response_tokens")
+
+
+def test_the_headline_has_the_largest_share_and_the_worst_verdict():
+    aims = {
+        "rollout_repeats_tokens_percent": report.Aim(3.4, 5, error=0.5),
+        "serving_repeats_tokens_percent": report.Aim(1.5, 5, error=4.5),
+    }
+    result = Result({"figures": {"runs": {}}, "aims": report.aims_json(aims)})
+    headline = " ".join(episodes_headline(result).split())
+    assert "up to 3.4 %" in headline and "(aim: 5 %, undecided)" in headline
