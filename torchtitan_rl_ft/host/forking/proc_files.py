@@ -11,8 +11,6 @@ from pathlib import Path
 _PR_SET_MM, _PR_SET_MM_MAP = 35, 14
 _MM_MAP = struct.Struct("11QPIi")  # struct prctl_mm_map, see PR_SET_MM_MAP(2const)
 
-_buffers: list[ctypes.Array[ctypes.c_char]] = []  # the kernel reads them from now on
-
 
 def show_as(argv: Sequence[str], env: Mapping[str, str]) -> None:
     """Needs no privilege. Does nothing on a kernel without CONFIG_CHECKPOINT_RESTORE."""
@@ -32,6 +30,8 @@ def show_as(argv: Sequence[str], env: Mapping[str, str]) -> None:
 def _store(words: Iterable[str]) -> tuple[int, int]:
     """The start and end address of a lasting copy of `words`."""
     data = b"".join(os.fsencode(word) + b"\0" for word in words)
-    _buffers.append(ctypes.create_string_buffer(data))
-    start = ctypes.addressof(_buffers[-1])
+    buffer = ctypes.create_string_buffer(data)
+    # Never freed: the kernel still reads it while the interpreter shuts down.
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(buffer))
+    start = ctypes.addressof(buffer)
     return start, start + len(data)
