@@ -14,6 +14,7 @@ import copy
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -66,12 +67,24 @@ class Batch:
         return len(self.tokens)
 
     def split(self, parts: int) -> list[Batch]:
+        """Cut the tokens into equal runs. A sample belongs to the run that has its middle."""
+        size = int(self.lengths.sum()) / Fraction(parts)
+        rows: list[list[int]] = [[] for _ in range(parts)]
+        start = 0
+        for row, length in enumerate(self.lengths.tolist()):
+            rows[(start + Fraction(length, 2)) // size].append(row)
+            start += length
+        runs = [self.take(each) for each in rows]
+        even = all(0 < int(run.lengths.sum()) <= 1.15 * size for run in runs)
+        return runs if even else self.deal(parts)
+
+    def deal(self, parts: int) -> list[Batch]:
         """Longest first, each sample goes to the part with the fewest tokens, then samples."""
         lengths = self.lengths.tolist()
         shares: list[list[int]] = [[] for _ in range(parts)]
         for row in sorted(range(len(self)), key=lambda i: -lengths[i]):
             min(shares, key=lambda rows: (sum(lengths[i] for i in rows), len(rows))).append(row)
-        return [self.take(rows) for rows in shares]
+        return [self.take(sorted(rows)) for rows in shares]
 
     def take(self, rows: list[int] | Tensor) -> Batch:
         return Batch(**{k: v[rows] for k, v in vars(self).items()})
