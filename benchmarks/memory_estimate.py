@@ -48,6 +48,8 @@ WORDS = ("red", "green", "cat", "dog", "bird", "runs", "near", "under", "house",
 PROMPT_WORDS = 450
 INTERVAL_S = 0.05
 JOB_TIMEOUT_S = 900.0
+STARTS_RANKS = {fork_server.FORK_SERVER[-1], "--fault_tolerance.replica_id"}
+"""Marks the fork server and a group's launcher. The ranks share their pages, and count them."""
 
 
 def anonymous_bytes(process: psutil.Process, *, forked: bool) -> int:
@@ -69,9 +71,9 @@ def sample(job: psutil.Process, shared: Path) -> collections.Counter[str]:
     used: collections.Counter[str] = collections.Counter()
     for process in (job, *job.children(recursive=True)):
         with contextlib.suppress(psutil.Error, OSError):
-            if fork_server.FORK_SERVER[-1] in process.cmdline():
-                continue  # the trainers share its pages, and count them
             role = role_of(process)
+            if role == "other roles" and not STARTS_RANKS.isdisjoint(process.cmdline()):
+                continue
             used[role] += anonymous_bytes(process, forked=role == "engine-0")
     with contextlib.suppress(OSError):
         files = {(s := f.stat()).st_ino: s.st_blocks * 512 for f in shared.rglob("*")}

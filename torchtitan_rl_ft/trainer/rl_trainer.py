@@ -113,8 +113,6 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def __init__(self, config: Config) -> None:
         self._cleanup = contextlib.ExitStack()
-        if torchtitan_cpu.needed():
-            keep_heap()
         self.run_folder = addresses.find_run(config.dump_folder, config.rollout)
         if not standby.is_standby():
             self._handle_signals(config)
@@ -124,7 +122,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.train_state = TrainState()
         # The rollout role writes to TensorBoard and W&B for the whole run.
         metrics = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
-        config = dataclasses.replace(without_needless_fsdp(config), metrics=metrics)
+        if (unsharded := without_needless_fsdp(config)) is not config:
+            keep_heap()  # FSDP's buffers would fragment it by a gigabyte per rank
+        config = dataclasses.replace(unsharded, metrics=metrics)
         self._job = Resolved.read(self.run_folder.path)
         lora = job_lora(self._job, Path(config.hf_assets_path))
         self._lora = None if lora is None else Adapter(lora)

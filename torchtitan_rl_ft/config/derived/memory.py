@@ -21,7 +21,9 @@ from torchtitan_rl_ft.platform import sglang_cpu
 GIB = 1 << 30
 
 CPU_TRAINER_PROCESS = GIB // 2
-CPU_ENGINE_PROCESS = GIB
+CPU_ENGINE_PROCESS = 5 * GIB // 4
+"""With its fork server, and the freed memory that it keeps for reuse."""
+
 GPU_PROCESS = 3 * GIB
 """The host memory of a process that has loaded CUDA's libraries."""
 
