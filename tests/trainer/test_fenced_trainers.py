@@ -100,14 +100,18 @@ def test_a_replaced_group_wakes_beside_a_survivor_and_its_replacement(run, point
     run.start_group("trainer-1")
     run.wait_for(lambda: run.probes(1)[-1] != last_held, "the replacement", WAIT_S)
     run.go_on(2)
-    before = run.mishaps()
+    before, written = run.mishaps(), len(run.probes(1))
     run.thaw()
     run.assert_replaced_exits()
     run.go_on(2)
+    # If the whole sum had reached it, the replaced group applies that step before it is refused.
+    interrupted, probes = last_held["step"] + 1, run.probes(1)
+    probes[written:] = [held for held in probes[written:] if held["step"] != interrupted]
     assert run.mishaps() == before
     assert "the supervisor has replaced" in (run.run.path / "trainer-1.0.log").read_text()
-    commit = audit(run.run.journal).history[last_held["step"] - 1]
+    commit, following = audit(run.run.journal).history[interrupted - 2 : interrupted]
     assert (commit.token, commit.participants) == (last_held["token"], 2)  # the survivor's report
+    assert following.token == run.probe(0)[interrupted]["token"]
     assert_groups_equal(run, (0, 1), at_least=6)
 
 
