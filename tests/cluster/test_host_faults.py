@@ -27,6 +27,10 @@ from torchtitan_rl_ft.run_folder import SECRET_ENV
 
 WALL_SKEW_S = {"node1": 3600, "node2": -3600}
 RAY_ACTOR_PORTS = "10002-19999"
+PATIENT_RAY = {"RAY_health_check_failure_threshold": "15"}
+"""A partition lasts until the replacements have imported their libraries. By default, Ray may end
+the node meanwhile, which would clean up in our place and leave later tests a worker short."""
+
 BRIEF_S = 3.0  # cluster.node_timeout_s is 10
 WRITES = (
     ("rollout", "/v1/ledger/committed"),
@@ -42,7 +46,9 @@ class SharedJob:
 
     def get(self) -> EndlessJob:
         if self._job is None:
-            hosts = RayHosts(self._folders.mktemp("hosts"), wall_skew_s=WALL_SKEW_S)
+            hosts = RayHosts(
+                self._folders.mktemp("hosts"), wall_skew_s=WALL_SKEW_S, env=PATIENT_RAY
+            )
             job = self._stack.enter_context(EndlessJob(self._stack.enter_context(hosts)))
             job.start().wait_until_whole()
             self._job = job
