@@ -25,7 +25,12 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers import mirror
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.mirror import RunMirror
-from torchtitan_rl_ft.supervisor.launchers.place_actor import Status
+from torchtitan_rl_ft.supervisor.launchers.place_actor import (
+    Identity,
+    PlaceActor,
+    PlaceSetup,
+    Status,
+)
 from torchtitan_rl_ft.supervisor.launchers.remote import ClockOffset
 from torchtitan_rl_ft.supervisor.minimums import Minimums
 
@@ -238,3 +243,11 @@ async def test_a_new_place_removes_the_folders_of_dead_ones_only(tmp_path, monke
         await ray.launcher().reserve(Needs(nodes=2))
         assert len(list(tmp_path.glob("rl_ft-place-*"))) == 2 and not dead.exists()
     assert not list(tmp_path.glob("rl_ft-place-*"))
+
+
+async def test_a_late_poll_does_not_recreate_the_folder_of_a_closed_place(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    actor = PlaceActor(PlaceSetup(Identity("trainer-0", "a", "a", "127.0.0.1"), None, {}), list)
+    await actor.close()
+    await actor.poll([], 0.0, mirror.Notice({}, ["ended"], None))
+    assert not list(tmp_path.iterdir())

@@ -106,6 +106,7 @@ class PlaceActor:
         self._processes: dict[ProcessId, Process] = {}
         self._changes = Changes()
         self._expiry: asyncio.TimerHandle | None = None
+        self._closed = False
 
     async def identify(self) -> Identity:
         self._renew()
@@ -117,8 +118,7 @@ class PlaceActor:
         """Renew the place. Answers after `wait_s`, or as soon as one of `running` has exited."""
         began_s = time.monotonic()
         self._renew()
-        if notice is not None:
-            mirror.receive_notice(self._live, notice)
+        self._receive(notice)
         await self._changes.wait_until(lambda: bool(self._exited(running)), wait_s)
         exited = self._exited(running)  # before the report, which so has their last events
         report = None if notice is None else mirror.report(self._live, notice.events_offset)
@@ -128,8 +128,7 @@ class PlaceActor:
     async def start(self, start: Start, notice: mirror.Notice | None) -> ProcessId:
         """Raises OSError."""
         if start.key not in self._started:
-            if notice is not None:
-                mirror.receive_notice(self._live, notice)
+            self._receive(notice)
             self._leaves.update(start.spec.leaves)
             # The request may be repeated while this waits for a fork server.
             self._started[start.key] = asyncio.create_task(self._start(self._localize(start)))
@@ -177,10 +176,16 @@ class PlaceActor:
         await self._launcher.end_fork_servers()
         await asyncio.gather(*map(self.inspect, self._processes))
         await self._launcher.release([self._place])
+        self._closed = True
         for path in self._leaves:
             shutil.rmtree(path, ignore_errors=True)
             with contextlib.suppress(OSError):
                 path.unlink()
+
+    def _receive(self, notice: mirror.Notice | None) -> None:
+        """Polls continue until the actor is killed, and must not recreate its folder."""
+        if notice is not None and not self._closed:
+            mirror.receive_notice(self._live, notice)
 
     def _exited(self, running: list[ProcessId]) -> dict[ProcessId, int | None]:
         return {p: self._processes[p].returncode for p in running if self._processes[p].ended}
