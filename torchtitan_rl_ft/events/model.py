@@ -312,6 +312,7 @@ class RunModel:
                 names.setdefault(node, []).append(process.name)
         table = {}
         for node, found in names.items():
+            found.sort(key=lambda name: name.startswith(("relay-", "engine-")))  # trainers first
             state = self.nodes.states.get(node, "up")
             table[node] = ("draining" if state == "drained" else "up") if found else state, found
         return table
