@@ -2,7 +2,7 @@
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test-fast  the quick tests, without real jobs (under 2 minutes)
 # make test       the core tests, with real kills of every role (about 20 minutes)
-# make test-all   the core and the extended tests (over 3 hours); see CONTRIBUTING.md
+# make test-all   the core and the extended tests (about 2.5 hours); see CONTRIBUTING.md
 # make ci-plan    list the extended tests in the order in which .ci/run would take them
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
