@@ -113,6 +113,7 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
         keep_checkpoints=int(resolved.get("checkpoint.keep_latest_k")),
         last_step=steps,
         exits=exits_of(resolved),
+        join_timeout_s=resolved.sections.fault_tolerance.join_timeout_ms / 1000,
     )
     versions: dict[tuple[int, str], int] = {}
     counter = itertools.count(1)

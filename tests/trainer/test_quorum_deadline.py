@@ -12,6 +12,10 @@ def unreachable(now_s):
 
 CASES = {
     "a long step, then a death": (lambda now_s: {"alive": now_s <= 900}, 1201),
+    "a long generation": (
+        lambda now_s: {"phase": "waiting_for_batch" if now_s <= 900 else "quorum"},
+        1201,
+    ),
     "the peer waits too": (lambda now_s: {"phase": "quorum"}, 301),
     "this group's own entry": (lambda now_s: {"replica_id": 0}, 301),
     "the peer trains on alone": (lambda now_s: {"step": 7 + now_s // 100}, 496),

@@ -328,6 +328,23 @@ def test_a_quorum_with_a_replaced_member_is_skipped():
     assert asked == [["a:1", "b:1"], ["a:1"]]  # not in every step
 
 
+def test_all_members_skip_an_incomplete_quorum_under_the_same_keys():
+    def keys_of(step):
+        lighthouse, keys = Lighthouse(), []
+
+        def is_complete(key, members):
+            keys.append(key)
+            if len(keys) == 2:
+                lighthouse.result.replica_ids = ["a:1", "b:1", "c:1"]
+            return "c:1" in members
+
+        client = RendezvousClient(lighthouse, is_complete=is_complete)
+        assert client._quorum(step=step).replica_ids == ["a:1", "b:1", "c:1"]
+        return keys
+
+    assert keys_of(0) == keys_of(5) and len(set(keys_of(0))) == 3
+
+
 def test_a_restarted_lighthouse_never_repeats_an_id():
     lighthouse = Lighthouse()
     client = RendezvousClient(lighthouse)

@@ -91,6 +91,11 @@ class LedgerClient:
         data = self._rpc.download(f"/v1/batches/{ref.batch_id}", deadline_s=self._deadline_s)
         return SealedBatch.from_bytes(data, ref.digest)
 
+    def quorum_formed(self, key: str, replica_ids: list[int], deadline_s: float) -> bool:
+        """Ask whether a new quorum is complete (attendance.py). If not, request another."""
+        request = m.QuorumRequest(self.member, key, replica_ids)
+        return self._post("quorum", request, m.QuorumResponse, deadline_s).complete
+
     def begin(
         self, state: Version, tail: CommitRecord | None, *, participants: int, quorum_id: int
     ) -> BeginAnswer:

@@ -192,6 +192,10 @@ class Exits:
     def ends_step(self, uuid: str) -> None:
         self._in_step.discard(uuid)
 
+    def step_committed(self) -> None:
+        """The step is over, also for a member that missed it and still waits for a quorum."""
+        self._in_step.clear()
+
     def idle(self, living: Collection[str]) -> bool:
         """Whether no live member is in a step."""
         self._in_step &= set(living)

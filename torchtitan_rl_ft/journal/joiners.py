@@ -64,9 +64,6 @@ class Joiners:
     def committed(self, participants: int, metrics: Mapping[str, Any]) -> None:
         self._batch_s = participants * (metrics.get("time/forward_backward_s") or 0.0)
 
-    def others_go_first(self, uuid: str) -> bool:
-        return uuid not in self._joiners and any(map(self._members.alive, self._joiners))
-
     def choose_donor(self, uuid: str, tip: Version) -> Donor | None:
         """An idle member that holds `tip`, for a joiner that does not."""
         if (joiner := self._joiners.get(uuid)) is None or joiner.donor is not None:

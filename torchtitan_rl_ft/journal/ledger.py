@@ -20,6 +20,7 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.journal import protocol
+from torchtitan_rl_ft.journal.attendance import JOIN_TIMEOUT_S, Attendance
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
 from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.duties import LEASE_S, Duties
@@ -58,10 +59,6 @@ from torchtitan_rl_ft.version import Version
 
 RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died
 
-HEAD_START_S = 0.05
-"""How much earlier than the others a joiner learns of a batch. torchft forms a quorum as soon as
-the previous one's members have asked, so a joiner that asks at the same time would miss a step."""
-
 
 class Ledger:
     """The authority on the run's history."""
@@ -83,6 +80,7 @@ class Ledger:
         exits: Exits | None = None,
         lease_s: float = LEASE_S,
         live_ttl_s: float = LIVE_TTL_S,
+        join_timeout_s: float = JOIN_TIMEOUT_S,
         of_run: Callable[[], Mapping[str, Any]] = dict,
         evaluations: Evaluations | None = None,
         mono_s: Callable[[], float] = time.monotonic,
@@ -92,6 +90,7 @@ class Ledger:
         The newest `keep_checkpoints` are kept; 0 keeps all. No step after `last_step` begins. Set
         `publishes` to False if nothing serves policies. `exits` decides when the job stops early.
         With `copies`, groups that do not publish a commit write it for their own nodes' engines.
+        A quorum waits `join_timeout_s` for a group that has been given its batch.
         `of_run` returns run-wide values for each line of the metrics file."""
         self.journal = journal
         self._events, self._mono_s = events, mono_s
@@ -111,6 +110,7 @@ class Ledger:
         self._answered: dict[str, tuple[str, RefusedAction]] = {}  # uuid -> (attempt, action)
         self._last_begin: dict[str, str] = {}
         self._joiners = Joiners(self._members)
+        self._attendance = Attendance(self._members, join_timeout_s)
         self._outcome: Outcome | None = None
         self._exits = exits or Exits()
         self._committed: tuple[Version, float] | None = None  # the newest commit and its time
@@ -300,16 +300,18 @@ class Ledger:
             self._notify()
         self._exits.ends_step(uuid)
         self._joiners.asks(uuid)
+        self._attendance.waits(uuid)
         self.try_exit()
-        if self._outcome is not None:
-            return Stop(self._outcome.kind, self._outcome.reason)
-        if (reason := self._exits.leaves(uuid)) is not None:
-            return Stop(LEFT, reason)
+        if (stop := self._stop_for(uuid)) is not None:
+            self._attendance.leaves(uuid)
+            return stop
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None:
-            if self._members.any_busy() or self._joiners.hold(batch.batch_id):
+            if self._any_at_work() or self._joiners.hold(batch.batch_id):
                 return None  # a quorum now would leave that group behind
+            if self._attendance.release():
+                self._notify()
             self._exits.begins_step(uuid)
             heal = bool(history_id) and protocol.must_heal(view, Version(step, history_id))
             planned = self.journal.step_of(batch.batch_id)
@@ -321,6 +323,15 @@ class Ledger:
             return Offer((), donor=donor)
         return Offer((PUBLISH,)) if self._offer_publish(view, step, uuid) else None
 
+    def _stop_for(self, uuid: str) -> Stop | None:
+        if self._outcome is not None:
+            return Stop(self._outcome.kind, self._outcome.reason)
+        reason = self._exits.leaves(uuid)
+        return None if reason is None else Stop(LEFT, reason)
+
+    def _any_at_work(self) -> bool:
+        return self._members.any_busy() or self._attendance.in_attempt()
+
     async def next(
         self, step: int, uuid: str, timeout_s: float, history_id: str = ""
     ) -> NextResponse:
@@ -330,15 +341,13 @@ class Ledger:
         while (answer := self.next_now(step, uuid, history_id)) is None:
             if (left := end - self._mono_s()) <= 0:
                 return Offer(())
-            if self._members.any_busy():
+            if self._any_at_work():
                 self.note_progress()
             made = self._progress + progress.count()  # the latter counts an export's writes
             if left <= timeout_s / 2 and made > self._told_progress.get(uuid, 0):
                 self._told_progress[uuid] = made
                 return Offer((), progressed=True)
             await self.changed(min(left, RECHECK_S))
-        if isinstance(answer, NextBatch) and self._joiners.others_go_first(uuid):
-            await asyncio.sleep(HEAD_START_S)
         return answer
 
     def _offer_publish(self, view: LedgerView, step: int, uuid: str) -> bool:
@@ -354,6 +363,12 @@ class Ledger:
         if failed and any(m.state == tip for m in view.others(uuid)):
             return not self._duties.expire(PUBLISH, tip) and offered
         return offered
+
+    def quorum_formed(self, member: Member, key: str, replica_ids: Sequence[int]) -> bool:
+        """Whether the member may use the quorum of these groups, or must request another."""
+        if complete := self._attendance.is_complete(member.uuid, key, replica_ids):
+            self._exits.begins_step(member.uuid)
+        return complete
 
     def begin(
         self,
@@ -420,6 +435,7 @@ class Ledger:
         if status == "committed":
             self.journal.commit(record, reporter=member.uuid, metrics=metrics)
             self._committed = state, self._mono_s()
+            self._exits.step_committed()
             self._joiners.committed(record.participants, metrics)
         elif status == "confirmed":
             self.journal.confirm(record, reporter=member.uuid, metrics=metrics)

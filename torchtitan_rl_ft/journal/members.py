@@ -82,10 +82,11 @@ class Members:
 
     def any_busy(self) -> bool:
         """Whether a quorum would now leave out a busy member. One that hangs is killed."""
-        return any(
-            entry.busy and self.clock() - entry.seen_mono_s <= BUSY_TTL_S and self.alive(uuid)
-            for uuid, entry in self._entries.items()
-        )
+        return any(entry.busy and self.responsive(uuid) for uuid, entry in self._entries.items())
+
+    def responsive(self, uuid: str) -> bool:
+        """Whether the member was heard from so recently that others should wait for it."""
+        return self.alive(uuid) and self.clock() - self._entries[uuid].seen_mono_s <= BUSY_TTL_S
 
     def alive(self, uuid: str) -> bool:
         entry = self._entries.get(uuid)

@@ -90,6 +90,15 @@ class Stop(Struct, frozen=True, tag_field="status", tag="stop"):
 NextResponse = NextBatch | Offer | Stop
 
 
+class QuorumRequest(MemberRequest):
+    key: str  # names this quorum, and is equal in all of its members
+    replica_ids: list[int]
+
+
+class QuorumResponse(Struct):
+    complete: bool
+
+
 class BeginRequest(VersionRequest):
     participants: int
     quorum_id: int

@@ -19,7 +19,7 @@ Terms:
 A new trainer calls `attach` to learn what to load. Then, in every step, each group
 
 1. waits in `next` until the head is sealed,
-2. joins torchft's quorum, which heals groups that are behind,
+2. joins torchft's quorum, which heals groups that are behind (attendance.py keeps it complete),
 3. presents its version and tail to `begin`, and trains only if the answer is GO,
 4. all-reduces, votes, steps the optimizer and derives the new history id,
 5. reports the commit. The first report extends the chain, an equal one confirms it, and any other

@@ -40,6 +40,9 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         answer = ledger.attach(r.member)
         return m.AttachResponse(answer.start, answer.checkpoint, answer.skipped, ledger.journal.tip)
 
+    def quorum(r: m.QuorumRequest) -> m.QuorumResponse:
+        return m.QuorumResponse(ledger.quorum_formed(r.member, r.key, r.replica_ids))
+
     def begin(r: m.BeginRequest) -> m.BeginResponse:
         answer = ledger.begin(
             r.member, r.version, r.tail, participants=r.participants, quorum_id=r.quorum_id
@@ -86,6 +89,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
 
     return [
         post("attach", m.MemberRequest, attach),
+        post("quorum", m.QuorumRequest, quorum),
         post("begin", m.BeginRequest, begin),
         post(
             "committed", m.CommitRequest, lambda r: ledger.committed(r.member, r.record, r.metrics)

@@ -224,6 +224,7 @@ def _ledger(
         publishes=debug_mode(sections.rollout) is not DebugMode.TRAIN_ONLY,
         copies=sections.cluster.on_ray and sections.rollout.weight_transport != "disk",
         exits=exits_of(resolved),
+        join_timeout_s=sections.fault_tolerance.join_timeout_ms / 1000,
         of_run=EttrMetrics.of(resolved),
         evaluations=evaluations,
     )

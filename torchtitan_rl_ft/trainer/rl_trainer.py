@@ -396,6 +396,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             before_overwrite=self.checkpointer.maybe_wait_for_staging,
             dead_groups=self.loop.recovery.dead_groups,
             any_replaced=any_replaced,
+            is_complete=self.loop.ledger.is_complete,
         )
 
     @property

@@ -128,6 +128,9 @@ class GroupHooks:
     any_replaced: Callable[[list[str]], bool] = lambda members: False
     """Whether the supervisor has replaced one of these members. Called on torchft's thread."""
 
+    is_complete: Callable[[str, list[int]], bool] = lambda key, replica_ids: True
+    """Whether a quorum has every group that is ready. Called on torchft's thread."""
+
 
 class ReplicaGroup(TorchFTManager):
     """TorchTitan's manager with our timeouts, transport and rendezvous.
@@ -229,7 +232,7 @@ class ReplicaGroup(TorchFTManager):
         if self._leases is not None and rank == 0:
             self._renewal = self._take_lease(self._leases, self._manager)
         self._client = RendezvousClient(
-            self._manager._client, self._on_quorum, self.hooks.any_replaced
+            self._manager._client, self._on_quorum, self.hooks.any_replaced, self._is_complete
         )
         patch(self._manager, "_client", self._client)
 
@@ -282,6 +285,9 @@ class ReplicaGroup(TorchFTManager):
             except TimeoutError:
                 if self._client.latest is None:  # a quorum may form while the ledger is asked
                     raise
+
+    def _is_complete(self, key: str, members: list[str]) -> bool:
+        return self.hooks.is_complete(key, list(_replica_ids(members).values()))
 
     def _on_quorum(self) -> None:
         self.hooks.on_quorum()

@@ -17,7 +17,7 @@ POLL_S = 0.5
 LONG_POLL_S = 5.0
 STALE_S = 2.5  # the ledger learns of a new phase with the next heartbeat
 
-_WAITING = ("", "waiting_for_batch", "quorum")
+_WAITING = ("", "quorum")
 _COMPUTING = ("begin", "forward_backward")
 
 
@@ -66,8 +66,8 @@ class Peers:
 
 
 class QuorumDeadline:
-    """Starts over while another group is at work, unless it commits step after step without this
-    one."""
+    """Starts over while another group is at work or waits for a batch, unless it commits step after
+    step without this one."""
 
     def __init__(
         self, peers: Peers, timeout_s: float, mono_s: Callable[[], float] = time.monotonic

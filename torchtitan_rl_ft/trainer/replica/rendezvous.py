@@ -7,16 +7,20 @@ whenever the members or the lighthouse's id change, or this group has missed a q
 members, id and step together.
 
 The lighthouse also admits a group that returns after it was replaced. Nobody may heal from that
-group or wait for it, so the wrapper skips such a quorum.
+group or wait for it, so the wrapper skips such a quorum. It also skips one that has formed without a
+group that is on its way (journal/attendance.py).
 """
 
 from __future__ import annotations
 
 import hashlib
+import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 ID_BITS = 48
+ASK_AGAIN_S = 0.02
 
 
 class QuorumView:
@@ -45,27 +49,36 @@ class RendezvousClient:
         client: Any,
         on_quorum: Callable[[], None] = lambda: None,
         any_replaced: Callable[[list[str]], bool] = lambda members: False,
+        is_complete: Callable[[str, list[str]], bool] = lambda key, members: True,
     ) -> None:
-        """`any_replaced` is asked about each new set of members. All ranks must get one answer."""
+        """`any_replaced` is asked about each new set of members, and `is_complete` about each
+        quorum. All ranks must get one answer."""
         self._client, self._on_quorum, self._any_replaced = client, on_quorum, any_replaced
+        self._is_complete = is_complete
         self._members: tuple[tuple[str, ...], int] | None = None
         self._id = -1
         self.latest: QuorumView | None = None
 
     def _quorum(self, **kwargs: Any) -> QuorumView:
+        # The lighthouse repeats its id while the members stay, so they count these repeats.
+        seen: Counter[int] = Counter()
         while True:
             result = self._client._quorum(**kwargs)
             members = (tuple(result.replica_ids), result.quorum_id)
-            if members == self._members or not self._any_replaced(result.replica_ids):
+            if members != self._members and self._any_replaced(result.replica_ids):
+                continue
+            new_id = rendezvous_id(result.replica_ids, result.quorum_id, result.max_step)
+            seen[new_id] += 1
+            if self._is_complete(f"{new_id}.{seen[new_id]}", result.replica_ids):
                 break
+            time.sleep(ASK_AGAIN_S)
         # If the others committed without this group, they were in another quorum meanwhile and
         # will rendezvous again, even if a restarted lighthouse has reused the old id. At step 0
         # this group has only asked to be healed, and the others keep their process group.
         step = kwargs.get("step", 0)
         missed = 0 < step < result.max_step
         if members != self._members or missed:
-            self._id = rendezvous_id(result.replica_ids, result.quorum_id, result.max_step)
-            self._members = members
+            self._id, self._members = new_id, members
         self.latest = QuorumView(result, self._id)
         self._on_quorum()
         return self.latest

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.journal.messages import Donor
 from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.trainer.errors import RunStopped
+from torchtitan_rl_ft.trainer.errors import JobFailed, RunStopped
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.step.coverage import NONCE_BITS
@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 POLL_S = 20.0
 RETRY_DELAY_S = 0.2
+QUORUM_DEADLINE_S = 5.0  # the other members may be connecting already
 DEAD_GROUPS_DEADLINE_S = 0.5  # the answer only goes into a log line, and it delays recovery
 
 
@@ -102,6 +103,17 @@ class GroupLedger:
         except BatchWaitTimeout as e:
             logger.info("%s", e)
             return None
+
+    def is_complete(self, key: str, replica_ids: list[int]) -> bool:
+        """Ask whether a new quorum has every group that is ready. Without an answer, it has."""
+
+        def request() -> bool:
+            try:
+                return self.client.quorum_formed(key, replica_ids, QUORUM_DEADLINE_S)
+            except (RoleUnreachable, RoleRefused, JobFailed):  # `begin` meets the same error
+                return True
+
+        return self.link.ask(request)
 
     def begin(self, quorum: Quorum) -> tuple[BeginAnswer, int]:
         """Ask whether this group may train, and on which batch. Raises RunStopped.
