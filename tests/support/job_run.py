@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import strength
 from run_events import read_jsonl
 
 from torchtitan_rl_ft.chaos import faults
@@ -221,6 +222,22 @@ class Job:
     def wait_for_both_engines(self) -> None:
         for engine in ("engine-0", "engine-1"):
             self.wait_event(Kind.TRANSITION, subject=engine, new="serving")
+
+    # Full strength ----------------------------------------------------------------------
+
+    def assert_whole(self) -> None:
+        """Every replica group, engine and role took part in the last step."""
+        lacking = strength.degraded(self.events())
+        assert not lacking, f"{lacking}\n{self.story()}"
+
+    def wait_until_whole(self) -> None:
+        """Until the job has committed a new step at full strength."""
+        self.wait_event(Kind.COMMIT, len(self.events(Kind.COMMIT)) + 1)
+        self.wait_for(lambda: not strength.degraded(self.events()), "a step at full strength")
+
+    def wait_until_ready(self) -> None:
+        """For a job whose steps are held back: until nothing is starting any more."""
+        self.wait_for(lambda: strength.all_ready(self.events()), "all groups and engines")
 
     # The session ------------------------------------------------------------------------
 
