@@ -393,10 +393,8 @@ def test_numeric_refusals_drop_the_batch_if_configured(tmp_path: Path) -> None:
     run.journal.close()
 
 
-@pytest.mark.parametrize(
-    ("joiner", "first"), [("waits", "b"), ("loaded slowly", "b"), ("has begun", "a"), ("died", "a")]
-)
-async def test_a_joiner_learns_of_the_batch_first(run: Run, joiner: str, first: str) -> None:
+@pytest.mark.parametrize("joiner", ["waits", "loaded slowly", "has begun", "died"])
+async def test_a_joiner_that_asks_last_is_in_the_next_quorum(run: Run, joiner: str) -> None:
     run.ledger.attach(A)
     seal(run.journal)
     run.begin(A, START)
@@ -409,14 +407,9 @@ async def test_a_joiner_learns_of_the_batch_first(run: Run, joiner: str, first: 
         run.ledger.live(B, START, "waiting_for_batch")
     elif joiner == "died":
         run.dead.add("b")
-    told = []
-
-    async def ask(uuid):
+    for uuid in "ab":
         assert isinstance(await run.ledger.next(0, uuid, 30.0), NextBatch)
-        told.append(uuid)
-
-    await asyncio.gather(ask("a"), ask("b"))
-    assert told[0] == first
+    assert run.ledger.quorum_formed(A, "alone", [0]) is (joiner == "died")
 
 
 # The end ------------------------------------------------------------------------------------

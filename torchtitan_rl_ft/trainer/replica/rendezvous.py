@@ -7,8 +7,8 @@ whenever the members or the lighthouse's id change, or this group has missed a q
 members, id and step together.
 
 The lighthouse also admits a group that returns after it was replaced. Nobody may heal from that
-group or wait for it, so the wrapper skips such a quorum. It also skips one that has formed without a
-group that is on its way (journal/attendance.py).
+group or wait for it, so the wrapper skips such a quorum. It also skips one that has formed without
+a group that is on its way (journal/attendance.py).
 """
 
 from __future__ import annotations
