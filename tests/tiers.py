@@ -16,6 +16,7 @@ EXTENDED = {
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
     # Whole jobs.
+    "test_full_strength_job.py": 270,
     "test_evaluation_job.py": 150,
     "test_lora_job.py": 250,
     "test_moe_job.py": 60,
@@ -66,6 +67,7 @@ EXTENDED = {
     "test_smoke.py::test_the_job_for_one_gpu_passes_and_a_wrong_result_is_a_fault": 130,
     "test_colocated_job.py": 60,
     # Real trainers.
+    "test_full_strength.py": 200,
     "test_cheap_recovery.py": 100,
     "test_expert_parallelism.py": 280,
     "test_lora_trainers.py": 260,
