@@ -55,6 +55,8 @@ class Job(TestJob):
     """A job that dies with this process, so that it cannot disturb the next arm. Start it from the
     main thread. `config` is a job file, or the name of one that the package ships."""
 
+    must_recover = False  # a benchmark reports that instead
+
     def __init__(self, path: Path, config: str = CONFIG) -> None:
         super().__init__(path)
         self._config = config

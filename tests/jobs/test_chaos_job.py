@@ -42,6 +42,7 @@ def test_a_configured_fault_is_a_real_crash_that_happens_once(tmp_path) -> None:
         assert job.end(timeout_s=180) == ExitCode.DONE, job.story()
         assert job.attempts("chaos") == 2
         assert job.step() == STEPS
+        job.assert_whole()
 
         kill, stop, dark, fail = [e for e in job.events(Kind.CHAOS) if e.phase == "inject"]
         assert [e.cause for e in (kill, stop, dark, fail)] == [KILL, STOP, DARK, FAIL]

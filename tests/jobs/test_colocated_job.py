@@ -27,6 +27,7 @@ def test_trainers_and_engines_take_turns_through_faults(tmp_path: Path) -> None:
         job.wait_event(Kind.HEAL)
         process.kill(job.process_of("serving"))
         assert job.end(timeout_s=300) == 0, job.story()
+        job.assert_whole()
 
         assert job.audit().problems == []
         assert [m["step"] for m in job.metrics()] == list(range(1, STEPS + 1))

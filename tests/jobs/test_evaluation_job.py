@@ -90,6 +90,7 @@ def killed(tmp_path_factory):
                 job.strike("rollout" if step == 2 else "engine-0")
             hold.unlink()
         assert job.end() == 0, job.story()
+        job.assert_whole()
     return job
 
 

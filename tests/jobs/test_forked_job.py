@@ -21,6 +21,7 @@ def ranks(job: Job) -> dict[str, psutil.Process]:
 def kill_and_train_on(job: Job, victim: psutil.Process) -> None:
     os.kill(victim.pid, signal.SIGKILL)
     job.wait_step(job.step() + 3)
+    job.wait_until_whole()
 
 
 def test_ranks_return_without_imports_and_end_with_the_supervisor(tmp_path):

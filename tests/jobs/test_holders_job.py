@@ -12,7 +12,7 @@ from typing import Any
 
 import httpx
 import pytest
-from job_run import Job
+from job_run import SUPERVISOR, Job
 from phase_strike import EventTail
 
 from torchtitan_rl_ft.chaos import faults
@@ -127,9 +127,11 @@ def held(tmp_path_factory) -> Iterator[HeldJob]:
 
 
 @pytest.fixture
-def job(held: HeldJob) -> HeldJob:
+def job(held: HeldJob) -> Iterator[HeldJob]:
     held.whole()
-    return held
+    yield held
+    if held.processes[SUPERVISOR].poll() is None:
+        held.wait_until_whole()
 
 
 @contextlib.contextmanager

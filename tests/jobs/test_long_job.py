@@ -25,6 +25,7 @@ def test_a_job_survives_a_fault_after_its_log_was_cut(tmp_path):
         job.wait_for(lambda: len(parts_of(job.folder.events)) > 1, "the cut of the event log")
         os.kill(job.process_of("rollout").pid, signal.SIGKILL)
         job.wait_step(job.step() + 20)
+        job.wait_until_whole()
         job.interrupt()
         assert job.end() == ExitCode.INTERRUPTED, job.story()
         assert job.left() == [] and job.audit().ok

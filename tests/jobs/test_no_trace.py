@@ -49,7 +49,7 @@ def kill_everything(job, groups, minimum):
     for victim in {*job.alive(), *job.session_processes()}:
         faults.kill(victim)
     job.wait_for_none_alive(30)
-    job.allow_half_of(STEPS + 1)
+    job.allow_half_of(STEPS)
     job.start(*job.keys)
 
 
@@ -57,7 +57,7 @@ def weight_difference(folder, seed, groups, minimum, calm_keys, killed_keys):
     keys = f"--rollout.engines 1 --rl.seed {seed} --fault_tolerance.min_replica_size {minimum}"
     keys += f" --fault_tolerance.replica_groups {groups} --rl.samples_per_prompt {2 * groups}"
     with GatedJob(folder / "calm", f"{keys} {calm_keys}") as calm:
-        calm.allow_half_of(STEPS + 1)
+        calm.allow_half_of(STEPS)
         calm.start(*calm.keys).finish()
     with GatedJob(folder / "killed", f"{keys} {killed_keys}") as killed:
         kill_everything(killed, groups, minimum)

@@ -129,6 +129,7 @@ def test_a_scaled_pool_outlives_a_frozen_role_but_not_its_job(job: Job, tmp_path
     process.kill(job.process_of("serving"), signal.SIGSTOP)
     job.wait_event(Kind.READY, subject="engine-1", adopted=True)
     job.wait_step(job.step() + 2)
+    job.wait_until_whole()
     job.kill()
     start(job, tmp_path, *settings, "--recovery.auto_continue_train")
     job.wait_event(Kind.SCALE, subject="engine-1", count=1)

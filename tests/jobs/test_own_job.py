@@ -50,6 +50,7 @@ def job(tmp_path_factory):
         job.wait_for((folder / "evaluating").exists, "the evaluation of step 2", 180)
         process.kill(job.process_of("rollout"))
         assert job.end(timeout_s=120) == 0, job.story()
+        job.assert_whole()
         yield job
 
 

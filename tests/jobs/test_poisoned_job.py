@@ -38,6 +38,7 @@ def test_poison_prompts_are_dropped_by_name_and_the_job_completes(job, tmp_path)
     process.kill(job.process_of("rollout"))
 
     assert job.end(timeout_s=240) == ExitCode.DONE, job.story()
+    job.assert_whole()
     assert job.step() == 4 and not job.audit().problems
     drops = [event.cause for event in job.events(Kind.DROP)]
     assert len(drops) == 6, drops  # three prompts in two epochs

@@ -56,6 +56,7 @@ def job(tmp_path_factory):
         job.wait_for((folder / "waiting").exists, "the rewards of step 3")
         process.kill(job.process_of("rollout"))
         assert job.end() == 0, job.story()
+        job.assert_whole()
         yield job
 
 

@@ -77,6 +77,7 @@ def test_after_an_out_of_memory_kill_another_layout_goes_on_with_the_same_batche
 
         job.start(*KEYS, *OTHER_LAYOUT, "--recovery.auto_continue_train")
         assert job.end(timeout_s=150) == ExitCode.DONE, job.story()
+        job.assert_whole()
 
         (restored,) = {e.step for e in job.events(Kind.RESTORE)}
         assert restored == saved < tip

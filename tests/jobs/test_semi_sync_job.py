@@ -29,6 +29,7 @@ def test_a_job_in_windows_learns_and_loses_nothing_when_a_group_is_killed(tmp_pa
         job.wait_step(4, timeout_s=150)
         faults.kill(job.process_of("trainer-1"))
         assert job.end(timeout_s=200) == ExitCode.DONE
+        job.assert_whole()
         found = job.audit()
         assert found.problems == []
         assert [c.step for c in found.history] == list(range(1, WINDOWS + 1))

@@ -36,6 +36,7 @@ def test_ten_random_kills_of_groups_touch_nobody_else_and_the_last_step_is_reach
         assert {name: job.process_of(name) for name in OTHERS} == others
         assert all(each.alive() for each in others.values())
         assert job.end(timeout_s=400) == 0, job.story()
+        job.assert_whole()
         assert job.step() == STEPS and job.audit().problems == []
         for group in GROUPS:
             pauses_s = [e.data["delay_s"] for e in job.events(Kind.RESTART, subject=group)]

@@ -108,6 +108,7 @@ def test_rollouts_go_on_to_the_bound_while_trainers_are_down(job: Job) -> None:
 
     faults.kill(job.process_of("lighthouse"))
     job.wait_step(job.step() + 3, 60)
+    job.wait_until_whole()
     assert set(accepted(job).values()) == {1}  # nothing was rolled out twice
     assert kept <= set(accepted(job))
     found = job.audit()

@@ -87,6 +87,7 @@ class Episodes:
     def finish(self):
         (self._calls / "all").write_bytes(bytes(FREE))
         assert self.job.end() == 0, self.job.story()
+        self.job.assert_whole()
         assert self.job.audit().problems == []
         assert self.job.step() == self.keys["training.steps"]
         return self

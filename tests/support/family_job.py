@@ -38,6 +38,7 @@ def train_with_a_kill(folder, model, *overrides):
         job.wait_event(Kind.SPAWN, 2, subject="trainer-1")
         gate.write_bytes(bytes((STEPS + 1) * GROUPS))
         assert job.end() == 0, job.story()
+        job.assert_whole()
     return job
 
 

@@ -72,8 +72,11 @@ class GatedJob(Job):
         return freeze_in_an_answer(self, scheduler, after_group=(step - 1) * GROUPS)
 
     def finish(self):
+        self.run_to_half_of(STEPS)
+        self.wait_until_ready()
         self.allow_half_of(STEPS + 1)
         assert self.end() == 0, self.story()
+        self.assert_whole()
         assert self.audit().problems == [] and self.audit().dropped == {}
         assert lost_groups(self.folder) == {}
         assert {row["policy_age/max"] for row in self.metrics()} == {0}

@@ -51,6 +51,9 @@ class Job:
 
     watch_interval_s = 0.5
     config = CONFIG
+    must_recover = True
+    """Fail the test if groups kept falling behind, or if the job completed without a part that was
+    ready or parked."""
 
     def __init__(self, path: Path) -> None:
         self.folder = RunFolder(path)
@@ -69,7 +72,7 @@ class Job:
         self._watcher.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: object = None, *_: object) -> None:
         self._over.set()
         self._watcher.join()
         self._observe()
@@ -80,6 +83,12 @@ class Job:
         for member in self.footprint.processes:
             process.kill(member)
         self.footprint.remove_shared_memory()
+        if self.must_recover and error is None:
+            judge = strength.stuck if self._completed() else strength.endless_healing
+            assert not (lacking := judge(self.events())), f"{lacking}\n{self.story()}"
+
+    def _completed(self) -> bool:
+        return SUPERVISOR in self.processes and self.processes[SUPERVISOR].poll() == 0
 
     # Start and end ----------------------------------------------------------------------
 
@@ -237,7 +246,7 @@ class Job:
 
     def wait_until_ready(self) -> None:
         """For a job whose steps are held back: until nothing is starting any more."""
-        self.wait_for(lambda: strength.all_ready(self.events()), "all groups and engines")
+        self.wait_for(lambda: self._completed() or strength.all_ready(self.events()), "all parts")
 
     # The session ------------------------------------------------------------------------
 

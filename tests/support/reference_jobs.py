@@ -61,4 +61,6 @@ def run_job(folder, case):
             job.spawn(SUPERVISOR, *COMMAND, "run", "job.toml")
             case.meanwhile(job)
             assert job.end(timeout_s=240) == code, job.story()
+        if keys.get("fault_tolerance.min_replica_size") == 2:  # or it may end before one is back
+            job.assert_whole()
     return job

@@ -84,6 +84,6 @@ def _away(processes):
 
 def _describe(last, groups, away):
     found = [f"{part.name} was {part.state} at step {last.step}" for part in away]
-    if last.participants < groups:
+    if last.participants is not None and last.participants < groups:
         found.append(f"{last.participants} of {groups} replica groups trained step {last.step}")
     return found

@@ -12,9 +12,11 @@ from typing import Protocol
 
 import httpx
 from forked_ranks import ForkedRank, forks
+from strength import endless_healing
 from waiting import wait_for
 
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.ports import free_port
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -90,9 +92,11 @@ class TrainerRun:
     def __enter__(self) -> TrainerRun:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: object = None, *_: object) -> None:
         for name in list(self.processes):
             self.kill(name)
+        if error is None and self.run.events.exists():
+            assert not (lacking := endless_healing(read_events(self.run.events))), lacking
 
     def start(self, *names: str, host_args: tuple[str, ...] = ()) -> None:
         for name in names:
