@@ -41,7 +41,7 @@ def beside(merged: Path) -> Path:
 
 def store_published(run: RunFolder, version: Version, adapter: Weights) -> None:
     """Raises ExportError, OSError."""
-    with replacing_folder(_stored(run, version)) as folder:
+    with replacing_folder(stored_folder(run, version)) as folder:
         write_weights(folder / ADAPTER_WEIGHTS, adapter, "float32")
     # Only earlier steps, so that a group that wakes up late removes nothing that is needed.
     steps = {path: int(path.name.split("-")[1]) for path in run.adapters.glob("*step-*-*")}
@@ -57,7 +57,7 @@ def export_published(
     """Raises ExportError."""
     record = {**extra, "run": str(job.run_folder.path), **version.to_json()}
     try:
-        with closing(TensorFile(_stored(job.run_folder, version) / ADAPTER_WEIGHTS)) as file:
+        with closing(TensorFile(stored_folder(job.run_folder, version) / ADAPTER_WEIGHTS)) as file:
             specs = {name: (span.dtype, span.shape) for name, span in file.tensors.items()}
             write_adapter(job, target, Weights(specs, map(file.raw, sorted(specs))), record)
     except (ConfigError, OSError, TensorFileError) as e:
@@ -79,5 +79,5 @@ def write_adapter(
         write_weights(folder / ADAPTER_WEIGHTS, adapter, dtype)
 
 
-def _stored(run: RunFolder, version: Version) -> Path:
+def stored_folder(run: RunFolder, version: Version) -> Path:
     return run.adapters / f"step-{version.step}-{version.history_id[:8]}"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
@@ -47,11 +49,13 @@ def export_checkpoint(
     dtype: str | None = None,
     model: Path | None = None,
     adapter: bool = False,
+    record: Mapping[str, Any] | None = None,
 ) -> int:
     """Export the checkpoint of `step`, by default the newest intact one, and return its step.
 
     `model` is the initial model's folder, for a run that cannot find it. With `adapter`, a LoRA
-    adapter is written instead of the merged model. Raises ExportError.
+    adapter is written instead of the merged model. `record` is that of a served policy, whose
+    history the checkpoint must have. Raises ExportError.
     """
     try:
         job = _read_job(run)
@@ -59,10 +63,10 @@ def export_checkpoint(
         *newer, oldest = _candidates(job, step)
         for found in newer:
             try:
-                return _export(job, Path(found.path), out, dtype, model, adapter)
+                return _export(job, Path(found.path), out, dtype, model, adapter, record)
             except CheckpointDamaged as e:
                 logger.warning("%s; trying an earlier checkpoint", e)
-        return _export(job, Path(oldest.path), out, dtype, model, adapter)
+        return _export(job, Path(oldest.path), out, dtype, model, adapter, record)
     except (ConfigError, CheckpointDamaged, CheckpointUnusable, ModelConfigError, OSError) as e:
         raise ExportError(str(e)) from e
 
@@ -113,7 +117,13 @@ def _superseded_versions(run: RunFolder) -> set[tuple[object, ...]]:
 
 
 def _export(
-    job: Resolved, path: Path, out: Path, dtype: str | None, model: Path | None, adapter: bool
+    job: Resolved,
+    path: Path,
+    out: Path,
+    dtype: str | None,
+    model: Path | None,
+    adapter: bool,
+    record: Mapping[str, Any] | None,
 ) -> int:
     recorded = LoraRecord.read(job)
     if adapter and recorded is None:
@@ -121,25 +131,28 @@ def _export(
     with reading(path):
         marker = _verify(path)
         metadata = _find_metadata(job, marker, model)
-        record = {"run": str(job.run_folder.path), "step": marker.step, "token": marker.token}
+        if record is None:
+            record = {"run": str(job.run_folder.path), "step": marker.step, "token": marker.token}
+        elif record["token"] != marker.token:
+            raise ExportError(f"checkpoint {path} belongs to another history")
         from torchtitan_rl_ft.export import dcp  # imports torch
 
         if recorded is None:
             architecture = read_architecture(metadata)
-            initial = _find_base(job, model) if architecture.carried else None
+            initial = find_base(job, model) if architecture.carried else None
             weights = dcp.checkpoint_weights(path, architecture, initial)
         else:
             factors = dcp.checkpoint_adapter(path, recorded.lora)
             if adapter:
                 write_adapter(job, out, factors.in_peft_format(), record, dtype or "float32")
                 return marker.step
-            weights = factors.merge_folder(_find_base(job, model), job.get("training.dtype"))
+            weights = factors.merge_folder(find_base(job, model), job.get("training.dtype"))
         dtype = dtype or configured_dtype(job)
         write_export(out, weights, metadata=metadata, dtype=dtype, record=record)
     return marker.step
 
 
-def _find_base(job: Resolved, given: Path | None) -> Path:
+def find_base(job: Resolved, given: Path | None = None) -> Path:
     """A checkpoint lacks the tensors that are not trained."""
     folder, digest = given or model_folder(job), (metadata_folder(job) / DIGEST_FILE).read_text()
     if not has_weights(folder) or weights_digest(folder) != digest:

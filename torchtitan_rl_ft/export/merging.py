@@ -17,6 +17,8 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import weight_files
 from torchtitan_rl_ft.models.lora import Lora
 from torchtitan_rl_ft.models.peft import peft_key
+from torchtitan_rl_ft.weights import dither
+from torchtitan_rl_ft.weights.shards import local_tensor
 
 PREFIX = "lora."
 """Of the adapter's parameters, in the model and in checkpoints."""
@@ -29,16 +31,28 @@ class Factors:
     lora: Lora
     tensors: dict[str, torch.Tensor]
 
-    def merge(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def merge(
+        self, weights: Mapping[str, torch.Tensor], served: torch.dtype | None = None
+    ) -> dict[str, torch.Tensor]:
         """Some of the base's tensors, by Hugging Face name, with the adapter added in float32.
-        They keep their sharding. Needs no communication."""
+        They keep their sharding. Needs no communication.
+
+        `served` is the dtype of the engines. The sums are dithered to it, so that a cast to that
+        dtype keeps the whole update on average, however small it is.
+        """
         merged = dict(weights)
         for name, weight in weights.items():
             if (module := name.removesuffix(".weight")) in self.lora.modules:
                 a, b = (self.tensors[f"{module}.lora_{x}"] for x in "AB")
                 # Each rank computes the whole product, so that all layouts give the same bits.
-                update = sharded_like(weight, (b * self.lora.scale) @ a)
-                merged[name] = update.add_(weight)
+                update = (b * self.lora.scale) @ a
+                merged[name] = total = sharded_like(weight, update)
+                if served is None or served == torch.float32:
+                    total.add_(weight)
+                else:
+                    total.add_(weight.to(served))  # a zero adapter gives what an engine would load
+                    thresholds = sharded_like(weight, dither.thresholds(name, update))
+                    dither.round_in_place(local_tensor(total), local_tensor(thresholds), served)
         return merged
 
     def merge_folder(self, base: Path, trained: str) -> Weights:

@@ -72,6 +72,9 @@ class Precision:
     interval: int = 0
     """Every multiple of this is a candidate for `export.best`."""
 
+    from_adapter: bool = False
+    """With LoRA, an export is merged again if its version is rounded."""
+
     @classmethod
     def of(cls, resolved: Resolved) -> Precision:
         export, rl = resolved.sections.export, resolved.sections.rl
@@ -81,11 +84,12 @@ class Precision:
             configured_dtype(resolved) or trained,
             resolved.get("training.steps") if export.final or best else None,
             rl.eval_interval if best else 0,
+            resolved.sections.lora.enabled,
         )
 
     def loses(self, published: str) -> bool:
         """Whether a version in this dtype gives another export than the trainer's weights would."""
-        return published not in (self.trained, self.exported)
+        return not self.from_adapter and published not in (self.trained, self.exported)
 
     def may_export(self, step: int) -> bool:
         return step == self.last_step or (self.interval > 0 and step % self.interval == 0)

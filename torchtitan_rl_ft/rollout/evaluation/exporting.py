@@ -1,8 +1,12 @@
-"""Export the policy that the engines serve. This needs neither torch nor a checkpoint."""
+"""Export the policy that the engines serve. What needs torch runs in a child process."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import subprocess
+import sys
 import time
 from collections.abc import Mapping
 from contextlib import closing
@@ -12,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.model_folder import has_trainers, model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
+from torchtitan_rl_ft.host import parent_bound
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import WEIGHTS_ROUTE
@@ -39,19 +44,23 @@ class PolicyExporter:
     timeout_s: float
     """How long to wait for a serving role or weight server that is restarting."""
 
+    lora: bool = False
+
     @classmethod
     def of(cls, resolved: Resolved) -> PolicyExporter:
-        timeout_s = resolved.sections.rollout.install_timeout_s
         return cls(
-            resolved.run_folder, model_folder(resolved), configured_dtype(resolved), timeout_s
+            resolved.run_folder,
+            model_folder(resolved),
+            configured_dtype(resolved),
+            resolved.sections.rollout.install_timeout_s,
+            resolved.sections.lora.enabled and has_trainers(resolved),
         )
 
     async def export(
         self, policy: ServedPolicy, target: Path, extra: Mapping[str, Any] | None = None
-    ) -> str:
-        """Write `policy` to `target`, with `extra` in its record, and return the dtype in which it
-        was published. Serving keeps only the newest versions, so training must not advance
-        meanwhile. Raises ExportError."""
+    ) -> None:
+        """Write `policy` to `target`, with `extra` in its record. Serving keeps only the newest
+        versions, so training must not advance meanwhile. Raises ExportError."""
         record = {**(extra or {}), "run": str(self.run.path), "version": policy.number}
         record |= policy.version.to_json()
         deadline, failures = time.monotonic() + self.timeout_s, 0
@@ -65,7 +74,7 @@ class PolicyExporter:
             await pause(failures, longest_s=REQUEST_TIMEOUT_S)
             failures += 1
 
-    def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> str:
+    def _copy(self, policy: ServedPolicy, target: Path, record: Mapping[str, Any]) -> None:
         serving = RoleClient("serving", lambda: self.run.role_url("serving"), self.run.secret())
         with closing(serving):
             answer = serving.get(
@@ -76,5 +85,23 @@ class PolicyExporter:
                 raise WeightsInvalid(f"{answer['path']} holds another policy")
             weights = Weights({n: (t.dtype, t.shape) for n, t in manifest.tensors.items()}, data)
             record = {**record, "published_dtype": weights.dtype}
-            write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
-        return weights.dtype
+            if not self.lora or weights.dtype == "float32":
+                write_export(target, weights, metadata=self.model, dtype=self.dtype, record=record)
+                return
+        self.export_unrounded(target, record)
+
+    def export_unrounded(self, target: Path, record: Mapping[str, Any]) -> None:
+        """Write the version that `record` names from its adapter or checkpoint. Blocks, so the
+        child dies only with this process. Raises ExportError, OSError."""
+        bound = [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid())]
+        module = [sys.executable, "-P", "-m", "torchtitan_rl_ft.export.unrounded"]
+        done = subprocess.run(
+            [*bound, *module, self.run.path, target, json.dumps(record)],
+            env=os.environ | {"CUDA_VISIBLE_DEVICES": ""},
+            stderr=subprocess.PIPE,
+            errors="replace",
+        )
+        if done.returncode:
+            last_line = done.stderr.strip().rpartition("\n")[2]
+            cause = last_line if done.returncode > 0 else f"killed by signal {-done.returncode}"
+            raise ExportError(f"cannot export step {record['step']}: {cause}")

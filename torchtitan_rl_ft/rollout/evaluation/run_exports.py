@@ -8,7 +8,6 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -16,6 +15,7 @@ from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
+from torchtitan_rl_ft.version import Version
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -51,6 +51,23 @@ class RunExports:
                 eval_failed_share=record["failed_share"],
             )
 
+    async def replace_rounded(self, last: Version) -> None:
+        """Export the last step again from its checkpoint if it was published rounded, which happens
+        when the data ends a run early. The trainers save that step as they exit."""
+        for target in (self._folder.export, self._folder.export_best):
+            record = read_record(target) or {}
+            published = record.get("published_dtype")
+            copied = published and "source" not in record and record["token"] == last.history_id
+            if copied and self._precision.loses(record["published_dtype"]):
+                try:
+                    await asyncio.to_thread(self._exporter.export_unrounded, target, record)
+                except (ExportError, OSError) as e:
+                    cause = (
+                        f"{target} holds the weights of step {last.step} as the engines got them, "
+                        f"rounded to {published}; the exact ones need its checkpoint: {e}"
+                    )
+                    ev.emit(self._events, ev.Warn, cause=cause)
+
     def _select_series(self, series: int) -> dict[str, Any]:
         """Set the best export of another series aside, and return the record of this one's."""
         merged = self._folder.export_best
@@ -65,7 +82,7 @@ class RunExports:
         run = shlex.quote(str(self._folder.path))
         remedy = f"use `torchtitan export {run} OUT` to export a checkpoint"
         # First, because the merged export's record tells a restarted role that both are done.
-        if self._job.sections.lora.enabled and has_trainers(self._job):
+        if self._exporter.lora:
             try:
                 await asyncio.to_thread(
                     adapters.export_published,
@@ -77,13 +94,6 @@ class RunExports:
             except ExportError as e:
                 ev.emit(self._events, ev.Warn, cause=f"{e}; {remedy}, with --adapter")
         try:
-            published = await self._exporter.export(policy, target, extra)
+            await self._exporter.export(policy, target, extra)
         except ExportError as e:
             ev.emit(self._events, ev.Warn, cause=f"{e}; {remedy}")
-            return
-        if self._precision.loses(published):  # the trainer did not expect this step to be the last
-            cause = (
-                f"{target} holds the weights of step {policy.version.step} as the engines got "
-                f"them, rounded to {published}; {remedy} in {self._precision.exported}"
-            )
-            ev.emit(self._events, ev.Warn, cause=cause)

@@ -115,7 +115,7 @@ class PolicyPublisher:
         nbytes = self._nbytes[dtype]
         if uploads := self._announcer.reserve(version.step, nbytes, self._ranks, copy=True):
             tensors = self._weights.tensors()
-            merge = self._lora.factors().merge if self._lora is not None else None
+            merge = _merging(self._lora.factors(), dtype) if self._lora is not None else None
             manifest, _ = self._uploader.write(tensors, version, uploads, dtype, merge)
             self._announcer.announce_copy(uploads[0], manifest, self._name)
 
@@ -144,7 +144,7 @@ class PolicyPublisher:
         dtype, in_memory = self._format(version)
         tensors, precision = self._weights.tensors(), self._settings.precision
         factors = self._lora.factors() if self._lora is not None else None
-        merge = factors.merge if factors else None
+        merge = _merging(factors, dtype) if factors else None
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
         fields = fields or self._write_folder(version, tensors, dtype, merge, on_progress)
         if factors and precision and precision.last_step is not None:  # a run can end at any step
@@ -204,3 +204,7 @@ class PolicyPublisher:
 
     def close(self) -> None:
         self._uploader.close()
+
+
+def _merging(factors: Factors, dtype: torch.dtype | None) -> Merge:
+    return functools.partial(factors.merge, served=dtype)
