@@ -84,8 +84,7 @@ def finished(
             ratio_cap=rl.ratio_cap,
             kl_coef=rl.kl_coef,
             entropy_coef=rl.entropy_coef,
-            # Rounding merged weights loses part of an adapter, and the clip must not act on that.
-            decoupled=rl.updates_per_batch > 1 or job.sections.lora.enabled,
+            decoupled=rl.clip_against == "trainer",
             temperature=logprob_temperature(rollout.temperature, rollout.top_k),
             on_policy=rl.mode == "sync" and not job.sections.fault_tolerance.semi_sync_method,
             record=bool(rollout.save_debug_train_data),

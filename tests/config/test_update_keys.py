@@ -16,6 +16,8 @@ def report(arguments, file="rl_ft.toml"):
         ("--rl.updates_per_batch 0", "rl_ft.toml", "rl.updates_per_batch must"),
         ("--rl.updates_per_batch 33", "rl_ft.toml", "rl.groups_per_step = 32"),
         ("--rl.updates_per_batch 2", "rl_ft_semi_sync.toml", "set fault_tolerance.sync_steps"),
+        ("--rl.updates_per_batch 2 --rl.clip_against engine", "rl_ft.toml", 'against = "trainer"'),
+        ("--lora.rank 2 --rl.clip_against engine", "rl_ft.toml", 'against = "trainer"'),
         ("--rl.entropy_coef -1", "rl_ft.toml", "rl.entropy_coef must"),
     ],
 )
@@ -24,7 +26,7 @@ def test_a_bad_value_gets_one_error(arguments, file, words):
     assert words in problem
 
 
-def test_cispo_uses_the_cap_only_with_several_updates():
+def test_cispo_uses_the_cap_unless_it_clips_against_the_engine():
     keys = "--rl.loss cispo --rl.clip_ratio_low 1 --rl.ratio_cap 3"
-    assert "has no effect" in report(keys).warnings[0]
+    assert "has no effect" in report(f"{keys} --rl.clip_against engine").warnings[0]
     assert report(f"{keys} --rl.updates_per_batch 2").warnings == []

@@ -59,8 +59,11 @@ class LagsInTheSchedule(Reference):
 
 
 class IgnoresSampleAge(Reference):
-    def ratio(self, logprobs, batch):
-        return (logprobs - logprobs.detach()).exp()
+    def old_logprobs(self, logprobs, batch):
+        return logprobs.detach()
+
+    def engine_weights(self, logprobs, batch):
+        return 1.0
 
 
 class AveragesWithoutFlatGroups(Reference):
@@ -84,21 +87,21 @@ class KeepsARefusedUpdate(UpdatesReference):
 
 
 class RenewsOldLogprobs(UpdatesReference):
-    def old_logprobs(self, batch):
+    def old_logprobs(self, logprobs, batch):
         return self.logprobs(self.model, batch).detach()
 
 
 class ClipsAgainstTheEngine(UpdatesReference):
-    def old_logprobs(self, batch):
+    def old_logprobs(self, logprobs, batch):
         return batch.engine_logprobs
 
 
 class IgnoresTheEngine(UpdatesReference):
-    def engine_weights(self, batch):
+    def engine_weights(self, logprobs, batch):
         return 1.0
 
 
-class SoftClipOnRanks(Reference):
+class SoftClipOnRanks(UpdatesReference):
     def advantages(self, rewards, groups):
         peers = (groups[:, None] == groups) & rewards.isfinite()
         wins, losses = rewards[:, None] > rewards, rewards[:, None] < rewards
@@ -153,6 +156,8 @@ CASES = {
     "own_functions": Case(
         {
             **ASYNC,
+            "training.steps": 8,
+            "rl.updates_per_batch": 2,
             "rl.loss_function": f"{OWN}:soft_clip?negative=5",
             "rl.advantage_function": f"{OWN}:ranks",
         },
@@ -178,7 +183,7 @@ CASES = {
         {**ASYNC, **SCHEDULE, "rl.kl_coef": 0.1, "fault_tolerance.min_replica_size": 2},
         faults=("kill trainer-1 at step 2", "kill trainer-0 at step 7"),
         shows=(healed_both_groups,),
-        wrong_keys={"rl.kl_coef": 0, "rl.clip_ratio_high": 1.0},
+        wrong_keys={"rl.kl_coef": 0, "rl.clip_against": "engine"},
         wrong_references=(LosesASample, RepeatsAStep, ForgetsMoments, LagsInTheSchedule),
     ),
     # All trainers die and replay the journal. Later the job saves, exits and is resumed.
@@ -187,6 +192,7 @@ CASES = {
             **ASYNC,
             **SCHEDULE,
             "rl.loss": "cispo",
+            "rl.clip_against": "engine",
             "rl.clip_ratio_low": 1.0,
             "rl.advantage_norm": "none",
             "rl.overlong_buffer_tokens": 4,
@@ -196,7 +202,7 @@ CASES = {
         faults=("kill trainer-0 at step 2", "kill trainer-1 at step 2"),
         exits=(ExitCode.REQUEUE, ExitCode.DONE),
         shows=(replayed_steps,),
-        wrong_keys={"rl.loss": "tis", "rl.overlong_penalty": 0},
+        wrong_keys={"rl.loss": "tis", "rl.clip_against": "trainer", "rl.overlong_penalty": 0},
         wrong_references=(RepeatsAStep, ForgetsMoments, LagsInTheSchedule, IgnoresSampleAge),
     ),
     "gspo_two_ranks": Case(
@@ -213,7 +219,11 @@ CASES = {
         },
         reward=token_rewards.rare,
         shows=(skipped_samples,),
-        wrong_keys={"rl.loss": "grpo", "rollout.temperature": 1.0, "training.max_norm": math.inf},
+        wrong_keys={
+            "rl.clip_against": "engine",
+            "rollout.temperature": 1.0,
+            "training.max_norm": math.inf,
+        },
         wrong_references=(AveragesWithoutFlatGroups, IgnoresSampleAge),
     ),
     # The survivor undoes its updates, and the victim heals from it.

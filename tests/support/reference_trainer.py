@@ -13,7 +13,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -41,6 +41,7 @@ DOCUMENTED_DEFAULTS = {
     "rl.loss": "grpo",
     "rl.loss_norm": "token",
     "rl.advantage_norm": "std",
+    "rl.clip_against": "trainer",
     "rl.clip_ratio_low": 0.2,
     "rl.clip_ratio_high": 0.2,
     "rl.ratio_cap": 2.0,
@@ -173,10 +174,21 @@ class Reference:
     def logprobs(self, model: nn.Module, batch: Batch) -> Tensor:
         return self.every_logprob(model, batch).gather(-1, batch.tokens[:, 1:, None])[..., 0]
 
+    def old_logprobs(self, logprobs: Tensor, batch: Batch) -> Tensor:
+        """What the ratio refers to, given the present log-probs."""
+        to_engine = self.keys["rl.clip_against"] == "engine"
+        return batch.engine_logprobs if to_engine else logprobs.detach()
+
+    def engine_weights(self, logprobs: Tensor, batch: Batch) -> Tensor:
+        ratio = (self.old_logprobs(logprobs, batch) - batch.engine_logprobs).exp()
+        return ratio.clamp(max=self.keys["rl.ratio_cap"])
+
     def ratio(self, logprobs: Tensor, batch: Batch) -> Tensor:
-        log_ratio = (logprobs - batch.engine_logprobs) * batch.mask
+        """Under gspo, a token has its sample's ratio and its own gradient."""
+        log_ratio = (logprobs - self.old_logprobs(logprobs, batch)) * batch.mask
         if self.keys["rl.loss"] == "gspo":
-            log_ratio = _mean_by_sample(log_ratio, batch.mask)[:, None]
+            mean = _mean_by_sample(log_ratio, batch.mask)[:, None]
+            log_ratio = mean.detach() + (logprobs - logprobs.detach())
         return log_ratio.exp()
 
     def token_losses(self, logprobs: Tensor, batch: Batch) -> Tensor:
@@ -190,7 +202,7 @@ class Reference:
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         logprobs = self.logprobs(model, batch)
-        losses = self.token_losses(logprobs, batch)
+        losses = self.engine_weights(logprobs, batch) * self.token_losses(logprobs, batch)
         if kl_coef := self.keys["rl.kl_coef"]:
             gap = (self.logprobs(self.policies[0], batch).detach() - logprobs) * batch.mask
             losses = losses + kl_coef * (gap.exp() - gap - 1)
@@ -243,20 +255,8 @@ class UpdatesReference(Reference):
         runs = groups.tensor_split(self.keys["rl.updates_per_batch"])
         return [batch.take(run.flatten()) for run in runs]
 
-    def old_logprobs(self, batch: Batch) -> Tensor:
+    def old_logprobs(self, logprobs: Tensor, batch: Batch) -> Tensor:
         return self.logprobs(self.policies[-1], batch).detach()
-
-    def engine_weights(self, batch: Batch) -> Tensor:
-        ratio = (self.old_logprobs(batch) - batch.engine_logprobs).exp()
-        return ratio.clamp(max=self.keys["rl.ratio_cap"])
-
-    def ratio(self, logprobs: Tensor, batch: Batch) -> Tensor:
-        """Under gspo, a token has its sample's ratio and its own gradient."""
-        value = super().ratio(logprobs, replace(batch, engine_logprobs=self.old_logprobs(batch)))
-        return value.detach() * (logprobs - logprobs.detach()).exp()
-
-    def token_losses(self, logprobs: Tensor, batch: Batch) -> Tensor:
-        return self.engine_weights(batch) * super().token_losses(logprobs, batch)
 
 
 class SemiSyncReference(Reference):

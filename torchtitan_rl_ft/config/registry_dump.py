@@ -37,7 +37,7 @@ _SET_FROM_KEYS = {
 _REFUSED = {
     "loss.temperature": "set rollout.temperature, which the loss must follow",
     "loss.on_policy": "it follows from rl.mode",
-    "loss.decoupled": "it follows from rl.updates_per_batch and [lora]",
+    "loss.decoupled": "it follows from rl.clip_against",
     "loss.record": "set rollout.save_debug_train_data",
     "dataloader": "batches come from the journal; set data.path or rl.data_source",
     "tokenizer": "the model's own tokenizer.json is used",

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import (
@@ -62,6 +63,8 @@ AUTOMATIC = "automatic: "
 CHOSEN = "chosen at the start: "
 """Decided once for the whole job. Unlike an automatic value, it is never derived again."""
 
+_CLIP_AGAINST = "rl.clip_against"
+_KEPT_LOSS = "the run keeps the loss that it began with"
 _PLAIN = (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}")
 _SIZED = (DATA_DEFAULT, MODEL_DEFAULT, ENVIRONMENT_DEFAULT)
 
@@ -122,6 +125,11 @@ class Resolved:
             if origin.startswith((AUTOMATIC, CHOSEN))
         ]
 
+    @property
+    def can_clip_against_engine(self) -> bool:
+        """Releases up to 0.2.0 did so in exactly these jobs."""
+        return self.sections.rl.updates_per_batch == 1 and not self.sections.lora.enabled
+
     def get(self, path: str) -> Any:
         """The value of "section.key"."""
         section, _, key = path.partition(".")
@@ -152,7 +160,7 @@ class Resolved:
         """The same job with a value that was chosen at startup, such as the weight transport."""
         draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
         draft.put(path, value, f"{CHOSEN}{why}")
-        return Resolved(draft.values, draft.origins)
+        return Resolved(draft.values, draft.origins, self.missing)
 
     def with_dtype_in_use(self) -> Resolved:
         """The same job with the dtype in which its trainers compute on these devices."""
@@ -204,7 +212,10 @@ class Resolved:
             raise ConfigError(f"{path}: {next(iter(wrong.values()))}")
         checked["job"]["dump_folder"] = str(path.resolve().parent)
         known = {key.path: origins.get(key.path, DEFAULT) for key in load_schema().all_keys()}
-        return cls(checked, known, tuple(wrong))
+        job = cls(checked, known, tuple(wrong))
+        if _CLIP_AGAINST not in origins and job.can_clip_against_engine:
+            return job.with_choice(_CLIP_AGAINST, "engine", _KEPT_LOSS)
+        return job
 
 
 def resolve(
@@ -258,7 +269,20 @@ def resolve_overrides(
         anchor_models(draft.values, Path.cwd())
     else:  # on Ray, `Resolved.on_nodes` does this
         draft.put_gpu_defaults()
-    return draft.finish()
+    return _with_loss_of_run(draft.finish())
+
+
+def _with_loss_of_run(job: Resolved) -> Resolved:
+    """A resumed run that clips against the engine keeps that clip, unless the job sets another."""
+    if job.is_set(_CLIP_AGAINST) or not job.can_clip_against_engine:
+        return job
+    with contextlib.suppress(ConfigError):  # no run is there
+        earlier = Resolved.read(job.run_folder.path, only_to_look=True)
+        if earlier.get(_CLIP_AGAINST) == "engine" and holds_run(job):
+            for path in (_CLIP_AGAINST, "rl.clip_ratio_low", "rl.clip_ratio_high"):
+                if not job.is_set(path) and job.get(path) != earlier.get(path):
+                    job = job.with_choice(path, earlier.get(path), _KEPT_LOSS)
+    return job
 
 
 @dataclass

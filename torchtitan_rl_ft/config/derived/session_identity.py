@@ -96,6 +96,7 @@ MUTABLE_KEYS = frozenset(
         "environment.recovery",
         "environment.timeout_s",
         "environment.workers",
+        "rl.clip_against",
         "rl.epochs",
         "rl.eval_interval",
         "rl.eval_samples_per_prompt",

@@ -47,6 +47,10 @@ def algorithm(job: CheckedJob) -> Iterator[str]:
             "rl.updates_per_batch",
             "rl.groups_per_step",
         )
+    if rl.clip_against == "engine" and not job.resolved.can_clip_against_engine:
+        yield job.broken(
+            'LoRA and several updates per batch need clip_against = "trainer"', "rl.clip_against"
+        )
     if rl.dynamic_sampling and rl.samples_per_prompt == 1:
         yield job.broken(
             "dynamic sampling compares the rewards of a prompt, so it needs at least 2 samples",

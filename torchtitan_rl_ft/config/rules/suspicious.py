@@ -70,12 +70,21 @@ def _learning(job: CheckedJob) -> Iterator[str]:
 
 def _loss(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
-    clips = rl.updates_per_batch > 1 or not job.resolved.sections.lora.enabled
-    if (
-        clips
-        and rl.loss == "gspo"
-        and max(rl.clip_ratio_low, rl.clip_ratio_high) > WIDE_SEQUENCE_CLIP
-    ):
+    narrow = max(rl.clip_ratio_low, rl.clip_ratio_high) <= WIDE_SEQUENCE_CLIP
+    if not rl.clips and (rl.loss_function or rl.loss in ("gspo", "cispo")):
+        yield job.broken(
+            "with one update per batch, the loss gets a ratio of 1 and clips nothing "
+            "(docs/updates.md)",
+            "rl.loss_function" if rl.loss_function else "rl.loss",
+            "rl.updates_per_batch",
+        )
+    elif rl.clip_against == "engine" and (narrow or rl.loss == "gspo"):
+        yield job.broken(
+            "a clip as narrow as gspo's drops samples for the engine's rounding noise; use "
+            '"trainer" and several updates per batch',
+            "rl.clip_against",
+        )
+    elif rl.loss == "gspo" and not narrow:
         yield job.broken(
             "gspo's ratio is a mean over a response, which hardly ever leaves so wide a clip "
             "range; its paper uses 3e-4 and 4e-4",
@@ -87,7 +96,7 @@ def _loss(job: CheckedJob) -> Iterator[str]:
             'gspo will weight each response by its length; its paper uses loss_norm = "sample"',
             "rl.loss_norm",
         )
-    if clips and rl.loss == "cispo" and not job.resolved.given("rl.clip_ratio_low"):
+    if rl.clips and rl.loss == "cispo" and not job.resolved.given("rl.clip_ratio_low"):
         yield job.broken(
             "cispo will raise small importance weights to the lower clip; for no lower bound, as "
             "in its paper and in TRL, set clip_ratio_low = 1",

@@ -107,9 +107,9 @@ def _switched_off(job: CheckedJob) -> Iterator[Unused]:
         yield "rl", ["advantage_norm"], "rl.advantage_function"
     if not sections.rl.overlong_buffer_tokens:
         yield "rl", ["overlong_penalty"], "rl.overlong_buffer_tokens"
-    if sections.lora.enabled and sections.rl.updates_per_batch == 1:
+    if not sections.rl.clips:
         yield "rl", ["clip_ratio_low", "clip_ratio_high"], "rl.updates_per_batch"
-    elif sections.rl.loss == "cispo" and sections.rl.updates_per_batch == 1:
+    elif sections.rl.loss == "cispo" and sections.rl.clip_against == "engine":
         yield "rl", ["ratio_cap"], "rl.loss"
     if not sections.chaos.enable:
         yield "chaos", ["faults", "mtbf_s", "replay"], "chaos.enable"

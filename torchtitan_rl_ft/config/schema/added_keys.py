@@ -15,6 +15,7 @@ _KEYS = frozenset(
         "recovery.logprob_tolerance",
         "recovery.parked_retry_s",
         "rl.advantage_function",
+        "rl.clip_against",
         "rl.dynamic_sampling",
         "rl.entropy_coef",
         "rl.epochs",

@@ -43,8 +43,8 @@ class RLSection:
     """Responses sampled for each prompt. Together they form a prompt group."""
 
     updates_per_batch: PositiveInt = 1
-    """Optimizer updates per step, each on its own part of the prompt groups (docs/updates.md). With
-    more than 1, the loss clips against the trainer's log-probs from before the first update."""
+    """Optimizer updates per step, each on its own part of the prompt groups (docs/updates.md). The
+    clip acts from the second update on."""
 
     loss: Literal["grpo", "tis", "gspo", "cispo"] = "grpo"
     """The policy loss (docs/algorithms.md). grpo: clipped importance ratio, as in PPO. gspo: the
@@ -62,9 +62,14 @@ class RLSection:
     clip_ratio_high: NonNegativeFloat = 0.2
     """grpo, gspo and cispo clip the importance ratio from above at 1 + clip_ratio_high."""
 
+    clip_against: Literal["trainer", "engine"] = "trainer"
+    """Whose log-probs are the denominator of the clipped ratio. trainer: its own, from before the
+    batch's first update. engine: those of sampling, so that the clip also acts on a sample's age
+    and on rounding noise. If this is not set, a resumed run keeps the value that it had."""
+
     ratio_cap: PositiveFloat = 2.0
-    """grpo, gspo and tis first truncate the importance ratio at this value. With several updates
-    per batch, every loss also truncates the ratio to the engine at it."""
+    """grpo, gspo and tis first truncate the importance ratio at this value. Every loss is also
+    weighted by the ratio of the trainer's probability to the engine's, truncated at it."""
 
     kl_coef: NonNegativeFloat = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""
@@ -187,3 +192,8 @@ class RLSection:
     max_flat_batches: NonNegativeInt = 0
     """Stop the job after this many batches in a row in which every prompt group has equal rewards,
     and so no gradient. 0: never, because a model that has mastered its task looks the same."""
+
+    @property
+    def clips(self) -> bool:
+        """Whether the loss sees a ratio other than 1."""
+        return self.updates_per_batch > 1 or self.clip_against == "engine"
