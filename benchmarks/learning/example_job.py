@@ -41,9 +41,11 @@ def run(
     target: float = math.inf,
     outputs: Sequence[str] = ("--export.final", "false"),
     config: str = PRETRAINED,
+    package: Path | None = None,
 ) -> Run:
     """Train to the last step, or until an evaluation reaches the accuracy `target`. A job whose
-    supervisor is killed is resumed at once. `outputs` are arguments that choose its files."""
+    supervisor is killed is resumed at once. `outputs` are arguments that choose its files.
+    `package` is a folder with another version of torchtitan_rl_ft, which then runs the job."""
     folder.mkdir(parents=True)
     steps = resolved(arguments, config).get("training.steps")
     with (
@@ -51,6 +53,8 @@ def run(
         PeakMemory(MEMORY_INTERVAL_S) as memory,
         injecting(job, trace),
     ):
+        if package is not None:
+            job.import_from(package)
         driver = _Driver(job, [*arguments, "--recovery.disable_last_saving", *outputs], target)
         verdicts = judged(job, lambda: driver.drive(steps))["problems"]
         problems = [problem for found in verdicts.values() for problem in found]
