@@ -153,7 +153,9 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
 
 
 async def _episode(inputs: Inputs, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
-    async with open_environment(inputs.resolved, inputs.context, inputs.codec, warn) as environment:
+    async with open_environment(
+        inputs.resolved, inputs.context, inputs.codec, warn, recovers=False
+    ) as environment:
         assert environment is not None
         episode = await preview_episode.play(inputs, environment, replies)
     start = episode.state.start

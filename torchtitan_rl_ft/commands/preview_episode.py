@@ -37,7 +37,7 @@ async def play(
         Override("rollout.max_prompt_tokens", sys.maxsize),  # the caller reports the length
     ]
     config = resolved.with_overrides(overrides).sections
-    limited = replace(environment, config=config, recovers=False)
+    limited = replace(environment, config=config)
     episode = EnvironmentEpisode(limited, prompt, PartialGroup(1))
     try:
         while await episode.wants_reply() and replies:

@@ -69,7 +69,13 @@ class EnvironmentHost:
         hosted = [spec for spec in rewards if _needs_instance(spec)]
         for spec in hosted:
             self._reward(spec)
-        return {"has_reward": has_reward, "snapshots": snapshots, "hosted": hosted}
+        by_column = isinstance(environment, ToolEnvironment) and environment.by_column
+        return {
+            "has_reward": has_reward,
+            "snapshots": snapshots,
+            "hosted": hosted,
+            "by_column": by_column,
+        }
 
     def reset(self, row: dict[str, Any], seed: int) -> Answer:
         names.take(names.PLAYING)

@@ -20,7 +20,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import handover
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.environments.processes import Template, Worker, accepted, kill
+from torchtitan_rl_ft.environments.processes import Disconnected, Template, Worker, accepted, kill
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.host import open_files
@@ -52,6 +52,14 @@ NEVER_SUCCEEDS_CALLS = 32
 
 class InstanceLost(Exception):
     """The worker ended, or the environment raised. The message says what and where."""
+
+    @property
+    def disconnected(self) -> bool:
+        return isinstance(self.__cause__, Disconnected)
+
+    @property
+    def worker_ended(self) -> bool:
+        return type(self.__cause__) is WorkerDied
 
 
 class CallTimeout(InstanceLost):
@@ -116,12 +124,15 @@ class Instance:
             pool._count_call(name, failure)
         return Step(**answer)
 
+    async def get_reward(self) -> float | None:
+        return (await self._ask("get_reward"))["reward"]
+
     async def finish(
         self, prompt: Prompt, response: Response
     ) -> tuple[float | None, dict[str, Score]]:
         """The result of `get_reward`, and that of each hosted reward by its spec."""
         pool, limit_s = self._pool, self._pool._reward_timeout_s
-        reward = (await self._ask("get_reward"))["reward"]
+        reward = await self.get_reward()
         scores = dict.fromkeys(pool.hosted_rewards, Score())
         for spec in scores:
             request = {
@@ -187,6 +198,9 @@ class EnvironmentPool:
     hosted_rewards: list[str]
     """The specs in rl.reward that take `environments`, and so run in these workers."""
 
+    by_column: bool
+    """The column "environment" chooses between several factories."""
+
     tools_broken = ""
     """The last error, if many calls have raised and no tool has ever returned."""
 
@@ -239,11 +253,14 @@ class EnvironmentPool:
             stack.pop_all()
         return pool
 
-    async def acquire(self) -> Instance:
-        """Wait for a worker, first come first served. Raises InstanceLost."""
+    async def acquire(self, *, fresh: bool = False) -> Instance:
+        """Wait for a worker, first come first served. A `fresh` one replaces an idle one, whose
+        connections may date from before an outage. Raises InstanceLost."""
         await self._free.acquire()
         try:
-            while self._idle:
+            if fresh and self._idle:
+                await self._retire([self._idle.pop(0)])
+            while self._idle and not fresh:
                 with contextlib.suppress(WorkerDied, WorkerTimeout):
                     return await self._hand_out(self._idle.pop(), self._config.timeout_s)
             return await self._hand_out(await self._fork(), self._start_timeout_s)
@@ -284,7 +301,7 @@ class EnvironmentPool:
                 "which lacks state_dict() and load_state_dict(): add them, or choose 'replay' or "
                 "'abandon'"
             )
-        self.has_reward = found["has_reward"]
+        self.has_reward, self.by_column = found["has_reward"], found["by_column"]
         self.hosted_rewards = self._setup.rewards = found["hosted"]
         if rewards == self.hosted_rewards:
             self._idle.append(worker)

@@ -43,6 +43,10 @@ LARGE_IMPORT_BYTES = 200 << 20
 _WAITS = 10
 
 
+class Disconnected(WorkerRefused):
+    """The environment raised because a connection failed."""
+
+
 class Channel:
     def __init__(
         self,
@@ -221,7 +225,7 @@ class Template:
 
 def accepted(answer: Answer) -> Answer:
     if "error" in answer:
-        raise WorkerRefused(answer["error"])
+        raise (Disconnected if answer.get("disconnected") else WorkerRefused)(answer["error"])
     return answer
 
 

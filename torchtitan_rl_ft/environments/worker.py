@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import faulthandler
 import json
 import os
@@ -35,16 +36,34 @@ DUMP_AT = 0.9
 OVERTIME_S = 10.0
 """A worker that nobody has killed ends this long after a call's timeout."""
 
+_NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
+
 
 def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
-        return {"error": str(e)}
+        return {"error": str(e), "disconnected": _disconnected(e)}
     except BaseException as e:  # the user's code
-        if isinstance(e, Busy) and request["method"] == "reset":
+        if (
+            isinstance(e, Busy)
+            and not isinstance(e, ConnectionError)
+            and request["method"] == "reset"
+        ):
             return {"busy": str(e)}
-        return failure(e)
+        return failure(e) | {"disconnected": _disconnected(e)}
+
+
+def _disconnected(error: BaseException | None) -> bool:
+    """Whether a connection has failed. HTTP clients wrap that error in their own."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        no_route = isinstance(error, OSError) and error.errno in _NO_ROUTE
+        if no_route or isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
+            return True
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
+    return False
 
 
 def encode(answer: dict[str, Any]) -> bytes:

@@ -8,20 +8,23 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.environments.controls import Control
 from torchtitan_rl_ft.environments.pool import CallTimeout, EnvironmentPool, Instance, InstanceLost
+from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.host import turns as event_loop
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.turns import TurnRow
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
+from torchtitan_rl_ft.rollout.environment_outages import Outages, TurnOutages
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.episode_state import (
     End,
@@ -31,6 +34,7 @@ from torchtitan_rl_ft.rollout.episode_state import (
     Observation,
     Record,
     Reply,
+    Turn,
 )
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
@@ -41,6 +45,9 @@ T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
 
+RESET, PLAY = "reset", "play"
+"""The operations that have control episodes, beside each tool. PLAY is a whole episode."""
+
 
 @dataclass
 class JobEnvironment:
@@ -50,12 +57,16 @@ class JobEnvironment:
     codec: Codec
     chat: ChatFormat
     pool: EnvironmentPool
-    calls: int = 0
-    """The number of calls that are running."""
+    outages: Outages | None
+    """None: the first lost instance fails its episode, so no call is repeated."""
 
+    episode_calls: int = 0
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    recovers: bool = True
-    """False: the first lost instance fails its episode, so no call is repeated."""
+
+    @property
+    def calls(self) -> int:
+        """The number of running calls and of waits for an outage. Each has its own time limit."""
+        return self.episode_calls + (self.outages.waits if self.outages else 0)
 
     @property
     def rewards(self) -> list[str]:
@@ -94,6 +105,12 @@ class EnvironmentEpisode(Episode):
         )
         self._instance: Instance | None = None
         self._loss = ROLE_RESTARTED
+        outages = environment.outages
+        self._outages = TurnOutages(outages, self._seed) if outages else None
+        self._operations = [RESET]  # of the last call
+        self._furthest_turn = -1
+        self._needs_new_worker = self._excused = False
+        self._excused_restarts = 0
         self._act(None)
 
     @property
@@ -125,6 +142,8 @@ class EnvironmentEpisode(Episode):
         self.acting = asyncio.create_task(self._until_next_reply(reply))
         self._environment.tasks.add(self.acting)
         self.acting.add_done_callback(self._environment.tasks.discard)
+        if outages := self._outages:
+            self.acting.add_done_callback(lambda task: outages.admit_others())
 
     async def _until_next_reply(self, reply: Sample | None) -> None:
         state, losses = self._state, 0
@@ -143,16 +162,66 @@ class EnvironmentEpisode(Episode):
                     return self._prepare_reply()
             except InstanceLost as e:
                 self._release()
-                self._loss, losses = str(e), losses + 1
-                tries = max(2, self._config.rl.max_prompt_failures)
-                if losses >= tries or not self._environment.recovers:
-                    await self._end("failed", str(e))
-                elif losses > 1:
-                    await pause(losses)
+                losses = await self._after_loss(e, losses + 1)
             except ValueError as e:  # the chat template refuses the environment's messages
                 await self._end("failed", str(e))
         self._release()
+        if state.observations and not state.end.error:
+            await self._succeeded([PLAY])
+        if self._outages:
+            self._outages.advanced()
         self._conclude(state.end)
+
+    async def _after_loss(self, error: InstanceLost, losses: int) -> int:
+        """Wait for the next try, or end the episode. Returns how many of the turn's losses count.
+
+        Controls run before and after the last try, so an outage cannot end unnoticed between them.
+        """
+        self._loss, self._needs_new_worker = str(error), not error.worker_ended
+        outages, tries = self._outages, max(2, self._config.rl.max_prompt_failures)
+        abandons = self._environment.pool.recovery == "abandon"
+        decisive = losses >= tries - 1 or self._state.restarts or abandons
+        self._excused = False
+        if outages and decisive and not error.worker_ended:
+            self._excused = await outages.excuses(error, self._to_control(error))
+        if self._excused:
+            losses = tries - 2
+        if outages is None or outages.guilty or losses >= tries:
+            await self._end("failed", str(error))
+        elif losses > 1 and not self._excused:
+            await pause(losses)
+        return losses
+
+    def _to_control(self, error: InstanceLost) -> list[str]:
+        """The operations whose controls can show whether the last call met an outage."""
+        outages, failed = self._environment.outages, self._qualified(self._operations)
+        if error.disconnected or (outages and outages.controls.of(failed)):
+            return failed
+        return self._qualified([PLAY])
+
+    def _qualified(self, operations: list[str]) -> list[str]:
+        """Each factory of a dict may have its own sandbox."""
+        if not self._environment.pool.by_column:
+            return operations
+        return [f"{self._row().get('environment')}: {each}" for each in operations]
+
+    async def _succeeded(self, operations: list[str]) -> None:
+        """Keep the episode so far as a control for these operations."""
+        state, outages, turns = (
+            self._state,
+            self._environment.outages,
+            len(self._state.observations),
+        )
+        if not (outages and self._outages and state.start):
+            return
+        if turns > self._furthest_turn:
+            self._furthest_turn = turns
+            self._outages.advanced()
+        ends = bool(state.end and self._environment.rewards)
+        for operation in self._qualified(operations):
+            replies = [self._message(turn) for turn in state.turns[:turns]]
+            control = Control(self._row(), self._seed, state.start.messages, replies, ends)
+            await outages.controls.add(operation, control)
 
     async def _load(self) -> None:
         for row in self._partial.turns.pop(self.index, ()):
@@ -171,13 +240,17 @@ class EnvironmentEpisode(Episode):
     async def _connect(self) -> None:
         """Get an instance that is in the state of the last journaled observation."""
         state, pool = self._state, self._environment.pool
-        if state.turns and pool.recovery == "abandon":
+        abandons = state.turns and pool.recovery == "abandon"
+        if abandons and not self._excused:
             return await self._end("abandoned", self._loss)
-        instance = self._instance = await pool.acquire()
+        instance = await self._acquire()
         start = await self._reset(instance)
         if state.start is None:
             return await self._begin(start)
-        difference = await self._catch_up(instance, state.start, start)
+        if abandons:
+            difference = "the recovery 'abandon' repeats no call"
+        else:
+            difference = await self._catch_up(instance, state.start, start)
         took_s, turns = self.times.unsettled_s, len(state.observations)
         await self._record(EpisodeRecovery(took_s))
         cause = f"{self._loss}, and {difference}" if difference else self._loss
@@ -190,20 +263,28 @@ class EnvironmentEpisode(Episode):
             cause=cause,
             lost_worker=self._loss != ROLE_RESTARTED,
         )
-        if difference and state.restarts >= self._config.rl.max_prompt_failures:
+        self._excused_restarts += bool(difference and self._excused)
+        restarts = state.restarts - self._excused_restarts
+        if difference and restarts >= self._config.rl.max_prompt_failures:
             await self._end("failed", f"{cause}, after {state.restarts} restarts")
         elif difference:
             self.times.restart()
             self._release()
-            instance = self._instance = await pool.acquire()
-            await self._begin(await self._reset(instance))
+            await self._begin(await self._reset(await self._acquire()))
+
+    async def _acquire(self) -> Instance:
+        self._operations = [RESET]
+        self._instance = await self._environment.pool.acquire(fresh=self._needs_new_worker)
+        return self._instance
+
+    def _row(self) -> dict[str, Any]:
+        prompt = self._prompt
+        columns = prompt.columns or ({} if prompt.answer is None else {"answer": prompt.answer})
+        return columns | {"prompt": self._environment.chat.messages(prompt)}
 
     async def _reset(self, instance: Instance) -> EpisodeStart:
-        prompt, chat = self._prompt, self._environment.chat
-        columns = prompt.columns or ({} if prompt.answer is None else {"answer": prompt.answer})
-        row = columns | {"prompt": chat.messages(prompt)}
-        messages, tools = await self._call(instance.reset(row, self._seed))
-        prompt_ids = chat.open(prompt, messages, tools).prompt_ids
+        messages, tools = await self._call(instance.reset(self._row(), self._seed))
+        prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
         return EpisodeStart(secrets.token_hex(8), messages, tools, prompt_ids, 0.0)
 
     async def _begin(self, start: EpisodeStart) -> None:
@@ -212,6 +293,7 @@ class EnvironmentEpisode(Episode):
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
         start.took_s = self.times.unsettled_s
         await self._record(start)
+        await self._succeeded([RESET])
 
     async def _catch_up(
         self, instance: Instance, old: EpisodeStart, new: EpisodeStart
@@ -219,6 +301,7 @@ class EnvironmentEpisode(Episode):
         """Returns what the new instance does differently, if anything."""
         state, resumes = self._state, self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:
+            self._operations = [PLAY]
             return await self._call(instance.restore(state.snapshot))
         if (new.messages, new.tools) != (old.messages, old.tools):
             return "reset gave another prompt for the same seed"
@@ -237,14 +320,24 @@ class EnvironmentEpisode(Episode):
             return await self._end("timeout", str(e))
         observation.took_s = self.times.unsettled_s
         await self._record(observation, snapshot)
+        failed = any(message.get("error") for message in observation.messages)
+        await self._succeeded([] if failed else _tools(self._state.turns[-1].message))
+
+    def _message(self, turn: Turn) -> Message:
+        """A reply as the environment gets it."""
+        if turn.sent is None:
+            turn.sent = turn.message
+            if "reasoning_content" in turn.message:
+                turn.sent = turn.message | {
+                    "text": self._codec.response_text(turn.reply.output_ids)
+                }
+        return turn.sent
 
     async def _observe(self, instance: Instance, number: int) -> tuple[Observation, str | None]:
         state, turn = self._state, self._state.turns[number - 1]
         assert state.start is not None
-        message = turn.message
-        if "reasoning_content" in message:
-            message = message | {"text": self._codec.response_text(turn.reply.output_ids)}
-        step = await self._call(instance.step(message, state.start.id, number))
+        self._operations = _tools(turn.message) or [PLAY]
+        step = await self._call(instance.step(self._message(turn), state.start.id, number))
         messages, ids = [], []
         if step.messages or not step.done:
             messages, ids = state.dialogue.observe(turn.reply.output_ids, step.messages)
@@ -252,6 +345,7 @@ class EnvironmentEpisode(Episode):
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         await event_loop.turn(self._state.max_tokens - self._state.room)
+        self._operations = [PLAY]
         reward, scores = await self._call(instance.finish(self._prompt, self.response()))
         await self._record(End(outcome, "", self.times.unsettled_s, reward, scores))
 
@@ -282,14 +376,20 @@ class EnvironmentEpisode(Episode):
 
     async def _call(self, call: Awaitable[T]) -> T:
         started_s = time.monotonic()
-        self._environment.calls += 1
+        self._environment.episode_calls += 1
         try:
             return await call
         finally:
-            self._environment.calls -= 1
+            self._environment.episode_calls -= 1
             self.times.called(started_s)
 
     def _release(self) -> None:
         if self._instance is not None:
             self._instance.release()
             self._instance = None
+
+
+def _tools(reply: Message) -> list[str]:
+    """The operations of the calls in a reply."""
+    calls = [call for call in reply.get("tool_calls") or () if not call.get("error")]
+    return sorted({f"tool {call['function']['name']}" for call in calls})

@@ -73,6 +73,8 @@ class Turn:
     reply: Sample
     message: Message
     observation: Observation | None = None
+    sent: Message | None = None
+    """`message` as the environment gets it, once that was needed."""
 
 
 class EpisodeState:

@@ -11,10 +11,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
+from torchtitan_rl_ft.environments.controls import Controls
 from torchtitan_rl_ft.environments.pool import EnvironmentPool
+from torchtitan_rl_ft.environments.processes import Disconnected
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.call_log import CallLog, plugins_folder, take_crashes
 from torchtitan_rl_ft.plugins.guard import CallGuard
@@ -24,9 +27,11 @@ from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards, open_rewards
 from torchtitan_rl_ft.rollout.environment_episode import ROLE_RESTARTED, JobEnvironment
+from torchtitan_rl_ft.rollout.environment_outages import Outages, OutageTimer
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.plugins import load_filter
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
+from torchtitan_rl_ft.run_folder import start_count
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -115,16 +120,23 @@ async def open_environment(
     codec: Codec,
     warn: Callable[[str], None],
     step: Callable[[], int] = lambda: 0,
+    *,
+    recovers: bool = True,
 ) -> AsyncIterator[JobEnvironment | None]:
-    """None if the job has no environment. Raises ConfigError."""
+    """None if the job has no environment. Without `recovers`, no failure is retried or waited for.
+    Raises ConfigError."""
     config = resolved.sections
     if not config.environment.key:
         yield None
         return
     chat = ChatFormat(config, codec, context.model_path, warn)
-    environment = JobEnvironment(
-        config, codec, chat, await EnvironmentPool.open(resolved, warn, step)
-    )
+    if recovers:
+        controls = Controls(plugins_folder(resolved.run_folder) / "controls.json")
+        pool = await _open_after_outage(resolved, warn, step)
+        outages = Outages(config.environment, pool, controls, warn)
+    else:
+        pool, outages = await EnvironmentPool.open(resolved, warn, step), None
+    environment = JobEnvironment(config, codec, chat, pool, outages)
     async with contextlib.aclosing(environment):
         if not environment.rewards and not reward_specs(config.rl.reward):
             raise ConfigError(
@@ -132,6 +144,24 @@ async def open_environment(
                 "get_reward() to it, or set rl.reward"
             )
         yield environment
+
+
+async def _open_after_outage(
+    resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
+) -> EnvironmentPool:
+    """Wait for an environment that this run has opened before. A new job waits only for a failed
+    connection, because its code may have changed. Raises ConfigError."""
+    timer = OutageTimer(resolved.sections.environment, warn)
+    while True:
+        try:
+            return await EnvironmentPool.open(resolved, warn, step)
+        except ConfigError as e:
+            may_pass = start_count() > 1 or isinstance(e.__cause__, Disconnected)
+            if not (may_pass and holds_run(resolved)):
+                raise
+            if timer.expired():
+                raise ConfigError(timer.verdict(e)) from e
+            await timer.pause(e)
 
 
 @contextlib.asynccontextmanager

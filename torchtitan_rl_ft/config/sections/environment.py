@@ -48,6 +48,10 @@ class EnvironmentSection:
     timeout_s: PositiveFloat = 300.0
     """Seconds after which a call of the environment is killed, which ends its episode."""
 
+    outage_timeout_s: PositiveFloat | None = None
+    """Seconds for which episodes wait while the environment is unavailable. Then the job ends, and
+    keeps their prompts. Unset: 300, or timeout_s if that is longer."""
+
     timeout_reward: float | None = None
     """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or left
     unjudged if a reward needs the environment."""
