@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.rules.evaluation import require_context
+from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
 from torchtitan_rl_ft.plugins.protocols import (
@@ -31,10 +32,10 @@ from torchtitan_rl_ft.plugins.protocols import (
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins
-from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.judging import Judge, open_environment
+from torchtitan_rl_ft.rollout.reward_probe import open_tag
 from torchtitan_rl_ft.rollout.settings import load_codec
 
 
@@ -45,8 +46,10 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
             found = asyncio.run(_episode(inputs, replies, warn))
             turns = len(found.get("turns", ()))
             preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
+            _warn_of_repeated_tag(found["prompt"], replies, warn)
             return found
         found = _facts(inputs, warn)
+        _warn_of_repeated_tag(found["prompt"], replies[-1:], warn)
         if replies[1:]:
             warn("the job has no environment, so only the last --response is scored")
         if replies:
@@ -56,6 +59,14 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
         except ConfigError as e:  # the data can be previewed before the reward works
             warn(f"the reward was not checked: {e}")
         return found
+
+
+def _warn_of_repeated_tag(prompt: str, replies: Sequence[str], warn: Warn) -> None:
+    if (tag := open_tag(prompt)) and any(reply.lstrip().startswith(tag) for reply in replies):
+        warn(
+            f"the prompt already ends with {tag}, so the model's responses start after it; remove "
+            "it from --response to see the reward that they get"
+        )
 
 
 def check_inputs(resolved: Resolved, warn: Warn) -> str:
@@ -69,7 +80,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         found = asyncio.run(_episode(inputs, [response], warn)) if plays else _facts(inputs, warn)
         _require_usable_prompts(resolved, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
-        own_advantages(resolved.sections.rl)
+        inputs.check_advantages(warn)
         if not plays:
             found |= asyncio.run(_reward(inputs, inputs.codec.as_sampled(response), warn))
     reset = f" ({len(found['prompt_ids'])} tokens; tools: {_tools(found)})" if plays else ""
@@ -147,6 +158,7 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
             require_context(resolved, folder)
         context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, folder)
         continues = resolved.sections.recovery.auto_continue_train
+        run_date.load(resolved.run_folder.path, record=False)
         source = plugins.open_source(resolved.sections, context, continues=continues)
         drawn = () if resolved.sections.data.path else _first_batch(resolved, source)
         yield Inputs(resolved, context, codec, source, drawn, stand_in)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from tokenizers import Tokenizer
 from typing_extensions import override
 
+from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.tokenizer import named_tokens
 
@@ -165,7 +165,7 @@ def _environment() -> ImmutableSandboxedEnvironment:
     )
     env.filters["tojson"] = _to_json
     env.globals["raise_exception"] = _refuse
-    env.globals["strftime_now"] = lambda format: datetime.now().strftime(format)
+    env.globals["strftime_now"] = run_date.strftime
     return env
 
 

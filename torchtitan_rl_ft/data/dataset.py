@@ -39,7 +39,7 @@ class Dataset:
         self.name, self._files = located.name, located.files
         self._data, self.entries, summary = open_store(self.name, self._files, options)
         self.layout, self.columns = summary.layout, summary.columns
-        self.fingerprint, self.commit = summary.fingerprint, located.commit
+        self.fingerprint, self.commits = summary.fingerprint, located.commits
         self.warnings = [*located.warnings, *summary.warnings]
         self._notable = summary.notable[:INSPECTED_ROWS]
 

@@ -7,7 +7,7 @@ import json
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,8 +26,25 @@ class Located(NamedTuple):
     name: str
     files: list[DataFile]
     warnings: Sequence[str] = ()
-    commit: str = ""
-    """Of a hub data set."""
+    commits: Mapping[str, str] = {}
+    """Of hub data sets, by name."""
+
+
+def locate_all(
+    specs: Sequence[str], split: SplitChoice, subset: str, commits: Mapping[str, str]
+) -> Located:
+    """The files of several paths as one data set, in their order. Raises DataError."""
+    parts = [locate(spec, split, subset, commits.get(spec, "")) for spec in specs]
+    name = " + ".join(part.name for part in parts[:3])
+    name += f" + {len(parts) - 3} more" if parts[3:] else ""
+    warnings = [warning for part in parts for warning in part.warnings]
+    named = Counter(path for part in parts for path in {f.path.resolve() for f in part.files})
+    if again := sorted(path for path, count in named.items() if count > 1):
+        warnings.append(f"{name}: {again[0]} is listed more than once, so its rows are repeated")
+    if {"train"} < (splits := {split_of(Path(Path(spec).name), "") for spec in specs} - {""}):
+        warnings.append(f"{name} mixes the splits {', '.join(sorted(splits))}")
+    found = {spec: commit for part in parts for spec, commit in part.commits.items()}
+    return Located(name, [file for part in parts for file in part.files], warnings, found)
 
 
 def locate(spec: str, split: SplitChoice, subset: str = "", pinned: str = "") -> Located:
@@ -40,7 +57,7 @@ def locate(spec: str, split: SplitChoice, subset: str = "", pinned: str = "") ->
             paths = [path]
         elif is_hub_name(spec):
             files, commit = hub_files(spec, split, subset, pinned)
-            return Located(spec, files, commit=commit)
+            return Located(spec, files, commits={spec: commit} if commit else {})
         else:
             paths = _matches(path)
     except OSError as e:

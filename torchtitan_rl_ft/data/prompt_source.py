@@ -11,19 +11,22 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.sections.data import DataSection, EvalSet
+from torchtitan_rl_ft.config.sections.data import DataSection, EvalSet, paths_of
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
+from torchtitan_rl_ft.config.sections.rl import RLSection
 from torchtitan_rl_ft.data.columns import Columns
 from torchtitan_rl_ft.data.dataset import Dataset
-from torchtitan_rl_ft.data.locate import locate
+from torchtitan_rl_ft.data.locate import locate_all
 from torchtitan_rl_ft.data.messages import has_question
 from torchtitan_rl_ft.data.overlap import relabelled_tasks, shared_questions
+from torchtitan_rl_ft.data.prompt_template import SHOWN
 from torchtitan_rl_ft.data.records import DataError, ReadOptions
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
-from torchtitan_rl_ft.data.unseen import unseen_warnings
+from torchtitan_rl_ft.data.unseen import label_warnings, shown_answers, unseen_warnings
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
@@ -54,10 +57,12 @@ class DatasetSource:
         state: Any = None,
         environment: EnvironmentSection | None = None,
         epochs: float = 0.0,
+        rl: RLSection | None = None,
     ) -> None:
         """Hub data sets are opened at the commits in `state`, a `state_dict` that the caller will
-        load. The source ends after `epochs`, unless that is 0. Raises ConfigError."""
-        commits = _commits(data, state)
+        load. The source ends after `epochs`, unless that is 0. `rl` only affects warnings.
+        Raises ConfigError."""
+        commits, self._rl = _commits(data, state), rl or RLSection()
         self._config, self._environment = data, environment or EnvironmentSection()
         whole_rows, tables = self._environment.sets_task, data.sets if eval_prompts > 0 else []
         self.resume_warnings: list[str] = []
@@ -116,8 +121,9 @@ class DatasetSource:
         return filter(None, (self._try_prompt(self._data, int(i), 0) for i in self._train_rows))
 
     def state_dict(self) -> dict[str, Any]:
-        state = self._visits.state_dict() | self._identity | {"commit": self._data.commit}
-        commits = {data.name: data.commit for data in self._datasets if data.commit}
+        commits = {name: c for data in self._datasets for name, c in data.commits.items()}
+        state = self._visits.state_dict() | self._identity
+        state["commit"] = self._data.commits.get(self._data.name, "")
         return state | ({"commits": commits} if commits else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -152,15 +158,16 @@ class DatasetSource:
     def _train_on(self, rows: np.ndarray) -> None:
         self._train_rows, self.training_rows = rows, len(rows)
         self._visits = ShuffledVisits(len(rows), self._seed)
-        layout = self._data.layout
+        layout, template = self._data.layout, self._config.prompt_template.replace(SHOWN + "}", "}")
         self._identity = {
             "content": self._data.fingerprint,
-            "columns": [self._config.prompt_template or layout.prompt, layout.answer],
+            "columns": [template or layout.prompt, layout.answer],
             "training_rows": _digest(rows),
         }
 
     def _input_warnings(self) -> Iterator[str]:
-        config = self._config
+        config, built_in = self._config, {*BUILT_IN_REWARDS, *BUILT_IN_REWARDS.values()}
+        compared = not built_in.isdisjoint(reward_specs(self._rl.reward))
         for data in self._datasets:
             yield from data.warnings
             if config.eval_sets and SET_COLUMN in data.columns:
@@ -169,11 +176,16 @@ class DatasetSource:
                 yield from unseen_warnings(
                     data, config.ignore_columns, bool(self._environment.tools)
                 )
+                yield from label_warnings(data, compared)
             yield from self._renderer.warnings(data)
-            if not config.answer_key and data.layout.answer in data.layout.prompt_columns:
+            own = [
+                t.name for t in config.sets if t.prompt_template and self._sets.get(t.name) is data
+            ]
+            key = f"evaluation set {own[0]}: its prompt_template" if own else "data.prompt_template"
+            for column in shown_answers(data):
                 yield (
-                    f"data.prompt_template shows the model the answer '{data.layout.answer}'; "
-                    "remove it, or set data.answer_key to confirm"
+                    f"{key} shows the model the answer '{column}'; write {{{{{column}}}}} for "
+                    f"literal braces, or {{{column}{SHOWN}}} to confirm"
                 )
         sample = [example for data in self._datasets for example in data.sample]
         columns = Columns("", [example.columns for example in sample])
@@ -227,12 +239,31 @@ class DatasetSource:
                 f"{self._data.name}: not training on {self.rows - len(train):,} of {self.rows:,} "
                 f"rows, {which} are also in {data.name}"
             )
-        if table.name and not table.prompts and len(hashes) > limit:
-            self.warnings.append(
-                f"evaluation set {table.name}: using {limit:,} of its {len(hashes):,} prompts; "
-                "raise rl.eval_prompts, or set prompts in its table"
-            )
+        if data is not self._data:
+            self.warnings += self._reduction_warnings(table, data, len(hashes), limit)
         return np.sort(first_rows[:limit])
+
+    def _reduction_warnings(
+        self, table: EvalSet, data: Dataset, distinct: int, limit: int
+    ) -> Iterator[str]:
+        """Figures on a part of the given data are not comparable with those of other tools."""
+        name = f"evaluation set {table.name}" if table.name else f"evaluation data {data.name}"
+        samples = table.samples_per_prompt or self._rl.eval_samples_per_prompt
+        if len(data) not in (distinct, distinct * samples):
+            key = (
+                "samples_per_prompt{} in its table"
+                if table.name
+                else "rl.eval_samples_per_prompt{}"
+            )
+            copies, uneven = divmod(len(data), distinct)
+            yield (
+                f"{name}: its {len(data):,} rows have {distinct:,} different prompts, and copies "
+                f"are not evaluated; for several answers to each prompt, set "
+                + key.format("" if uneven else f" = {copies}")
+            )
+        if distinct > limit and not table.prompts:
+            remedy = "raise rl.eval_prompts" + ", or set prompts in its table" * bool(table.name)
+            yield f"{name}: using {limit:,} of its {distinct:,} prompts; {remedy}"
 
     def _has_only_copies(self) -> bool:
         if not self._environment.sets_task:
@@ -299,7 +330,8 @@ def _commits(data: DataSection, state: Any) -> dict[str, str]:
     data.path."""
     if not isinstance(state, dict):
         return {}
-    return state.get("commits", {} if "@" in data.path else {data.path: state.get("commit", "")})
+    path = paths_of(data.path)[0]
+    return state.get("commits", {} if "@" in path else {path: state.get("commit", "")})
 
 
 def _open(
@@ -315,7 +347,7 @@ def _open(
         skip_bad_rows=data.skip_bad_rows,
         whole_rows=whole_rows,
     )
-    return Dataset(locate(data.path, split, data.subset, commits.get(data.path, "")), options)
+    return Dataset(locate_all(paths_of(data.path), split, data.subset, commits), options)
 
 
 def _open_set(

@@ -17,7 +17,11 @@ from torchtitan_rl_ft.data.escapes import check_backslashes
 from torchtitan_rl_ft.data.messages import Messages, as_prompt, is_chat, last_question, structure
 from torchtitan_rl_ft.data.records import BadRow, DataError, excerpt
 
-STYLES = ("A", "1", "0", "lines", "commas", "json")
+LABELLED = ("A", "1", "0")
+STYLES = (*LABELLED, "lines", "commas", "json")
+SHOWN = ":shown"
+"""Ends a field that reveals the answer on purpose."""
+
 _BRACES = re.compile(
     r"\\(?![nt]\{)[A-Za-z]+(?:\[\w*\])?(?:\{[^{}]*\})+"  # a LaTeX command and its arguments
     r"|\{\{(?P<escaped>(?:[^{}]|\{[^{}]*\})*)\}\}"
@@ -34,6 +38,7 @@ class Field:
     """How a list is written: one of STYLES."""
 
     optional: bool = False
+    shown: bool = False
 
 
 Template = tuple[str | Field, ...]
@@ -127,12 +132,12 @@ def _field(inside: str, columns: Columns, in_formula: bool) -> Field | None:
             f"data.prompt_template: {{{inside}}} has an unknown style; use one of "
             f"{', '.join(STYLES)} after a colon, or {literal}"
         )
-    return Field(name, style, optional)
+    return Field(name, style, optional, inside.endswith(SHOWN))
 
 
 def _split(inside: str) -> tuple[str, str, bool]:
     """(name, style, optional). `a[0]` is another spelling of `a.0`."""
-    name, optional, style = _FIELD.findall(inside)[0]
+    name, optional, style = _FIELD.findall(inside.removesuffix(SHOWN))[0]
     return re.sub(r"\['?(\w+)'?\]", r".\1", name), style, bool(optional)
 
 

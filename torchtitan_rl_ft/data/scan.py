@@ -181,6 +181,12 @@ class _Scan:
             advice += ", or set data.skip_bad_rows = true to train without them"
         if any(": no answer: " in problem for problem in self._problems):
             advice += '; if the reward needs no answer, set data.answer_key = "none"'
+        if (
+            good
+            and self._files[1:]
+            and any(": no prompt: " in p or ": no answer: " in p for p in self._problems)
+        ):
+            advice += "; all files need the same names for these columns"
         if any(": no value for " in problem for problem in self._problems):
             advice += "; write {name?} for a column that may be empty"
         raise DataError("\n".join([*self._problems, f"{name}: {advice}"]))

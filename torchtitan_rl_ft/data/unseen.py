@@ -2,6 +2,7 @@
 
 A column is named if the prompts lack its content and it holds media, running text, records, or
 the choices that the answers refer to. Labels, numbers and material for the reward are not named.
+Also finds choices whose labels differ from the answers, and templates that reveal the answer.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.data.columns import blank, fold, lookup
 from torchtitan_rl_ft.data.dataset import Dataset, Example
 from torchtitan_rl_ft.data.layout import ANSWER_COLUMNS
-from torchtitan_rl_ft.data.messages import last_question, structure
-from torchtitan_rl_ft.data.prompt_template import choices
+from torchtitan_rl_ft.data.messages import is_chat, last_question, structure
+from torchtitan_rl_ft.data.prompt_template import LABELLED, choices
 from torchtitan_rl_ft.data.records import excerpt
 
 Cells = list[tuple[Any, Example]]
@@ -38,6 +39,8 @@ _MEDIA = re.compile(
 _PLACEHOLDER = re.compile(r"<\|?(image|video|audio)([ _]?\d+|_pad)?\|?>")
 _WORD = re.compile(r"[\u0e00-\u0e7f\u3040-\u9fff]{2}|(?<![^\s|,])[(\"$]?\w")
 _LETTER = re.compile(r"\(?([A-Ja-j])[).]?")
+_OWN_LABEL = re.compile(r"\(?(\w{1,2})(?: ?\)|[.:] )")
+_LETTERED = re.compile(r"(?<!\S)\(?([A-J])[.):] (\S+)")
 _LAST_INDEX = re.compile(r"(\d+|[A-Ja-j])\)?$")
 
 
@@ -67,7 +70,6 @@ def unseen_warnings(data: Dataset, ignored: Sequence[str], has_tools: bool) -> I
             f"{data.name}: the model sees {_quoted(shown)} but not {_quoted(needed)}; add what "
             f'the task needs, as in data.prompt_template = "{template}", {confirm}'
         )
-    yield from _label_warnings(data)
 
 
 def _unseen(sample: list[Example], used: set[str]) -> dict[str, Cells]:
@@ -153,8 +155,10 @@ def _picks(answer: Any, options: Any) -> bool:
 
 
 def _is_among(answer: Any, names: list[str]) -> bool:
-    known = {name.strip("(). ").casefold() for name in names}
-    return any(leaf.strip("(). ").casefold() in known for leaf in _leaves(answer))
+    known = {name.removesuffix(".0").strip("(). ").casefold() for name in names}
+    return any(
+        leaf.removesuffix(".0").strip("(). ").casefold() in known for leaf in _leaves(answer)
+    )
 
 
 def _unanswerable(sample: list[Example]) -> bool:
@@ -167,22 +171,99 @@ def _unanswerable(sample: list[Example]) -> bool:
     return not _most(offered) or _most([len(answers[_seen(e)]) > 1 for e in sample])
 
 
-def _label_warnings(data: Dataset) -> Iterator[str]:
-    """Lists in the prompt template whose default form does not suit the answers."""
-    first = data.sample[0]
-    for column in dict.fromkeys(field.column for field in data.layout.fields if not field.style):
-        cells = [(lookup(e.columns, column), e) for e in data.sample if isinstance(e.prompt, str)]
-        lists = [(choices(v), e.answer) for v, e in cells if v and isinstance(v, list)]
-        if _most([not _is_among(answer, [*items, *items.values()]) for items, answer in lists]):
-            problem = f"is labelled A, B, C, but answers such as {excerpt(first.answer)} are not"
-        elif _most([isinstance(v, str) and _picks(e.answer, structure(v)) for v, e in cells]):
-            problem = "is a list stored as text, so its items get no labels"
-        else:
-            continue
+def label_warnings(data: Dataset, compared: bool) -> Iterator[str]:
+    """Choices whose labels do not suit the answers. `compared`: a built-in reward compares the
+    response with the answer as it is stored, while another reward may translate it."""
+    has_lists = False
+    for field in dict.fromkeys(data.layout.fields):
+        stored = [(lookup(e.columns, field.column), e.answer) for e in data.sample]
+        stored = [(value, answer) for value, answer in stored if not is_chat(value)]
+        rows = [
+            (v, a) for value, a in stored if isinstance(v := structure(value), list | dict) and v
+        ]
+        has_lists |= bool(rows)
+        problem = "" if field.style else _default_form_problem(stored)
+        if not problem and compared and _most([_picks(a, options) for options, a in rows]):
+            problem = _label_problem(rows, field.style)
+        if problem:
+            column = field.column
+            styles = [s for s in LABELLED if all(_is_label(a, choices(v, s)) for v, a in rows)]
+            remedy = " or ".join(f"{{{column}:{style}}}" for style in styles) or (
+                f"{{{column}:lines}} or {{{column}:commas}} if the answers are no labels, or else "
+                "store each answer as its label is shown"
+            )
+            written = ":".join(filter(None, (column, field.style)))
+            yield f"{data.name}: {{{written}}} in data.prompt_template {problem}; write {remedy}"
+    if compared and not has_lists and _numbers_for_letters(data.sample):
         yield (
-            f"{data.name}: {{{column}}} in data.prompt_template {problem}; write {{{column}:A}}, "
-            f"{{{column}:0}} or {{{column}:1}} for labels, or {{{column}:commas}} for none"
+            f"{data.name}: the prompts label their choices A, B, C, but answers such as "
+            f"{excerpt(data.sample[0].answer)} are positions, so the right letter gets no reward; "
+            "store the letters as answers, or number the choices"
         )
+
+
+def _default_form_problem(stored: list[tuple[Any, Any]]) -> str:
+    lists = [(choices(v), answer) for v, answer in stored if v and isinstance(v, list)]
+    if _most([not _is_among(answer, [*items, *items.values()]) for items, answer in lists]):
+        return f"is labelled A, B, C, but answers such as {excerpt(lists[0][1])} are not"
+    if _most([isinstance(v, str) and _picks(answer, structure(v)) for v, answer in stored]):
+        return "is a list stored as text, so its items get no labels"
+    return ""
+
+
+def _label_problem(rows: list[tuple[Any, Any]], style: str) -> str:
+    """One row is enough: if answers count from 0 and labels from 1, most still are labels."""
+    for options, answer in rows:
+        if not _picks(answer, options):
+            continue
+        if style in ("", *LABELLED):
+            if not _is_label(answer, labels := choices(options, style)):
+                return (
+                    f"is labelled {', '.join(list(labels)[:10])}, but answers such as "
+                    f"{excerpt(answer)} are not, so the right label gets no reward"
+                )
+            continue
+        items = list(choices(options).values())
+        own_labels = [found[1] for item in items if (found := _OWN_LABEL.match(item))]
+        if style == "json" and (isinstance(options, dict) or isinstance(options[0], dict)):
+            own_labels += choices(options)
+        if not _is_among(answer, items + own_labels):
+            return f"shows no labels, but answers such as {excerpt(answer)} are none of its items"
+    return ""
+
+
+def _is_label(answer: Any, labels: dict[str, str]) -> bool:
+    return any(leaf.removesuffix(".0") in labels for leaf in _leaves(answer))
+
+
+def _numbers_for_letters(sample: list[Example]) -> bool:
+    """Whether the prompts' own text has lettered choices, and the answers are their positions."""
+    lettered, quoted = [], []
+    for example in sample:
+        offered, answer = dict(_LETTERED.findall(_seen(example))), str(example.answer)
+        lettered.append(
+            offered.keys() >= {"A", "B"} and answer in map(str, range(len(offered) + 1))
+        )
+        quoted.append(answer in offered.values())
+    return _most(lettered) and not all(quoted)
+
+
+def shown_answers(data: Dataset) -> list[str]:
+    """The fields of the prompt template that reveal the answer without saying so: its column, a
+    part of it, or another answer column that agrees with it."""
+
+    def reveals(column: str) -> bool:
+        ours, theirs = f"{fold(column)}.", f"{fold(data.layout.answer)}."
+        if ours.startswith(theirs) or theirs.startswith(ours):
+            return True
+        if fold(column.rpartition(".")[2]) not in map(fold, ANSWER_COLUMNS):
+            return False
+        values = [(lookup(e.columns, column), e.answer) for e in data.sample]
+        texts = [(str(v), str(answer)) for v, answer in values if not isinstance(v, list | dict)]
+        return _most([_has_word(a, b) or _has_word(b, a) for a, b in texts])
+
+    columns = dict.fromkeys(field.column for field in data.layout.fields if not field.shown)
+    return list(filter(reveals, columns)) if data.layout.answer else []
 
 
 def _leaves(value: Any, depth: int = READ_DEPTH) -> list[str]:

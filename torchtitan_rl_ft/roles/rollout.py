@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.rules.evaluation import require_context
+from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
@@ -250,6 +251,7 @@ async def _load_plugins(
 
     context = PluginContext(resolved.sections.rl.seed, codec.tokenizer, model_folder(resolved))
     require_context(resolved, context.model_path)
+    run_date.load(resolved.run_folder.path, record=True)
     source = plugins.open_source(resolved.sections, context)
     environment = await stack.enter_async_context(
         open_environment(resolved, context, codec, warn, step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from typing import Literal
 
 import numpy as np
@@ -50,15 +51,29 @@ class OwnAdvantages:
 
     def __init__(self, spec: str, samples: int) -> None:
         self._spec, self._function = spec, loading.function(self.KEY, spec)
-        for rewards in (np.arange(samples) % 2.0, np.zeros(samples)):
-            self(rewards, np.arange(samples) + 1, np.zeros(samples, bool))
+        self._undefined = {0}  # numbers of judged samples
+        self.warning = ""
+        self._try(np.arange(samples) % 2.0, np.zeros(samples))
+        for judged in range(1, samples):
+            try:
+                with warnings.catch_warnings(action="ignore"):
+                    self._try(np.arange(1, judged + 1) % 2.0, np.zeros(judged))
+            except ConfigError as e:
+                self._undefined.add(judged)
+                if judged > 1:  # one sample has no signal for the built-in advantages either
+                    self.warning = f"groups with only {judged} judged samples get advantage 0: {e}"
+
+    def _try(self, *groups: np.ndarray) -> None:
+        for rewards in groups:
+            self(rewards, np.arange(len(rewards)) + 1, np.zeros(len(rewards), bool))
 
     def __call__(
         self, rewards: np.ndarray, lengths: np.ndarray, truncated: np.ndarray
     ) -> np.ndarray:
-        """The function sees only the samples that have a reward. The others get 0."""
+        """The function sees only the samples that have a reward. The others get 0, and so does
+        a group with too few of them for the function, such as one for a standard deviation."""
         known, advantages = np.isfinite(rewards), np.zeros(len(rewards), np.float32)
-        if not known.any():
+        if known.sum() in self._undefined:
             return advantages
         where = f"{self.KEY} = {self._spec!r} on the rewards {rewards[known].tolist()}"
         offered = {"lengths": lengths[known], "truncated": truncated[known].astype(bool)}

@@ -22,8 +22,14 @@ from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext, Prompt
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
+from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
-from torchtitan_rl_ft.rollout.reward_probe import reference_warning, with_reference
+from torchtitan_rl_ft.rollout.reward_probe import (
+    open_tag,
+    reference_warning,
+    repeated_tag_warnings,
+    with_reference,
+)
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -112,12 +118,21 @@ class Inputs:
         for name, prompts in self._probed.items():
             if warning := await reference_warning(rewards, self.codec, prompts, timeout_s):
                 warn(f"evaluation set {name}: {warning}" if name else warning)
+        if prompt := self._with_open_tag:
+            for warning in await repeated_tag_warnings(rewards, self.codec, prompt, timeout_s):
+                warn(warning)
+
+    def check_advantages(self, warn: Warn) -> None:
+        if (own := own_advantages(self.resolved.sections.rl)) and own.warning:
+            warn(own.warning)
 
     async def check_reward_in_worker(self, warn: Warn) -> None:
         """These calls can neither end this process nor change the state of its rewards."""
         config = self.resolved.sections
         specs = reward_specs(config.rl.reward)
-        if config.environment.key or any(map(self._may_share_state, specs)) or not self._probed:
+        if config.environment.key or any(map(self._may_share_state, specs)):
+            return
+        if not (self._probed or self._with_open_tag):
             return
         isolated = self.resolved.with_overrides([Override("rl.isolate_rewards", True)])
         rewards = await open_rewards(isolated, self.context, logger.info)
@@ -145,6 +160,16 @@ class Inputs:
             for name in sorted(sets)
             if (found := with_reference([p for p in sets[name] if self._length(p) <= limit]))
         }
+
+    @functools.cached_property
+    def _with_open_tag(self) -> Prompt | None:
+        if self.resolved.sections.environment.key:
+            return None
+        prompts = [
+            *self.prompts(CANDIDATE_ROWS),
+            *(p for s in self.held_out for p in s.prompts[:1]),
+        ]
+        return next((prompt for prompt in prompts if open_tag(prompt.text)), None)
 
     def _length(self, prompt: Prompt) -> int:
         return len(self.codec.encode(prompt.text)) + self._added_by_reset
@@ -215,6 +240,7 @@ async def _check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn)
         if note is None or inputs.dataset is None:  # else `torchtitan run` has printed them
             for warning in inputs.warnings():
                 warn(warning)
+        inputs.check_advantages(warn)
         await inputs.check_reward_in_worker(warn)
     except Exception as e:  # the user's code; the job reports what fails when it needs it
         logger.info("the input checks did not finish", exc_info=True)

@@ -9,6 +9,7 @@ from typing import Any
 from torchtitan_rl_ft.config.derived import debug_mode, start_state
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.config.sections.data import paths_of
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -27,11 +28,17 @@ def open_source(
     from torchtitan_rl_ft.data.locate import is_hub_name
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
-    paths = [data.path, *(table.path for table in data.sets)]
+    paths = [path for each in (data, *data.sets) for path in paths_of(each.path)]
     pinned = continues and journaling and any(map(is_hub_name, paths))
     cursor = _cursor(sections) if pinned else None
     return DatasetSource(
-        data, context, sections.rl.eval_prompts, cursor, sections.environment, sections.rl.epochs
+        data,
+        context,
+        sections.rl.eval_prompts,
+        cursor,
+        sections.environment,
+        sections.rl.epochs,
+        sections.rl,
     )
 
 

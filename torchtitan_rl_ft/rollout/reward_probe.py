@@ -1,4 +1,4 @@
-"""Checks that a job's reward prefers the reference answer to a wrong one."""
+"""Checks that a job's reward prefers the reference answer to a wrong one, and can be earned."""
 
 from __future__ import annotations
 
@@ -65,6 +65,59 @@ async def reference_warning(
     )
 
 
+def open_tag(prompt: str) -> str:
+    """The tag, such as `<think>`, that a prompt opens for the response. Empty if there is none."""
+    found = re.search(r"(<\w+>|\[THINK\])$", prompt.rstrip()[-80:])
+    return found[0] if found else ""
+
+
+async def repeated_tag_warnings(
+    rewards: WeightedRewards, codec: Codec, prompt: Prompt, timeout_s: float
+) -> list[str]:
+    """Names each function that gives its best score only if the response repeats `open_tag`."""
+    tag, answer = open_tag(prompt.text), final_answer(_reference(prompt.answer)) or "1"
+    end = tag.replace("start", "end") if "start" in tag else f"{tag[0]}/{tag[1:]}"
+    rests = [
+        f"{inner}So.{inner}{end}{gap}{form % answer}"
+        for inner, gap in (("", ""), ("", " "), ("\n", "\n"), ("\n", "\n\n"))
+        for form in (
+            "%s",
+            "\\boxed{%s}",
+            f"<answer>{inner}%s{inner}</answer>{inner}",
+            f"<answer>{inner}%s{inner}</answer>",
+        )
+    ]
+    rests += [f"So.{end}<{name}>{answer}</{name}>" for name in _tags(prompt)]
+
+    async def best(*starts: str) -> dict[str, float]:
+        found: dict[str, float] = {}
+        for text in dict.fromkeys(start + rest for start in starts for rest in rests):
+            judged = await rewards.judge(prompt, [codec.as_sampled(text)])
+            for term in rewards.terms:
+                value = judged.scores[term.name][0].value
+                value = -math.inf if value is None else value * term.weight
+                found[term.name] = max(value, found.get(term.name, value))
+        return found
+
+    try:
+        async with asyncio.timeout(timeout_s):
+            # Another tag rules out a reward for length, and the repetition a random one.
+            repeated, usual, again = await best(tag), await best("", _altered(tag)), await best(tag)
+    except (RewardFailed, TimeoutError):
+        return []
+    return [
+        f"the reward {name} gives {_shown(score)} to a response that starts with {tag}, and at "
+        f"most {_shown(usual[name])} without it. The prompt already ends with {tag}, so the model "
+        "does not write it: make that tag optional in the function"
+        for name, score in repeated.items()
+        if usual[name] < score == again[name]
+    ]
+
+
+def _tags(prompt: Prompt) -> list[str]:
+    return list(dict.fromkeys(re.findall(r"</(\w+)>", prompt.text)))[:4]
+
+
 async def _reward(rewards: WeightedRewards, codec: Codec, prompt: Prompt, text: str) -> float:
     """Minus infinity if the response is unjudged. Raises RewardFailed."""
     judged = await rewards.judge(prompt, [codec.as_sampled(text)])
@@ -83,7 +136,7 @@ def _pairs(prompt: Prompt) -> Iterator[tuple[str, str]]:
     right = final_answer(reference)
     wrong = _altered(right)
     # The prompt may ask for tags of its own, or open the thinking block.
-    tags = list(dict.fromkeys(re.findall(r"</(\w+)>", prompt.text)))[:4]
+    tags = _tags(prompt)
     formats = [*_FORMATS, "\n".join(f"<{tag}>\n%s\n</{tag}>" for tag in tags) or "%s"]
     formats += [f"<{tag}>%s</{tag}>" for tag in tags]
     if prompt.text.rstrip().endswith("<think>"):

@@ -28,10 +28,10 @@ def anchor_paths(values: Values, folder: Path) -> None:
     """Make those relative paths absolute that exist in `folder`."""
     data, rl, environment = (values.get(name, {}) for name in ("data", "rl", "environment"))
     for key in data.keys() & {"path", "eval_path"}:
-        data[key] = _anchored(data[key], folder)
+        data[key] = _all_anchored(data[key], folder)
     for table in data.get("eval_sets", ()):
         if "path" in table:
-            table["path"] = _anchored(table["path"], folder)
+            table["path"] = _all_anchored(table["path"], folder)
     for section in (rl, environment):
         for key in section.keys() & _PLUGIN_KEYS:
             section[key] = _anchored_plugin(section[key], folder)
@@ -52,6 +52,12 @@ def anchor_models(values: Values, folder: Path) -> None:
             group["model"] = _anchored(group["model"], folder)
     if os.sep in rollout["engine_python"]:
         rollout["engine_python"] = _anchored(rollout["engine_python"], folder)
+
+
+def _all_anchored(paths: str | list[str], folder: Path) -> str | list[str]:
+    if isinstance(paths, str):
+        return _anchored(paths, folder)
+    return [_anchored(path, folder) for path in paths]
 
 
 def _anchored(path: str, folder: Path) -> str:

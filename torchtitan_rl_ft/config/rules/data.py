@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.rules.job import CheckedJob
-from torchtitan_rl_ft.config.sections.data import DataSection
+from torchtitan_rl_ft.config.sections.data import DataSection, paths_of
 
 # What TOML makes of "data\train.csv", "\boxed{}" and "\frac".
 _LOST_BACKSLASH = {
@@ -40,13 +40,17 @@ def data_section(job: CheckedJob) -> Iterator[str]:
     if data.eval_subset and not (data.eval_path or data.eval_split):
         yield job.broken("set data.eval_path or data.eval_split too", "data.eval_subset")
     for key, pattern in _LOST_BACKSLASH.items():
-        if re.search(pattern, getattr(data, key)):
+        if re.search(pattern, "".join(getattr(data, key))):
             yield job.broken(_QUOTES, f"data.{key}")
         for i, table in enumerate(data.eval_sets):
-            if re.search(pattern, getattr(table, key, "")):
+            if re.search(pattern, "".join(getattr(table, key, ""))):
                 origin = job.resolved.origins["data.eval_sets"]
                 yield f"{_QUOTES}: data.eval_sets[{i}].{key} ({origin})"
-    if not data.path:
+    paths = [("path", data.path), ("eval_path", data.eval_path)]
+    for key, value in paths + [("eval_sets", table.path) for table in data.eval_sets]:
+        if value == [] or "" in paths_of(value):
+            yield job.broken("a list of paths needs at least one, and no empty one", f"data.{key}")
+    if data.path == "":
         if job.resolved.sections.rl.epochs:
             yield job.broken("only data.path has a known size; use training.steps", "rl.epochs")
         default = DataSection()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
 import types
 import typing
 from typing import Any, Literal, Union, get_args, get_origin
@@ -15,6 +16,8 @@ from torchtitan_rl_ft.config.errors import near_miss
 
 _SCALARS = {bool: "bool", int: "int", float: "float", str: "str"}
 _NONE_WORDS = ("none", "None", "null")
+_LIST = re.compile(r"""\[(\s*["'].*|[^]]*]?)""", re.DOTALL)
+"""Unlike a glob such as `[ab]*.jsonl`."""
 
 
 class WrongValue(ValueError):
@@ -105,8 +108,11 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.optional and text in _NONE_WORDS:
             return None
         match self.base:
-            case "str" if self.item is None or not text.lstrip().startswith("["):
+            case "str" if self.item is None or not _LIST.fullmatch(text.strip()):
                 return self.accept(text)
+            case "str" if '"' not in text and text.rstrip().endswith("]"):  # as Hydra takes lists
+                parts = re.findall(r"\s*'([^']*)'|\s*([^,\s][^,]*)", text.strip()[1:-1])
+                return [quoted or bare.strip() for quoted, bare in parts]
             case "bool":
                 if text.lower() in ("true", "false"):
                     return text.lower() == "true"

@@ -10,6 +10,11 @@ from torchtitan_rl_ft.config.ranges import BELOW_ONE, Range
 _ROW_SIZES = Range(lambda x: 0 < x <= 1 << 30, "be from 1 byte to 1 GiB", "[1, 2^30]")
 
 
+def paths_of(value: str | list[str]) -> list[str]:
+    """The paths that a key names."""
+    return [value] * bool(value) if isinstance(value, str) else value
+
+
 @dataclass(kw_only=True, slots=True)
 class EvalSet:
     """One `[[data.eval_sets]]` table."""
@@ -17,7 +22,7 @@ class EvalSet:
     name: str
     """Name in metrics and reports. Rewards get it in the column eval_set."""
 
-    path: str = ""
+    path: str | list[str] = ""
     """The set's prompts, in the forms of data.path. Empty: a split of data.path or, without a
     split, rows that are held out of it."""
 
@@ -45,11 +50,11 @@ class EvalSet:
 
 @dataclass(kw_only=True, slots=True)
 class DataSection:
-    path: str = ""
-    """Training prompts: a file, a folder, a glob or a Hugging Face data set (docs/data.md).
-    Empty: prompts come from rl.data_source."""
+    path: str | list[str] = ""
+    """Training prompts: a file, a folder, a glob, a Hugging Face data set, or a list of these
+    (docs/data.md). Empty: prompts come from rl.data_source."""
 
-    eval_path: str = ""
+    eval_path: str | list[str] = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
 
     eval_sets: list[EvalSet] = field(default_factory=list)
