@@ -8,7 +8,7 @@ from chat_models import save_tokenizer
 from data_files import jsonl, sums, write
 
 from torchtitan_rl_ft.commands.preview import opened, preview
-from torchtitan_rl_ft.config.checks import check_inputs
+from torchtitan_rl_ft.config.checks import check, check_inputs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data import run_date
@@ -166,3 +166,8 @@ def test_mistakes_in_a_list_of_files(job, tmp_path):
             source_of(job(f"--data.path=[a.jsonl,{name}]"))
     for value in ("[]", '["a.jsonl", ""]'):
         assert "a list of paths" in check_inputs(job(f"--data.path={value}")).problems[0]
+
+
+def test_a_huge_lower_clip_is_told_how_to_say_no_bound(job):
+    (problem,) = check(job("--rl.loss=cispo", "--rl.clip_ratio_low=10")).problems
+    assert "1 means no lower bound" in problem

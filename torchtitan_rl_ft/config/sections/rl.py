@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Literal
 
 from torchtitan_rl_ft.config.ranges import (
@@ -15,6 +15,8 @@ from torchtitan_rl_ft.config.ranges import (
     PositiveInt,
 )
 from torchtitan_rl_ft.config.sections.rollout import TOP_K
+
+_LOWER_CLIP = replace(ZERO_TO_ONE, rule="be between 0 and 1 (with cispo, 1 means no lower bound)")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -55,7 +57,7 @@ class RLSection:
     """Your own per-token loss, as file.py:name or module:name (docs/algorithms.md). It replaces the
     formula of `loss`. With gspo, it receives one ratio per response. Empty: use `loss`."""
 
-    clip_ratio_low: Annotated[float, ZERO_TO_ONE] = 0.2
+    clip_ratio_low: Annotated[float, _LOWER_CLIP] = 0.2
     """grpo, gspo and cispo clip the importance ratio from below at 1 - clip_ratio_low. Only cispo
     allows 1, which is no bound."""
 
