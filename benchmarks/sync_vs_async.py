@@ -35,7 +35,7 @@ ASYNC = "--rl.mode async --rl.max_policy_age 2"
 UPDATES = "--rl.updates_per_batch 2 --optimizer.lr 1e-3"
 ARMS = {
     "sync": "",
-    "async_grpo": ASYNC,
+    "async_grpo": f"{ASYNC} --rl.clip_against engine",
     "async_tis": f"{ASYNC} --rl.loss tis",
     "sync_updates": UPDATES,
     "async_updates": f"{ASYNC} {UPDATES}",

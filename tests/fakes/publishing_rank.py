@@ -11,13 +11,15 @@ from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, Publi
 class Rank:
     """Plays the model and serving. `errors` has the error of the next request to each route."""
 
-    def __init__(self, path, sync=False, transport="nixl", precision=None, on_cluster=False):
+    def __init__(
+        self, path, sync=False, transport="nixl", precision=None, on_cluster=False, lora=None
+    ):
         self.run, self.status = RunFolder(path), {}
         self.reader, self.errors, self.asked, self.image = UploadReader(self.run), {}, [], b""
         shapes = [(1200, 1000), (3,), (0, 2), (70, 513)]  # the first has two chunks
         self.weights = {f"layer.{i}": torch.randn(shape) for i, shape in enumerate(shapes)}
         settings = PublishSettings(transport, path, 1 << 20, 1, sync, precision, on_cluster)
-        self.publish = PolicyPublisher(settings, self, self, GroupLink(), self.run).publish
+        self.publish = PolicyPublisher(settings, self, self, GroupLink(), self.run, lora).publish
 
     def tensors(self):
         return self.weights

@@ -214,7 +214,9 @@ def test_every_train_record_has_its_rollout_twin(rolled_out, one_group, two_grou
             row = done.job.metrics()[step - 1]
             assert record.metrics["loss"] == row["loss"]
             trained = record.arrays["loss_mask"] > 0
-            assert record.arrays["ratio"][trained].mean() == pytest.approx(row["ratio/mean"])
+            gap = (record.arrays["policy_logprobs"] - record.arrays["behaviour_logprobs"])[trained]
+            assert np.abs(gap).mean() == pytest.approx(row["logprob_diff/mean"], rel=1e-4)
+            assert record.arrays["ratio"][trained] == pytest.approx(np.exp(gap).clip(max=2))
         a, b = (r.arrays["policy_logprobs"] for r in records)
         np.testing.assert_allclose(a, b, atol=1e-4)
 

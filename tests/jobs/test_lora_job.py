@@ -4,6 +4,7 @@ import shutil
 
 import family_job
 import pytest
+import token_rewards
 import torch
 from moe_models import make_moe
 from peft_models import load, make_adapter
@@ -13,9 +14,12 @@ from weight_distance import load_weights, share_of_update
 from wrapped_models import make_wrapped, released_class
 
 from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.derived.lora import LoraRecord
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+from torchtitan_rl_ft.export.dcp import checkpoint_adapter
 from torchtitan_rl_ft.export.writer import ExportError, read_record
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
@@ -126,3 +130,32 @@ def test_other_families_train_with_two_groups_of_two_ranks(tmp_path, family):
     assert all("proj" in n and "experts" not in n for n in merged.state_dict().keys() - unchanged)
     expected = load(base, job.folder.path / "export_adapter", type(merged)).merge_and_unload()
     torch.testing.assert_close(merged.state_dict(), expected.state_dict(), rtol=0, atol=1e-6)
+
+
+def test_bfloat16_engines_get_dithered_weights_and_an_early_end_exports_exact_ones(tmp_path):
+    """Tensor parallelism shards weights by rows and by columns."""
+    (tmp_path / "train.csv").write_text("prompt,answer\n" + "".join(f"{n}>,0\n" for n in range(48)))
+    keys = {
+        "data.path": "train.csv",
+        "lora.rank": 4,
+        "rl.epochs": 1,
+        "rl.dynamic_sampling": True,
+        "fault_tolerance.replica_groups": 1,
+        "fault_tolerance.ranks_per_group": 2,
+        "parallelism.tensor_parallel_degree": 2,
+        "rollout.engine_args": ["--dtype=bfloat16"],
+        "rollout.weight_transport": "disk",
+    }
+    job = run_job(tmp_path, Case(keys, reward=token_rewards.rare))
+    run, step = job.folder, job.step()
+    assert "the data ran out" in job.out()
+    assert export_checkpoint(run.path, tmp_path / "out") == read_record(run.export)["step"] == step
+    exact = load_weights(tmp_path / "out")
+    torch.testing.assert_close(load_weights(run.export), exact, rtol=0, atol=0)
+
+    lora = LoraRecord.read(Resolved.read(run.path)).lora
+    factors = checkpoint_adapter(next(run.path.glob(f"checkpoint/step-{step}-*")), lora)
+    whole = factors.merge(load_weights(run.model), torch.bfloat16)
+    served = load_weights(next(run.weights.glob(f"step-{step}-*")))
+    assert all(torch.equal(served[name], whole[name].bfloat16()) for name in whole)
+    assert not all(torch.equal(served[name], exact[name].bfloat16()) for name in whole)

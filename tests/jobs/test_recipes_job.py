@@ -4,9 +4,13 @@ is killed once, and after four steps every response is right."""
 import json
 
 import pytest
+import torch
 from job_run import Job
+from weight_distance import load_weights
 
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.export.checkpoint import export_checkpoint
+from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
@@ -38,6 +42,7 @@ KEYS = {
     "rl.max_dropped_batches": 5,
     "rollout.max_response_tokens": 8,
     "rollout.engines": 1,
+    "rollout.engine_args": '["--dtype=bfloat16"]',
     "rollout.save_debug_rollout_data": "rollouts/{rollout_id}.safetensors",
     "fault_tolerance.replica_groups": 1,
     "training.steps": 9,
@@ -79,7 +84,8 @@ def test_batches_have_a_signal_before_the_penalty(job):
         assert 0 < row["reward/unfiltered"] < 1
 
 
-def test_on_policy_samples_are_within_the_narrow_clip_range(job):
+def test_the_narrow_clip_does_not_act_on_the_noise_of_a_bfloat16_engine(job):
+    assert all(row["logprob_diff/mean"] > 1e-3 for row in job.metrics())
     assert all(row["ratio/clipped"] == 0 and row["grad_norm"] > 0 for row in job.metrics())
 
 
@@ -89,3 +95,11 @@ def test_the_mastered_task_ends_with_an_evaluated_and_exported_model(job):
     assert (last.step, last.data["reward"]) == (4, 1.0)
     assert json.loads((job.folder.export / "export.json").read_text())["step"] == 4
     assert job.newest_checkpoint() == 4
+
+
+def test_the_early_end_exports_the_trainers_weights_and_not_the_engines(job, tmp_path):
+    assert read_record(job.folder.export)["published_dtype"] == "bfloat16"
+    export_checkpoint(job.folder.path, tmp_path / "out")
+    exported = load_weights(job.folder.export)
+    torch.testing.assert_close(exported, load_weights(tmp_path / "out"), rtol=0, atol=0)
+    assert any((t != t.bfloat16()).any() for t in exported.values())

@@ -38,8 +38,9 @@ def train(folder, model, **layout):
         return run
 
 
-def assert_first_step_is_that_of_padded_rows(run, path, tolerance=1e-5, kind="grpo"):
-    """The KL term has no gradient yet, because the policy equals the reference."""
+def assert_first_step_is_that_of_padded_rows(run, path, tolerance=1e-5, kind="tis"):
+    """The KL term has no gradient yet, because the policy equals the reference. `kind` clips
+    against the engine; a job that does not has the gradient of tis."""
     spec = build_model_spec("qwen3", "hf", str(path))
     model, dump = spec.model.build(), trained(run.run.path, 1)
     model.init_states()
@@ -69,8 +70,7 @@ def tiny(folder, tied):
     return make_tiny_model(folder / "model", 0, TinySpec(tie_word_embeddings=tied))
 
 
-# Rounding moves tokens across the clip of grpo, where its gradient jumps.
-BFLOAT16 = {"training__mixed_precision_param": "bfloat16", "rl__loss": "tis"}
+BFLOAT16 = {"training__mixed_precision_param": "bfloat16"}
 SETTINGS = {
     "bfloat16_fsdp": {"groups": 1, "ranks": 2, **BFLOAT16},
     "bfloat16_tp": TP | BFLOAT16,

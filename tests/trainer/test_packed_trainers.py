@@ -29,7 +29,7 @@ def test_packed_rows_under_fsdp_and_tp_give_the_gradient_of_padded_rows(tmp_path
 def test_other_settings_give_the_same_gradient(tmp_path, name):
     model = tiny(tmp_path, tied=name != "bfloat16_tp")
     run = train(tmp_path / "run", model, **SETTINGS[name])
-    comparison = {"tolerance": 4e-2, "kind": "tis"} if "bfloat16" in name else {}
+    comparison = {"tolerance": 4e-2} if "bfloat16" in name else {}
     assert_first_step_is_that_of_padded_rows(run, model, **comparison)
 
 
@@ -44,7 +44,9 @@ GSPO_LAYOUTS = {
 @pytest.mark.parametrize("name", GSPO_LAYOUTS)
 def test_gspo_has_the_ratios_of_whole_samples_in_any_layout(tmp_path, name):
     model = tiny(tmp_path, tied=name == "fsdp_tied")
-    run = train(tmp_path / "run", model, rl__loss="gspo", **GSPO_LAYOUTS[name])
+    run = train(
+        tmp_path / "run", model, rl__loss="gspo", rl__clip_against="engine", **GSPO_LAYOUTS[name]
+    )
     assert_first_step_is_that_of_padded_rows(run, model, kind="gspo")
 
 

@@ -59,9 +59,10 @@ def test_what_was_trained_is_dumped_once_per_committed_step(two_groups):
         assert dump.token == commits[row["step"]]["token"]
         mask = dump.arrays["loss_mask"] > 0
         assert (dump.arrays["policy_logprobs"][mask] < 0).all()
-        gap = np.abs(dump.arrays["policy_logprobs"] - dump.arrays["behaviour_logprobs"])[mask]
-        assert gap.mean() == pytest.approx(row["logprob_diff/mean"], rel=1e-4)
-        assert dump.arrays["ratio"][mask].mean() == pytest.approx(row["ratio/mean"], rel=1e-4)
+        gap = (dump.arrays["policy_logprobs"] - dump.arrays["behaviour_logprobs"])[mask]
+        assert np.abs(gap).mean() == pytest.approx(row["logprob_diff/mean"], rel=1e-4)
+        assert dump.arrays["ratio"][mask] == pytest.approx(np.exp(gap).clip(max=2), rel=1e-4)
+        assert row["ratio/mean"] == 1
 
 
 @pytest.mark.parametrize(

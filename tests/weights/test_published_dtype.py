@@ -1,7 +1,6 @@
 """Versions travel in the engines' dtype, unless that would change an engine's weights or an export;
 their size decides the shared memory and the time limits."""
 
-import asyncio
 import socket
 from types import SimpleNamespace
 
@@ -18,11 +17,7 @@ from torchtitan_rl_ft.config.derived.published import (
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.engines.launch import SGLangCommands
-from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.roles import serving
-from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
-from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
-from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import read_and_verify
@@ -131,23 +126,6 @@ def test_on_a_cluster_an_exported_step_goes_through_memory_that_has_room_for_it(
     best = {"export__best": True, "rl__eval_prompts": 4, "rl__eval_interval": 1}
     for values, nbytes in (({"export__final": False}, 2 + 2), ({}, 2 + 4), (best, 4 + 4)):
         assert shared_memory_bytes(job(cluster__launcher="ray", **values), 1, False) == nbytes
-
-
-@pytest.mark.parametrize(
-    "values, dtype, warns",
-    [
-        ({}, "bfloat16", True),
-        ({}, "float32", False),
-        ({"checkpoint__export_dtype": "bfloat16"}, "bfloat16", False),
-    ],
-)
-def test_an_export_of_rounded_weights_says_so(monkeypatch, values, dtype, warns):
-    monkeypatch.setattr(PolicyExporter, "_copy", lambda *_: dtype)
-    events = EventList()
-    asyncio.run(RunExports(job(**values), events).final(ServedPolicy(4, Version(3, "t"))))
-    causes = [event["cause"] for event in events.events]
-    assert len(causes) == warns
-    assert all("rounded to bfloat16; use `torchtitan export" in cause for cause in causes)
 
 
 def test_default_limits_grow_with_the_model_and_given_ones_do_not(monkeypatch):

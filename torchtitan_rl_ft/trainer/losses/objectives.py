@@ -16,8 +16,8 @@ import torch
 
 
 class TokenInputs(NamedTuple):
-    """Tensors of shape [B, S]. pi is the policy in training, mu the one that sampled the token.
-    With several updates per batch, mu is the policy in training before the first of them."""
+    """Tensors of shape [B, S]. pi is the policy in training, and mu the same before the batch's
+    first update. With rl.clip_against = "engine", mu is the policy that sampled the token."""
 
     logprob: torch.Tensor  # log pi
     advantage: torch.Tensor
