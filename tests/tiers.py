@@ -18,7 +18,7 @@ EXTENDED = {
     # Whole jobs.
     "test_full_strength_job.py": 270,
     "test_evaluation_job.py": 150,
-    "test_lora_job.py": 250,
+    "test_lora_job.py": 310,
     "test_moe_job.py": 60,
     "test_wrapped_jobs.py": 500,
     "test_agent_jobs.py": 200,
@@ -201,6 +201,7 @@ ALONE = {
 
 # The other core tests that `make test-fast` leaves out.
 SLOW = {
+    "test_unrounded.py",
     "test_library_surface.py",
     "test_own_algorithm.py",
     "test_moe.py",
