@@ -40,8 +40,8 @@ import checkpoint_probe  # noqa: E402
 import life_probe  # noqa: E402
 import offload_probe  # noqa: E402
 import simulated_device  # noqa: E402
-import slow_probe  # noqa: E402
 import step_probe  # noqa: E402
+import stretching  # noqa: E402
 import torch  # noqa: E402
 import trainer_fault  # noqa: E402
 import window_probe  # noqa: E402
@@ -185,7 +185,7 @@ def main() -> int:
     life_probe.install(append)
     checkpoint_probe.install()
     offload_probe.install()
-    slow_probe.install()
+    stretching.install()
     return entry.main()
 
 

@@ -1,13 +1,13 @@
 """Slow work is waited for, and hung work is killed. Supervisor, ledger and trainers are real
 (fakes/trainers_job.py), and batches are sealed ahead, as in async mode."""
 
-import contextlib
 import json
 import sys
 import time
 
 import pytest
 from job_run import FAKES, SUPERVISOR, Job
+from stretching import stretched
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.files import write_atomic
@@ -38,14 +38,8 @@ def train(job, groups, steps=2):
     )
 
 
-@contextlib.contextmanager
-def slow(job, work, piece_s, *ranks):
-    paths = [job.folder.path / f"slow-{work}-{rank}" for rank in ranks]
-    for path in paths:
-        write_atomic(path, str(piece_s).encode())
-    yield
-    for path in paths:
-        path.unlink()
+def slow(job, work, seconds, *ranks):
+    return stretched(job.folder.path, *ranks, **{work: seconds})
 
 
 def outlast(job, phase, seconds):
@@ -71,7 +65,7 @@ def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
     start(job, keys)
     train(job, 2)
     at = job.step()
-    with slow(job, "compute", 3, "1.0"):
+    with slow(job, "compute", 8, "1.0"):
         job.wait_event(Kind.REFUSE)
         train(job, 2, steps=1)
     train(job, 2)
@@ -92,10 +86,10 @@ def test_a_slow_publish_or_save_costs_none_of_three_groups_a_step(job):
     start(job, {"fault_tolerance.replica_groups": 3, "rl.groups_per_step": 3})
     train(job, 3)
     at, heals, ranks = job.step(), job.events(Kind.HEAL), ("0.0", "1.0", "2.0")
-    with slow(job, "publish", 0.15, *ranks):
+    with slow(job, "publish", 4, *ranks):
         outlast(job, "publish", 2.5)
         job.wait_step(job.step() + 3)
-    with slow(job, "save", 0.3, *ranks):
+    with slow(job, "save", 30, *ranks):
         outlast(job, "checkpoint", 7)
     train(job, 3)
     assert {m["participants"] for m in job.metrics()[at:]} == {3}
@@ -118,15 +112,15 @@ def test_saves_and_restores_are_killed_only_once_they_stop(job):
     }
     start(job, keys)
     train(job, 1)
-    with slow(job, "save", 0.5, "0.1"):
+    with slow(job, "save", 40, "0.1"):
         outlast(job, "checkpoint", 12)
         step = job.step()
     train(job, 1)
     assert step in {e.step for e in job.events(Kind.CHECKPOINT)}
     assert not job.events(Kind.FAULT) and job.attempts("trainer-0") == 1
 
-    with slow(job, "restore", 0.5, "0.1"):
-        with slow(job, "save", 3600, "0.1"):
+    with slow(job, "restore", 40, "0.1"):
+        with slow(job, "save", 1e6, "0.1"):
             job.wait_event(Kind.SPAWN, 2, subject="trainer-0")
         outlast(job, "attach", 12)
     train(job, 1)
