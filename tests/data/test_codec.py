@@ -100,7 +100,7 @@ def test_dropout_and_a_class_of_another_vocabulary_are_ignored(tmp_path):
 
 @pytest.mark.parametrize("tokens", [[], {"x": {}}, {"300": {"content": 3}}])
 def test_malformed_added_tokens_are_one_error(tmp_path, tokens):
-    with pytest.raises(ModelConfigError, match="added tokens .* are malformed"):
+    with pytest.raises(ModelConfigError, match="refuses the tokenizer files .* save the tokenizer"):
         Codec.of(save_tokenizer(tmp_path, added_tokens_decoder=tokens))
 
 

@@ -143,3 +143,27 @@ def test_end_tokens_come_from_all_three_places(folder):
     (folder / "generation_config.json").write_text('{"eos_token_id": [7, 0]}')
     (folder / "tokenizer_config.json").write_text('{"eos_token": {"content": ">"}}')
     assert Codec.of(folder).end_ids == (0, 2, 7, 13)
+
+
+def test_attn_factor_scales_the_amplitude_of_yarn(tmp_path):
+    """transformers ignores SGLang's key, but takes the whole amplitude as `attention_factor`."""
+    folder, tokens = make_model(tmp_path / "model", "qwen2-yarn"), torch.arange(16)[None]
+    yarn = read_hf_config(folder)["rope_scaling"]
+    edit_config(folder, {"rope_scaling": yarn | {"attention_factor": 1.0}})
+    expected = transformers_model(folder)(tokens).logits
+    edit_config(folder, {"rope_scaling": yarn | {"attn_factor": 0.8782488562869419}})
+    assert problems(folder) == []
+    torch.testing.assert_close(titan_model(folder)(tokens), expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("scaling", "limit"), [(None, 512), ({"type": "linear", "factor": 2}, 1024)]
+)
+def test_samples_and_rows_must_fit_the_context(folder, scaling, limit):
+    edit_config(folder, {"rope_scaling": scaling})
+    keys = (f"--rollout.max_response_tokens={limit - 10}", "--rollout.max_prompt_tokens=10")
+    assert problems(folder, *keys, f"--training.seq_len={limit}") == []
+    (problem,) = problems(folder, *keys, f"--training.seq_len={limit + 1}")
+    assert f"{limit} tokens: lower training.seq_len" in problem
+    (problem,) = problems(folder, keys[0], "--rollout.max_prompt_tokens=11")
+    assert f"can have {limit} tokens" in problem and "rollout.max_response_tokens" in problem

@@ -3,7 +3,8 @@
 import pytest
 import serving_role
 import torch
-from hf_models import make_model, titan_model, transformers_model
+from hf_models import VARIANTS, make_model, titan_model, transformers_model
+from model_configs import edit_config
 from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
@@ -30,13 +31,17 @@ def train(run):
 @pytest.fixture(scope="module", params=KEYS)
 def trained(request, tmp_path_factory):
     path = tmp_path_factory.mktemp(request.param)
+    model = make_model(path / "initial", request.param)
+    if "yarn" in request.param:
+        yarn = VARIANTS[request.param]["rope_scaling"]
+        edit_config(model, {"rope_scaling": yarn | {"attn_factor": 0.8}})
     run = TrainerRun(
         path,
         steps=2,
         groups=1,
         ranks=2,
         forked=True,
-        model__hf_assets_path=make_model(path / "initial", request.param),
+        model__hf_assets_path=model,
         checkpoint__last_save_in_hf=True,
         **KEYS[request.param],
     )

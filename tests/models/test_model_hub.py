@@ -168,6 +168,12 @@ def test_unusable_models_are_refused_before_their_weights_are_downloaded(hub):
     assert not hub.downloads & {WEIGHTS, "pytorch_model.bin"}
 
 
+def test_an_adapter_in_a_subfolder_is_named(hub, capsys):
+    hub.commits[OLD]["lora_adapter/adapter_config.json"] = b"{}"
+    provide_model(job())
+    assert "adapter in lora_adapter is not applied" in capsys.readouterr().err
+
+
 def test_paths_are_not_hub_names(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "acme/local").mkdir(parents=True)

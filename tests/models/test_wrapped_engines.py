@@ -3,8 +3,11 @@
 import pytest
 import serving_role
 import torch
+from fine_tunes import save_again
 from safetensors.torch import load_file, save_file
 from wrapped_models import make_wrapped, released_class
+
+from torchtitan_rl_ft.models.conversion import Conversion
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 PROMPT = [3 + i * i % 13 for i in range(70)]
@@ -15,9 +18,19 @@ def greedy(role, name, prompt, tokens, n):
     return role.generate(name, input_ids=prompt, n=n, sampling=sampling)[-1]
 
 
-@pytest.mark.parametrize("variant", ["qwen3_5", "gemma3", "qwen3_5_text", "phi3-longrope"])
-def test_an_engine_equals_transformers_whatever_its_batch(tmp_path, monkeypatch, variant):
-    initial, trained = (make_wrapped(tmp_path / name, variant) for name in ("initial", "trained"))
+def after_a_save(folder, variant):
+    source = make_wrapped(folder / "released", variant)
+    Conversion.of(save_again(source, folder / "saved", "rebuilt")).write(folder / "converted")
+    return folder / "converted"
+
+
+@pytest.mark.parametrize(
+    ("variant", "make"),
+    [(name, make_wrapped) for name in ("qwen3_5", "gemma3", "qwen3_5_text", "phi3-longrope")]
+    + [(name, after_a_save) for name in ("gemma3", "ministral")],
+)
+def test_an_engine_equals_transformers_whatever_its_batch(tmp_path, monkeypatch, variant, make):
+    initial, trained = (make(tmp_path / name, variant) for name in ("initial", "trained"))
     tensors = {}
     for shard in sorted(trained.glob("*.safetensors")):
         tensors |= {n: t + 0.05 * torch.randn(t.shape) for n, t in load_file(shard).items()}

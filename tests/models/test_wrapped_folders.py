@@ -101,9 +101,9 @@ def test_a_multimodal_folder_must_be_whole(tmp_path):
         save_file({n: t.clone() for n, t in load_file(shard).items() if "visual" not in n}, shard)
     (problem,) = problems(folder)
     assert "processor_config.json and tensors named model.visual." in problem
-    (folder / "config.json").write_text(json.dumps(CONFIGS["qwen3_5_text"]))
-    (problem,) = problems(folder)
-    assert "SGLang would not load model.language_model.embed_tokens" in problem
+    text = CONFIGS["qwen3_5_text"] | {"tie_word_embeddings": True}
+    (folder / "config.json").write_text(json.dumps(text))
+    assert problems(folder) == []
 
 
 def test_carried_tensors_are_counted_also_before_a_download(tmp_path):

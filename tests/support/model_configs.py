@@ -4,13 +4,14 @@ import json
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.config.rules.model import model_directory
+from torchtitan_rl_ft.config.rules.model import context, model_directory
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 
 
 def problems(folder, *more):
     resolved = resolve([f"--model.hf_assets_path={folder}", *more])
-    return list(model_directory(CheckedJob(resolved, Machine(), starting=True)))
+    job = CheckedJob(resolved, Machine(), starting=True)
+    return [*model_directory(job), *context(job)]
 
 
 def edit_config(folder, fields):

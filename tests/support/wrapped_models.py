@@ -145,6 +145,14 @@ CONFIGS = {
         "tie_word_embeddings": False,
         "torch_dtype": "bfloat16",
     },
+    "ministral": (SIZES | TOKENS)
+    | {
+        "architectures": ["MinistralForCausalLM"],
+        "model_type": "ministral",
+        "head_dim": 32,
+        "layer_types": ["full_attention", "sliding_attention"],
+        "sliding_window": 512,
+    },
     "phi3": PHI,
     "phi3-longrope": PHI
     | {

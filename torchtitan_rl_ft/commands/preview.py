@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.commands import preview_episode
-from torchtitan_rl_ft.config.derived.model_folder import preview_folder
+from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -150,7 +150,7 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
     """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
     in for a model that is not on this machine."""
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
-        folder = preview_folder(resolved, Path(scratch), required=not may_be_missing)
+        folder = converted_preview(resolved, Path(scratch), required=not may_be_missing)
         if stand_in := may_be_missing and not folder.exists():
             folder = make_tiny_model(Path(scratch) / "stand-in", 0)
         codec = load_codec(resolved, folder)

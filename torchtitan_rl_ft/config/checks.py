@@ -48,6 +48,7 @@ RULES = (
     learning.algorithm,
     learning.optimizer,
     *INPUT_RULES,
+    model.context,
     lora.problems,
     engines.serving,
     engines.secrets,
@@ -100,7 +101,8 @@ def check_inputs(resolved: Resolved) -> CheckReport:
     job = CheckedJob(resolved, Machine())
     ranges = job.declared_ranges("data", "rl", "environment")
     problems = [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
-    return CheckReport(problems, [*environment.warnings(job), *evaluation.warnings(job)])
+    warnings = [w for rules in (environment, evaluation, model) for w in rules.warnings(job)]
+    return CheckReport(problems, warnings)
 
 
 def check(
@@ -111,7 +113,7 @@ def check(
     problems = [problem for rule in RULES for problem in rule(job)]
     warnings = [
         w
-        for rules in (suspicious, unused_keys, evaluation, cluster, environment, lora)
+        for rules in (suspicious, unused_keys, evaluation, cluster, environment, model, lora)
         for w in rules.warnings(job)
     ]
     return CheckReport(problems, warnings)

@@ -14,7 +14,7 @@ from typing import Any
 from torchtitan_rl_ft.config import overlay, registry
 from torchtitan_rl_ft.config.derived.experts import check_experts
 from torchtitan_rl_ft.config.derived.lora import job_lora
-from torchtitan_rl_ft.config.derived.model_folder import model_errors, preview_folder
+from torchtitan_rl_ft.config.derived.model_folder import check_context, model_errors, preview_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.architecture import Architecture, Experts
@@ -102,6 +102,7 @@ def _size(resolved: Resolved, model_config: Any, folder: Path) -> tuple[ModelSiz
     else:
         arch, carried = _registry_architecture(model_config), 0
         check_experts(resolved, arch.experts, arch.hidden_dim)
+    check_context(resolved, arch)
     lora = job_lora(resolved, arch.tensor_shapes())
     return ModelSize.of(arch, carried=carried, adapter=lora.parameters if lora else 0), lora
 

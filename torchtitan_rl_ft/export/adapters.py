@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
-from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
+from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.export.writer import (
     ExportError,
@@ -21,9 +21,9 @@ from torchtitan_rl_ft.export.writer import (
 )
 from torchtitan_rl_ft.files import replacing_folder
 from torchtitan_rl_ft.models.families import read_architecture
-from torchtitan_rl_ft.models.files import ADAPTER_FILE
+from torchtitan_rl_ft.models.files import ADAPTER_FILE, TOKENIZER_PATTERNS, copy_metadata
 from torchtitan_rl_ft.models.hub import is_hub_name
-from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_config
+from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, in_text_model, peft_config
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
@@ -69,12 +69,16 @@ def write_adapter(
 ) -> None:
     """Write a folder that PEFT loads, atomically. Raises ConfigError, ExportError."""
     base = job.sections.model.hf_assets_path
-    base = base if is_hub_name(base) else str(model_folder(job).absolute())
+    base = base if is_hub_name(base) else str(source_folder(job).absolute())
     with export_folder(target, dtype, record) as folder:
         if (recorded := LoraRecord.read(job)) is None:
             raise ExportError(f"{metadata_folder(job)} describes no adapter")
         shapes = read_architecture(metadata_folder(job)).tensor_shapes()
-        config = peft_config(recorded.lora, shapes, base)
+        config = peft_config(recorded.lora, shapes, base, recorded.text_only)
+        if recorded.text_only:  # all keys change alike, so they keep their order
+            adapter = Weights({in_text_model(k): v for k, v in adapter.specs.items()}, adapter.data)
+        if recorded.own_tokenizer:
+            copy_metadata(metadata_folder(job), folder, TOKENIZER_PATTERNS)
         write_json(folder / ADAPTER_FILE, config | {"revision": job.get("model.revision") or None})
         write_weights(folder / ADAPTER_WEIGHTS, adapter, dtype)
 

@@ -32,9 +32,10 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.snapshot import superseded_versions
+from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, config_digest, read_hf_config
-from torchtitan_rl_ft.models.hub import has_weights
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
@@ -176,6 +177,9 @@ def _verify(path: Path) -> Marker:
 def _find_metadata(job: Resolved, marker: Marker, given: Path | None) -> Path:
     """A folder with a tokenizer and the config.json that the checkpoint was trained with."""
     folders = [given] if given else [metadata_folder(job), job.run_folder.model, model_folder(job)]
+    recorded = LoraRecord.read(job)
+    if given and ((recorded and recorded.own_tokenizer) or Conversion.of(given).needed):
+        folders.insert(0, metadata_folder(job))  # the run did not use these files as they are
     for folder in folders:
         if all((folder / name).is_file() for name in ("config.json", "tokenizer.json")):
             hf = read_hf_config(folder)

@@ -58,15 +58,20 @@ class Factors:
     def merge_folder(self, base: Path, trained: str) -> Weights:
         """The merged model in float32, read a tensor at a time. `trained` is the dtype in which
         the trainer held the base. Raises ModelConfigError, OSError."""
-        tied = read_architecture(base).tied_embeddings
+        model = read_architecture(base)
         files = [safe_open(base / name, framework="pt") for name in weight_files(base)]
-        sources = {n: file for file in files for n in file.keys() if not is_redundant(n, tied)}  # noqa: SIM118
+        sources = {
+            model.released_name(name): file.get_slice(name)
+            for file in files
+            for name in file.offset_keys()
+            if not is_redundant(name, model.tied_embeddings)
+        }
 
         def merged(name: str) -> np.ndarray:
-            weight = sources[name].get_tensor(name).to(getattr(torch, trained)).float()
+            weight = sources[name][...].to(getattr(torch, trained)).float()
             return raw_bytes(self.merge({name: weight})[name])
 
-        specs = {name: ("F32", file.get_slice(name).get_shape()) for name, file in sources.items()}
+        specs = {name: ("F32", tensor.get_shape()) for name, tensor in sources.items()}
         return Weights(specs, map(merged, sorted(specs)))
 
     def in_peft_format(self) -> Weights:

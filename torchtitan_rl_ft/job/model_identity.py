@@ -2,25 +2,33 @@
 
 from __future__ import annotations
 
+import tempfile
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer, job_conversion
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, LoraRecord, differences, job_lora
-from torchtitan_rl_ft.config.derived.model_folder import has_trainers, metadata_folder, model_folder
+from torchtitan_rl_ft.config.derived.model_folder import (
+    has_trainers,
+    metadata_folder,
+    model_folder,
+    source_folder,
+)
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.files import atomic_folder
-from torchtitan_rl_ft.models.files import copy_metadata
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
+from torchtitan_rl_ft.models.files import copy_metadata, has_weights
 from torchtitan_rl_ft.models.hf_config import (
     config_digest,
     configured_token_ids,
     read_hf_config,
     read_json,
 )
-from torchtitan_rl_ft.models.hub import has_weights
-from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS
-from torchtitan_rl_ft.models.tokenizer import named_tokens
+from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, is_for_text_model
+from torchtitan_rl_ft.models.tokenizer import named_tokens, tokenizer_query
 from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
 
@@ -35,18 +43,25 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
             if (lora := _lora_record(resolved)) is not None:
                 lora.write(copy)
+    if query := tokenizer_query(source):
+        query.keep_in(target)
+    if has_trainers(resolved) and isinstance(
+        model := read_architecture(source), WrappedArchitecture
+    ):
+        model.shapes_query.keep_in(target)
 
 
 def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
     """The parts in which the job's model differs from the run's. What the run has not recorded is
     read from the `earlier` job's model folder, if it exists. Raises ModelConfigError, OSError, and
     ConfigError for another LoRA adapter."""
-    kept, old, new = metadata_folder(resolved), model_folder(earlier), model_folder(resolved)
+    kept, old, new = metadata_folder(resolved), model_folder(earlier), source_folder(resolved)
     found = []
     if reference := next((f for f in (kept, old) if (f / "tokenizer.json").exists()), None):
-        before = _metadata(reference)
-        found = [part for part, value in _metadata(new).items() if value != before[part]]
-    if not found:
+        with tempfile.TemporaryDirectory() as scratch:
+            now = _metadata(job_conversion(resolved).preview(Path(scratch)))
+        found = [part for part, value in _metadata(reference).items() if value != now[part]]
+    if "config.json" not in found:  # another adapter may be why the tokenizer differs
         _require_same_lora(resolved)
     if (kept / DIGEST_FILE).exists():
         digest = (kept / DIGEST_FILE).read_text()
@@ -60,10 +75,16 @@ def model_differences(earlier: Resolved, resolved: Resolved) -> list[str]:
 def _lora_record(resolved: Resolved) -> LoraRecord | None:
     if not has_trainers(resolved):  # the folder may hold the checkpoints of another job
         return LoraRecord.read(resolved)
-    if (lora := job_lora(resolved, model_folder(resolved))) is None:
+    if (lora := job_lora(resolved, source_folder(resolved))) is None:
         return None
-    path = resolved.sections.lora.adapter_path
-    return LoraRecord(lora, weights_digest(Path(path), [ADAPTER_WEIGHTS]) if path else "")
+    if not (path := resolved.sections.lora.adapter_path):
+        return LoraRecord(lora, "")
+    return LoraRecord(
+        lora,
+        weights_digest(Path(path), [ADAPTER_WEIGHTS]),
+        own_tokenizer=adapter_tokenizer(resolved) is not None,
+        text_only=is_for_text_model(Path(path), lora),
+    )
 
 
 def _require_same_lora(resolved: Resolved) -> None:

@@ -13,12 +13,14 @@ from dataclasses import replace
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config.derived import start_state
+from torchtitan_rl_ft.config.derived.converted_model import job_conversion
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import (
+    converted_folder,
     has_trainers,
     model_errors,
-    model_folder,
     provide_model,
+    source_folder,
 )
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -224,10 +226,17 @@ def _check_dumps(resolved: Resolved) -> None:
 def prepare_model(resolved: Resolved) -> None:
     """Put the job's model where its roles read it. Raises ConfigError, OSError."""
     provide_model(resolved)
-    folder = model_folder(resolved)
-    if has_trainers(resolved) and (folder / "config.json").exists():
-        with model_errors(resolved):
-            check_tied_head(folder)
+    source, converted = source_folder(resolved), converted_folder(resolved)
+    with model_errors(resolved):
+        if has_trainers(resolved) and (source / "config.json").exists():
+            check_tied_head(source)
+        if (conversion := job_conversion(resolved)).is_in(converted):
+            return
+        if start_state.holds_run(resolved):
+            resuming.require_same_model(resuming.earlier_job(resolved), resolved)
+        if conversion.renamed:
+            _say(f"copying the model to {converted}, with the tensor names that SGLang loads")
+        conversion.write(converted)
 
 
 def _refuse_stranger(folder: RunFolder, session: Session) -> None:

@@ -11,6 +11,7 @@ from torchtitan_rl_ft.models.rope import Rope, read_rope
 
 EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _EXPERT = re.compile(r"\.mlp\.experts\.(\d+)\.")
+_WRAPPERS = re.compile(r"^((language_)?model\.)+|(?<=\.)vision_model\.")
 
 # Fields that change the mathematics and that the trainer or the engines do not implement, with
 # the values (besides null) at which they have no effect.
@@ -66,6 +67,33 @@ class Architecture:
 
     carried: tuple[str, ...] = ()
     """Prefixes of stored tensors that are published and exported, but not trained."""
+
+    decoder: str = "model."
+    head: str = HEAD
+    """What released files call the prefix `model.` and the output layer's weight."""
+
+    def context(self) -> tuple[int, str]:
+        """The most tokens that a sample can have, and what sets that limit."""
+        given, scaled = self.rope.parameters, 0
+        if self.rope.scaling in ("linear", "yarn"):
+            original = given.get("original_max_position_embeddings", self.max_positions)
+            scaled = int(original * given["factor"])
+        if scaled > self.max_positions:
+            return scaled, "its rope scaling"
+        return self.max_positions, "its max_position_embeddings"
+
+    def released_name(self, stored: str) -> str:
+        """A tensor's name in released files. transformers' classes wrap the decoder and the vision
+        tower in different modules, whose names `save_pretrained` may add or leave out."""
+        bare = _WRAPPERS.sub("", stored)
+        if is_redundant(stored, self.tied_embeddings):
+            return stored
+        if bare.startswith(("embed_tokens.", "layers.", "norm.")):
+            return self.decoder + bare
+        for prefix in (self.head, *self.carried):
+            if bare.startswith(short := _WRAPPERS.sub("", prefix)):
+                return prefix + bare.removeprefix(short)
+        return stored
 
     def tensor_shapes(self) -> dict[str, list[int]]:
         """The shape of every parameter, by Hugging Face name."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import math
-import shutil
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from typing import Any, BinaryIO
 
 from safetensors import SafetensorError, safe_open
 
-from torchtitan_rl_ft.models.architecture import is_redundant
+from torchtitan_rl_ft.models.architecture import Architecture, is_redundant
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import (
@@ -21,8 +23,7 @@ from torchtitan_rl_ft.models.hf_config import (
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
-METADATA_PATTERNS = (
-    "config.json",
+TOKENIZER_PATTERNS = (
     "generation_config.json",
     "tokenizer.json",
     "tokenizer.model",
@@ -34,6 +35,12 @@ METADATA_PATTERNS = (
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/*.jinja",
+)
+"""The files that decide the tokens of a prompt, and where a response ends."""
+
+METADATA_PATTERNS = (
+    "config.json",
+    *TOKENIZER_PATTERNS,
     "preprocessor_config.json",
     "processor_config.json",
     "video_preprocessor_config.json",
@@ -51,13 +58,25 @@ ADAPTER_FILE = "adapter_config.json"
 MERGE_HINT = "name that in lora.adapter_path, or merge that into its base model first"
 
 
-def copy_metadata(source: Path, target: Path) -> None:
-    """Copy config, tokenizer, chat templates and license. Raises OSError."""
-    for pattern in METADATA_PATTERNS:
-        for file in source.glob(pattern):
-            copy = target / file.relative_to(source)
-            copy.parent.mkdir(exist_ok=True)
-            shutil.copyfile(file, copy)
+def read_metadata(folder: Path, patterns: Sequence[str] = METADATA_PATTERNS) -> dict[str, bytes]:
+    """The files that exist, by their names in `folder`. Raises ModelConfigError."""
+    found = (file for pattern in patterns for file in folder.glob(pattern))
+    try:
+        return {str(file.relative_to(folder)): file.read_bytes() for file in found}
+    except OSError as e:
+        raise ModelConfigError(f"{e.filename} cannot be read: {e.strerror}") from None
+
+
+def write_metadata(metadata: Mapping[str, bytes], target: Path) -> None:
+    """Raises OSError."""
+    for name, data in metadata.items():
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (target / name).write_bytes(data)
+
+
+def copy_metadata(source: Path, target: Path, patterns: Sequence[str] = METADATA_PATTERNS) -> None:
+    """Copy config, tokenizer, chat templates and license. Raises ModelConfigError, OSError."""
+    write_metadata(read_metadata(source, patterns), target)
 
 
 def weight_files(folder: Path) -> list[str]:
@@ -72,6 +91,39 @@ def weight_files(folder: Path) -> list[str]:
         if not isinstance(name, str) or "/" in name or not name.endswith(".safetensors"):
             raise ModelConfigError(f"{index} names {name!r}, not a safetensors file beside it")
     return sorted(set(files.values()))
+
+
+def has_weights(folder: Path) -> bool:
+    return all((folder / name).exists() for name in weight_files(folder))
+
+
+def renamed_tensors(folder: Path) -> dict[str, str]:
+    """The stored name -> the released name, for the tensors in which they differ. Empty for a
+    folder that `check_weights` cannot read. Raises OSError."""
+    try:
+        return _renamed(read_architecture(folder), _stored_tensors(folder))
+    except ModelConfigError:
+        return {}
+
+
+def _renamed(architecture: Architecture, stored: Collection[str]) -> dict[str, str]:
+    """A second tensor of one released name keeps its own, so that `check_weights` reports it."""
+    sources = {architecture.released_name(name): name for name in sorted(stored)}
+    return {name: released for released, name in sources.items() if released not in stored}
+
+
+def _released_tensors(folder: Path, architecture: Architecture) -> dict[str, tuple[str, list[int]]]:
+    renamed = _renamed(architecture, stored := _stored_tensors(folder))
+    return {renamed.get(name, name): info for name, info in stored.items()}
+
+
+def accompanying_adapters(folder: Path) -> list[Path]:
+    """The adapters in a model's subfolders. verl's merger stores one there with the unchanged base,
+    and its checkpoints have one beside the folder `huggingface`."""
+    found = sorted(folder.glob(f"*/{ADAPTER_FILE}"))
+    if folder.name == "huggingface":
+        found += folder.parent.glob(f"lora_adapter/{ADAPTER_FILE}")
+    return [file.parent for file in found]
 
 
 def check_no_adapter(folder: Path) -> None:
@@ -96,11 +148,16 @@ def check_tokenizer(folder: Path) -> None:
 def check_weights(folder: Path) -> None:
     """Compare the file headers with config.json. Raises ModelConfigError, OSError."""
     architecture = read_architecture(folder)
-    expected, stored = architecture.tensor_shapes(), _stored_tensors(folder)
+    expected, stored = architecture.tensor_shapes(), _released_tensors(folder, architecture)
+    if fused := sorted(name for name in stored if ".experts.gate_up_proj" in name):
+        raise ModelConfigError(
+            f"the experts are stored fused ({fused[0]}), but each expert needs its own tensors: "
+            "load the weights into a model from transformers' from_config, and call "
+            "save_pretrained without save_original_format=False"
+        )
     for name, shape in expected.items():
         if name not in stored:
-            hint = _other_prefix(name, stored.keys() - expected.keys())
-            raise ModelConfigError(f"the weights lack {name}, which config.json implies{hint}")
+            raise ModelConfigError(f"the weights lack {name}, which config.json implies")
         if (found := stored[name][1]) != shape:
             raise ModelConfigError(f"{name} has shape {found}, but config.json implies {shape}")
     carried = [name for name in stored if name.startswith(architecture.carried)]
@@ -111,12 +168,6 @@ def check_weights(folder: Path) -> None:
     for name in sorted(stored.keys() - {*expected, *carried}):
         if not is_redundant(name, architecture.tied_embeddings):
             raise ModelConfigError(f"the weights hold {name}, which config.json does not imply")
-
-
-def _other_prefix(name: str, others: set[str]) -> str:
-    end = name.rpartition("model.")[2]
-    found = sorted(other for other in others if other.endswith(f"model.{end}"))
-    return f"; SGLang would not load {found[0]}, so rename the tensors" if found else ""
 
 
 def _check_vision_tower(folder: Path, carried: list[str]) -> None:
@@ -140,8 +191,8 @@ def carried_parameters(folder: Path) -> int:
     architecture = read_architecture(folder)
     if not architecture.carried:
         return 0
-    if all((folder / name).exists() for name in weight_files(folder)):
-        stored = _stored_tensors(folder)
+    if has_weights(folder):
+        stored = _released_tensors(folder, architecture)
         return sum(math.prod(stored[n][1]) for n in stored if n.startswith(architecture.carried))
     match optional_json(folder / INDEX_FILE):
         case {"metadata": {"total_size": int(size) | float(size)}}:
@@ -175,3 +226,8 @@ def read_header(path: Path) -> dict[str, tuple[str, list[int]]]:
             return {name: (s.get_dtype(), s.get_shape()) for name, s in slices.items()}
     except SafetensorError as e:
         raise ModelConfigError(f"{path} is truncated or damaged ({e}): download it again") from None
+
+
+def raw_header(file: BinaryIO) -> dict[str, Any]:
+    """The header of a file that `read_header` accepts. Its offsets count from where this ends."""
+    return json.loads(file.read(int.from_bytes(file.read(8), "little")))

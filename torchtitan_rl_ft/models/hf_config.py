@@ -12,7 +12,7 @@ from typing import Any
 HFConfig = Mapping[str, Any]
 
 # These describe the files and the library that wrote them, not the model.
-_NOT_THE_MODEL = ("_name_or_path", "transformers_version", "torch_dtype", "dtype")
+NOT_THE_MODEL = ("_name_or_path", "transformers_version", "torch_dtype", "dtype")
 
 
 class ModelConfigError(ValueError):
@@ -51,7 +51,7 @@ def read_hf_config(hf_assets_path: str | Path) -> dict[str, Any]:
 
 def config_digest(hf: HFConfig, flavor: str) -> str:
     """Identify an architecture. Checkpoints store this digest, so its recipe must not change."""
-    fields = {k: v for k, v in hf.items() if k not in _NOT_THE_MODEL}
+    fields = {k: v for k, v in hf.items() if k not in NOT_THE_MODEL}
     text = json.dumps([hf.get("model_type"), flavor, fields], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 

@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from torchtitan_rl_ft.files import atomic_folder, link_or_copy
 from torchtitan_rl_ft.models import files
+from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
 
 logger = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ class HubModel:
 
     def fetch_metadata(self) -> Path:
         """Download config and tokenizer into the hub cache; return the snapshot folder."""
-        patterns = [*files.METADATA_PATTERNS, files.INDEX_FILE, files.ADAPTER_FILE]
+        patterns = [*files.METADATA_PATTERNS, files.INDEX_FILE, f"*{files.ADAPTER_FILE}"]
         return self._download(patterns, progress=False)
 
     def install(self, snapshot: Path, target: Path) -> None:
@@ -131,7 +132,3 @@ class HubModel:
         else:
             return Path(snapshot)
         raise ModelConfigError(problem)
-
-
-def has_weights(folder: Path) -> bool:
-    return all((folder / name).exists() for name in files.weight_files(folder))

@@ -8,7 +8,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft.models.files import ADAPTER_FILE, read_header
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
+from torchtitan_rl_ft.models.files import ADAPTER_FILE, raw_header, read_header
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
 from torchtitan_rl_ft.models.lora import Lora, Shapes, select_modules, short_names
 
@@ -28,7 +29,11 @@ _ALLOWED: dict[str, tuple[Any, ...]] = {
     "init_lora_weights": (True, "gaussian", "eva", "orthogonal"),  # the others change the base
 }
 _MULTIMODAL = r"model\.language_model|language_model\.model"
-_DECODER = re.compile(rf"^base_model\.model\.({_MULTIMODAL}|model)\.(?=layers\.)")
+# What differs between the writers of a key: the modules around the layers, and the adapter's name.
+_VARYING = re.compile(r"^((base_|language_)?model\.)+|(\.default)?\.weight$")
+_TOWERS = {
+    _VARYING.sub("", prefix).partition(".")[0] for f in WRAPPED.values() for prefix in f.carried
+}
 
 
 def peft_key(factor: str) -> str:
@@ -36,12 +41,26 @@ def peft_key(factor: str) -> str:
     return f"base_model.model.{_in_memory(factor)}.weight"
 
 
-def peft_config(lora: Lora, shapes: Shapes, base: str) -> dict[str, Any]:
-    """`shapes` are those of the model `base`."""
+def in_text_model(name: str) -> str:
+    """A key or module of a multimodal model, as its text-only class names it."""
+    return name.replace("model.language_model.", "model.", 1)
+
+
+def is_for_text_model(folder: Path, lora: Lora) -> bool:
+    """Whether an adapter of a multimodal model was made with its text-only class, which is what
+    `AutoModelForCausalLM` loads of Qwen3.5. Raises ModelConfigError, OSError."""
+    return all(
+        in_text_model(factor) != factor and "language_model." not in key
+        for factor, key in stored_keys(folder, lora).items()
+    )
+
+
+def peft_config(lora: Lora, shapes: Shapes, base: str, text_only: bool = False) -> dict[str, Any]:
+    """The adapter_config.json for the model `base`, which has these `shapes`."""
     targets = short_names(lora.modules)
     multimodal = any(re.match(_MULTIMODAL, name) for name in lora.modules)
     if multimodal or select_modules(shapes, targets) != lora.modules:  # short names select more
-        targets = sorted(map(_in_memory, lora.modules))
+        targets = sorted(map(in_text_model if text_only else _in_memory, lora.modules))
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -94,11 +113,14 @@ def read_adapter(folder: Path, shapes: Shapes) -> Lora:
 
 def stored_keys(folder: Path, lora: Lora) -> dict[str, str]:
     """A factor of `lora` -> its name in the file. The adapter of a multimodal model may come from
-    its text model alone. Raises ModelConfigError, OSError."""
+    its text model alone, or have untrained factors for its vision tower.
+
+    Raises ModelConfigError, OSError.
+    """
     shapes, found = lora.factor_shapes(), {}
-    factors = {_DECODER.sub("", peft_key(factor)): factor for factor in shapes}
-    for key, (dtype, shape) in read_header(folder / ADAPTER_WEIGHTS).items():
-        if (factor := factors.get(_DECODER.sub("", key))) is None:
+    factors = {_VARYING.sub("", factor): factor for factor in shapes}
+    for key, (dtype, shape) in _without_towers(folder / ADAPTER_WEIGHTS).items():
+        if (factor := factors.get(_VARYING.sub("", key))) is None:
             raise ModelConfigError(
                 f"the adapter holds {key}, but only {', '.join(short_names(lora.modules))} of "
                 "this model's decoder layers can be adapted: check the base model, or merge the "
@@ -109,8 +131,32 @@ def stored_keys(folder: Path, lora: Lora) -> dict[str, str]:
                 f"{key} is {dtype} {shape}, but this model needs floats of shape "
                 f"{list(shapes[factor])} at rank {lora.rank}: use the adapter's own base model"
             )
-        found[factor] = key
+        if found.setdefault(factor, key) != key:
+            raise ModelConfigError(
+                f"the adapter holds both {found[factor]} and {key}: save the adapter again"
+            )
     return found
+
+
+def _without_towers(path: Path) -> dict[str, tuple[str, list[int]]]:
+    """The header without the factors of a vision tower. Targets such as `q_proj` match the tower
+    too, but training on text leaves its B at zero, so they have no effect."""
+    tensors = read_header(path)
+    with open(path, "rb") as file:
+        header, data = raw_header(file), file.tell()
+        for key in list(tensors):
+            words = _VARYING.sub("", key).split(".")
+            if words[0] not in _TOWERS or words[-1] not in ("lora_A", "lora_B"):
+                continue
+            start, end = header[key]["data_offsets"]
+            file.seek(data + start)
+            if words[-1] == "lora_B" and file.read(end - start) != bytes(end - start):
+                raise ModelConfigError(
+                    f"the adapter has trained {key}, but only the text model can be adapted: "
+                    "merge the adapter into its base model (PEFT's merge_and_unload) and train that"
+                )
+            del tensors[key]
+    return tensors
 
 
 def _in_memory(name: str) -> str:

@@ -13,7 +13,7 @@ _SCALINGS: dict[str, dict[str, float | None]] = {
     "default": {},
     "linear": {"factor": None},
     "llama3": {"factor": None, "low_freq_factor": None, "high_freq_factor": None, _ORIGINAL: None},
-    "yarn": {"factor": None, "beta_fast": 32, "beta_slow": 1, _ORIGINAL: None},
+    "yarn": {"factor": None, "beta_fast": 32, "beta_slow": 1, "attn_factor": 1, _ORIGINAL: None},
 }
 _WITHOUT_EFFECT = {"partial_rotary_factor": 1, "truncate": True}
 

@@ -40,18 +40,17 @@ class ScaledRoPE(CosSinRoPE):
 
 def rope_config(arch: Architecture) -> CosSinRoPE.Config:
     rope, given = arch.rope, arch.rope.parameters
-    shared: dict[str, Any] = {"dim": arch.head_dim, "theta": rope.theta}
+    length, _ = arch.context()
+    shared: dict[str, Any] = {"dim": arch.head_dim, "theta": rope.theta, "max_seq_len": length}
     if rope.scaling == "default":
-        return CosSinRoPE.Config(**shared, max_seq_len=arch.max_positions)
+        return CosSinRoPE.Config(**shared)
     factor = given["factor"]
     if rope.scaling == "linear":
-        length = int(arch.max_positions * factor)
-        return ScaledRoPE.Config(**shared, max_seq_len=length, linear_factor=factor)
+        return ScaledRoPE.Config(**shared, linear_factor=factor)
     original = int(given["original_max_position_embeddings"])
     if rope.scaling == "llama3":
         return ScaledRoPE.Config(
             **shared,
-            max_seq_len=arch.max_positions,
             scaling="llama",
             scaling_factor=factor,
             low_freq_factor=given["low_freq_factor"],
@@ -60,11 +59,10 @@ def rope_config(arch: Architecture) -> CosSinRoPE.Config:
         )
     return ScaledRoPE.Config(
         **shared,
-        max_seq_len=max(arch.max_positions, int(original * factor)),
         scaling="yarn",
         rope_factor=factor,
         beta_fast=given["beta_fast"],
         beta_slow=given["beta_slow"],
         original_seq_len=original,
-        amplitude=0.1 * math.log(factor) + 1.0,
+        amplitude=(0.1 * math.log(factor) + 1.0) * given["attn_factor"],
     )

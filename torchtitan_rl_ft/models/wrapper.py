@@ -5,7 +5,6 @@ transformers takes seconds to import, so that happens only when a model is built
 
 from __future__ import annotations
 
-import copy
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
@@ -21,6 +20,7 @@ from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.float32_head import Float32Head
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, follow_paths
+from torchtitan_rl_ft.models.transformers_side import text_model
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.packed_attention import packed_mask
 
@@ -137,13 +137,11 @@ def wrapped_config(arch: WrappedArchitecture) -> WrappedDecoder.Config:
 
 def _text_model(arch: WrappedArchitecture) -> Any:
     from huggingface_hub.errors import StrictDataclassError
-    from transformers import AttentionInterface, AutoConfig, AutoModel
+    from transformers import AttentionInterface
 
     AttentionInterface.register(ATTENTION, attention)
-    fields = {key: value for key, value in copy.deepcopy(arch.text).items() if key != "auto_map"}
     try:
-        config, dtype = AutoConfig.for_model(**fields), torch.get_default_dtype()
-        return AutoModel.from_config(config, attn_implementation=ATTENTION, dtype=dtype)
+        return text_model(arch.text, attn_implementation=ATTENTION, dtype=torch.get_default_dtype())
     except (StrictDataclassError, AssertionError, KeyError, TypeError, ValueError) as e:
         problem = " ".join(str(e).split())
         raise ModelConfigError(f"transformers refuses config.json: {problem}") from e

@@ -14,8 +14,10 @@ from torchtitan_rl_ft.models.files import weight_files
 def carried_tensors(folder: str | Path) -> dict[str, torch.Tensor]:
     """A vision tower, for example. The tensors map the files, so the ranks of a host share their
     memory. Raises ModelConfigError, OSError."""
-    prefixes, found = read_architecture(folder).carried, {}
-    for name in weight_files(Path(folder)) if prefixes else ():
+    model, found = read_architecture(folder), {}
+    for name in weight_files(Path(folder)) if model.carried else ():
         with safe_open(Path(folder, name), framework="pt") as file:
-            found |= {n: file.get_tensor(n) for n in file.offset_keys() if n.startswith(prefixes)}
+            for stored in file.offset_keys():
+                if (released := model.released_name(stored)).startswith(model.carried):
+                    found[released] = file.get_tensor(stored)
     return found

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from xxhash import xxh3_128
 
-from torchtitan_rl_ft.models.files import weight_files
+from torchtitan_rl_ft.models.files import renamed_tensors, weight_files
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.weights.tensor_files import TensorFile, TensorFileError
 
@@ -20,7 +20,10 @@ SAMPLE_BYTES = 1 << 28
 
 def weights_digest(folder: Path, names: Sequence[str] = ()) -> str:
     """Hash evenly spaced blocks of every tensor, about SAMPLE_BYTES in all. The result does not
-    depend on how the tensors are split into files. Raises ModelConfigError, OSError."""
+    depend on how the tensors are split into files, or on a conversion of their names.
+
+    Raises ModelConfigError, OSError.
+    """
     with ExitStack() as stack:
         try:
             files = [
@@ -29,7 +32,8 @@ def weights_digest(folder: Path, names: Sequence[str] = ()) -> str:
             ]
         except TensorFileError as e:
             raise ModelConfigError(str(e)) from None
-        tensors = {name: file.raw(name) for file in files for name in file.tensors}
+        renamed = {} if names else renamed_tensors(folder)
+        tensors = {renamed.get(n, n): file.raw(n) for file in files for n in file.tensors}
         stride = BLOCK_BYTES * (1 + sum(map(len, tensors.values())) // SAMPLE_BYTES)
         digest = xxh3_128()
         for name in sorted(tensors):

@@ -70,6 +70,12 @@ class LoraRecord:
     initial: str
     """A digest of the adapter that the run started from, if any."""
 
+    own_tokenizer: bool = False
+    """Whether the run uses tokenizer files of that adapter."""
+
+    text_only: bool = False
+    """Whether that adapter has the names of a multimodal model's text-only class."""
+
     @classmethod
     def read(cls, resolved: Resolved) -> LoraRecord | None:
         """None if the run trains all weights. Raises ConfigError, OSError."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,9 +14,16 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
-from torchtitan_rl_ft.models.files import check_no_adapter, check_tokenizer, check_weights
+from torchtitan_rl_ft.models.files import (
+    accompanying_adapters,
+    check_no_adapter,
+    check_tokenizer,
+    check_weights,
+    has_weights,
+)
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.models.hub import HubModel, has_weights, is_hub_name
+from torchtitan_rl_ft.models.hub import HubModel, is_hub_name
+from torchtitan_rl_ft.models.queries import METADATA_FOLDER
 from torchtitan_rl_ft.models.served_model import check_unquantized
 
 if TYPE_CHECKING:
@@ -26,14 +33,25 @@ KEY = "model.hf_assets_path"
 
 
 def model_folder(resolved: Resolved) -> Path:
-    """Where every role reads the initial model, once `provide_model` has run."""
+    """Where every role reads the initial model, once the job has prepared it."""
+    converted = converted_folder(resolved)
+    return converted if converted.exists() else source_folder(resolved)
+
+
+def converted_folder(resolved: Resolved) -> Path:
+    """Exists only if roles cannot read the source folder as it is (`converted_model.py`)."""
+    return resolved.run_folder.path / "model_converted"
+
+
+def source_folder(resolved: Resolved) -> Path:
+    """The model that the job names, once `provide_model` has run."""
     path = resolved.sections.model.hf_assets_path
     return resolved.run_folder.model if not path or is_hub_name(path) else Path(path)
 
 
 def metadata_folder(resolved: Resolved) -> Path:
     """The run's copy of the config and tokenizer of its model, for exports and resumes."""
-    return resolved.run_folder.path / "model_metadata"
+    return resolved.run_folder.path / METADATA_FOLDER
 
 
 def provide_model(resolved: Resolved) -> None:
@@ -81,15 +99,13 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
         check_experts(resolved, model.experts, model.hidden_dim)
         if isinstance(model, WrappedArchitecture):
             _check_wrapped(resolved, model)
-        else:
-            _check_room_for_episodes(resolved, model)
         if weights:
             check_weights(folder)
     check_tokenizer(folder)
 
 
 def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
-    get, rollout = resolved.get, resolved.sections.rollout
+    get = resolved.get
     for key, refused in {
         "parallelism.tensor_parallel_degree": get("parallelism.tensor_parallel_degree") > 1,
         "parallelism.spmd_backend": get("parallelism.spmd_backend") == "full_dtensor",
@@ -101,23 +117,41 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
                 f"{model.text['model_type']} models are trained through transformers, with FSDP "
                 f"alone and uncompiled: remove {resolved.where(key)}"
             )
-    by_evaluation = rollout.longest_sample > rollout.max_prompt_tokens + rollout.max_response_tokens
-    response = "eval_max_response_tokens" if by_evaluation else "max_response_tokens"
-    keys = ("rollout.max_prompt_tokens", f"rollout.{response}")
-    if rollout.longest_sample > model.max_positions:
+
+
+def check_context(resolved: Resolved, model: Architecture, *, rows: bool = True) -> None:
+    """Refuse samples or `rows` that exceed the model's context. Raises ModelConfigError."""
+    if not has_trainers(resolved):
+        return
+    rollout, (tokens, limit) = resolved.sections.rollout, model.context()
+    wrapped = isinstance(model, WrappedArchitecture)
+    long_rows = rows and not wrapped and resolved.get("training.seq_len") > tokens
+    # The limits of an episode follow seq_len, unless they are set.
+    if not (long_rows and resolved.sections.environment.key):
+        # In other families, --context-length may let an evaluation exceed the trainer's limit.
+        for response in ("max_response_tokens", *["eval_max_response_tokens"] * wrapped):
+            keys = ("rollout.max_prompt_tokens", f"rollout.{response}")
+            if rollout.max_prompt_tokens + getattr(rollout, response) > tokens:
+                raise ModelConfigError(
+                    f"a sample of this model can have {tokens} tokens ({limit}): lower "
+                    f"{' or '.join(map(resolved.where, keys))}"
+                )
+    if long_rows:
         raise ModelConfigError(
-            f"a sample of this model can have {model.max_positions} tokens ({model.limit}): lower "
-            f"{' or '.join(map(resolved.where, keys))}"
+            f"the model has a context of {tokens} tokens: lower "
+            f"{resolved.where('training.seq_len')} to that"
         )
 
 
-def _check_room_for_episodes(resolved: Resolved, model: Architecture) -> None:
-    """The default limits of an episode are chosen before a hub model's context is known."""
-    fits = resolved.get("training.seq_len") <= model.max_positions
-    if resolved.sections.environment.key and model.rope.scaling == "default" and not fits:
-        raise ModelConfigError(
-            f"the model has a context of {model.max_positions} tokens: lower "
-            f"{resolved.where('training.seq_len')} to that"
+def unused_adapters(resolved: Resolved, folder: Path) -> Iterator[str]:
+    """A warning if the model's folder comes with an adapter that the job leaves out."""
+    found, named = accompanying_adapters(folder), resolved.sections.lora.adapter_path
+    if found and not (named and Path(named).resolve() in map(Path.resolve, found)):
+        remote = is_hub_name(resolved.get(KEY))
+        yield (
+            f"{resolved.where(KEY)}: the LoRA adapter in {found[-1].name if remote else found[-1]} "
+            "is not applied. Unless the weights already include it, "
+            f"{'download it and ' * remote}name it in lora.adapter_path"
         )
 
 
@@ -153,6 +187,11 @@ def _install(resolved: Resolved) -> None:
         model = installed or wanted
         snapshot = model.fetch_metadata()
         check_model(resolved, snapshot, weights=False)  # refuse it before the large download
+        if has_trainers(resolved):
+            rows = resolved.is_set("training.seq_len")
+            check_context(resolved, read_architecture(snapshot), rows=rows)
+        for warning in unused_adapters(resolved, snapshot):
+            print(f"torchtitan: warning: {warning}", file=sys.stderr)
         print(f"fetching {model.name} at commit {snapshot.name}", file=sys.stderr, flush=True)
         model.install(snapshot, target)
     check_model(resolved, target)

@@ -7,10 +7,12 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
-from torchtitan_rl_ft.config.derived.model_folder import has_trainers, model_folder, preview_folder
+from torchtitan_rl_ft.config.derived.model_folder import has_trainers, preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.rules.job import CheckedJob
+from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS, read_metadata
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.peft import read_config
 
@@ -51,7 +53,7 @@ def _misfits(job: CheckedJob) -> Iterator[str]:
     # The rules of [model] report its own problems.
     with tempfile.TemporaryDirectory() as scratch, contextlib.suppress(ModelConfigError):
         tiny = not resolved.sections.model.hf_assets_path
-        folder = preview_folder(resolved, Path(scratch)) if tiny else model_folder(resolved)
+        folder = preview_folder(resolved, Path(scratch)) if tiny else source_folder(resolved)
         try:
             job_lora(resolved, folder)
         except ConfigError as e:
@@ -67,3 +69,10 @@ def warnings(job: CheckedJob) -> Iterator[str]:
         if section.adapter_path and read_config(Path(section.adapter_path)).get("lora_dropout"):
             rule = "the adapter's lora_dropout is not applied, since engines sample without it"
             yield job.broken(rule, PATH_KEY)
+    with contextlib.suppress(ConfigError, ModelConfigError, OSError):  # the resume reports it
+        if section.adapter_path and adapter_tokenizer(resolved) is None:
+            own = read_metadata(Path(section.adapter_path), TOKENIZER_PATTERNS)
+            used = read_metadata(source_folder(resolved), list(own))
+            if names := ", ".join(name for name in own if own[name] != used.get(name)):
+                rule = f"this run began without the adapter's {names}, which only a new run uses"
+                yield job.broken(rule, PATH_KEY)

@@ -7,9 +7,16 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from torchtitan_rl_ft.config.derived.model_folder import KEY, check_model
+from torchtitan_rl_ft.config.derived.model_folder import (
+    KEY,
+    check_context,
+    check_model,
+    source_folder,
+    unused_adapters,
+)
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.rules.job import CheckedJob
+from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import (
     ADAPTER_FILE,
     CONVERT_HINT,
@@ -54,6 +61,25 @@ def model_directory(job: CheckedJob) -> Iterator[str]:
             check_model(job.resolved, Path(path))
         except (ModelConfigError, OSError) as e:
             yield f"{job.resolved.where(KEY)}: {e}"
+
+
+def context(job: CheckedJob) -> Iterator[str]:
+    """The job's samples must fit the model's context."""
+    if not job.resolved.get(KEY):
+        return
+    try:
+        model = read_architecture(source_folder(job.resolved))
+    except ModelConfigError:  # it is not here yet, or `model_directory` reports it
+        return
+    try:
+        check_context(job.resolved, model, rows=job.resolved.is_set("training.seq_len"))
+    except ModelConfigError as e:
+        yield f"{job.resolved.where(KEY)}: {e}"
+
+
+def warnings(job: CheckedJob) -> Iterator[str]:
+    with contextlib.suppress(OSError):  # a problem
+        yield from unused_adapters(job.resolved, source_folder(job.resolved))
 
 
 def _missing_files(job: CheckedJob, path: str) -> Iterator[str]:

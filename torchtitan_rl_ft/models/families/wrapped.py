@@ -1,17 +1,19 @@
 """The families that are trained through transformers' own code (models/wrapper.py).
 
-transformers supplies the mathematics. This module knows, without importing it, the tensors that a
-folder must hold, and the settings in which SGLang would compute something else.
+transformers supplies the mathematics and the tensors' shapes. This module lists the names of the
+released files, and the settings in which SGLang would compute something else.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD, Architecture, dense_decoder
-from torchtitan_rl_ft.models.hf_config import HFConfig, integer, number, unsupported
+from torchtitan_rl_ft.models.hf_config import NOT_THE_MODEL, HFConfig, integer, number, unsupported
+from torchtitan_rl_ft.models.queries import Query
 
 Shapes = dict[str, list[int]]
 _ORIGINAL = "original_max_position_embeddings"
@@ -24,17 +26,22 @@ class WrappedArchitecture(Architecture):
     """transformers builds the model from `text`. The inherited fields serve only to size it."""
 
     text: dict[str, Any]
-    layer_shapes: list[Shapes]
-    decoder: str
-    head: str
-    """What the files call the prefix `model.` and the output layer's weight."""
-
     limit: str
     """What `max_positions` is, for errors."""
 
+    def context(self) -> tuple[int, str]:
+        return self.max_positions, self.limit
+
     @property
     def attention_layers(self) -> int:
-        return sum("self_attn.o_proj.weight" in layer for layer in self.layer_shapes)
+        return sum(name.endswith("self_attn.o_proj.weight") for name in self._text_shapes())
+
+    @property
+    def shapes_query(self) -> Query:
+        """Only what needs the shapes waits for transformers, and may raise ModelConfigError."""
+        fields = {key: value for key, value in self.text.items() if key not in NOT_THE_MODEL}
+        files = {"config.json": json.dumps(fields, sort_keys=True).encode()}
+        return Query("shapes", files, "config.json")
 
     def tensor_shapes(self) -> Shapes:
         return {self._stored(name): shape for name, shape in self._text_shapes().items()}
@@ -44,17 +51,11 @@ class WrappedArchitecture(Architecture):
         return {self._stored(name): name for name in self._text_shapes()}
 
     def _text_shapes(self) -> Shapes:
-        shapes = {EMBEDDING: [self.vocab_size, self.dim], "model.norm.weight": [self.dim]}
-        for i, layer in enumerate(self.layer_shapes):
-            shapes |= {f"model.layers.{i}.{name}": shape for name, shape in layer.items()}
+        shapes = {f"model.{name}": shape for name, shape in self.shapes_query.answer().items()}
         return shapes if self.tied_embeddings else shapes | {HEAD: shapes[EMBEDDING]}
 
     def _stored(self, name: str) -> str:
         return self.head if name == HEAD else self.decoder + name.removeprefix("model.")
-
-
-def _llama_layers(text: HFConfig, sizes: Architecture) -> list[Shapes]:
-    return [sizes._layer_shapes()] * sizes.layers
 
 
 @dataclass(frozen=True)
@@ -63,13 +64,18 @@ class Family:
     defaults: HFConfig
     """transformers' values for fields that a config.json may leave out."""
 
-    layers: Callable[[HFConfig, Architecture], list[Shapes]] = _llama_layers
+    check: Callable[[HFConfig], None] | None = None
+    """Refuses a text config for reasons that the other fields cannot express."""
+
     rope_types: tuple[str, ...] = ("default",)
     fixed: HFConfig = field(default_factory=dict)
     """The only values of these fields at which SGLang and transformers agree."""
 
     serves_window: bool = False
     """Whether SGLang applies `sliding_window`."""
+
+    served_as: str = ""
+    """If SGLang lacks this `model_type`, one that computes the same within the limits."""
 
     text_type: str = ""
     """For a multimodal model, the `model_type` of its `text_config`."""
@@ -110,14 +116,11 @@ class Family:
             if not self.serves_window:
                 limits["its sliding_window, which SGLang ignores"] = window
         limit = min(limits, key=limits.__getitem__)
-        return WrappedArchitecture(
-            **vars(replace(sizes, max_positions=limits[limit], carried=self.carried)),
-            text=text,
-            layer_shapes=self.layers(text, sizes),
-            decoder=self.decoder,
-            head=self.head,
-            limit=limit,
-        )
+        if self.check:
+            self.check(text)
+        sizes = replace(sizes, decoder=self.decoder, head=self.head, carried=self.carried)
+        sizes = replace(sizes, max_positions=limits[limit])
+        return WrappedArchitecture(**vars(sizes), text=text, limit=limit)
 
     def _rope_limits(self, text: HFConfig) -> dict[str, int]:
         name = "rope_scaling" if text.get("rope_scaling") else "rope_parameters"
@@ -135,47 +138,15 @@ class Family:
         return {why: integer(text, _ORIGINAL)} if kind == "longrope" else {}
 
 
-def _phi3_layers(text: HFConfig, sizes: Architecture) -> list[Shapes]:
-    layer = sizes._layer_shapes()
-    for module, fused, parts in (("self_attn", "qkv", "qkv"), ("mlp", "gate_up", ("gate", "up"))):
-        rows = sum(layer.pop(f"{module}.{part}_proj.weight")[0] for part in parts)
-        layer[f"{module}.{fused}_proj.weight"] = [rows, sizes.dim]
-    return [layer] * sizes.layers
-
-
-def _gemma3_layers(text: HFConfig, sizes: Architecture) -> list[Shapes]:
-    norms = {f"{at}_feedforward_layernorm.weight": [sizes.dim] for at in ("pre", "post")}
-    return [replace(sizes, qk_norm=True)._layer_shapes() | norms] * sizes.layers
-
-
-def _qwen3_5_layers(text: HFConfig, sizes: Architecture) -> list[Shapes]:
+def _check_qwen3_5(text: HFConfig) -> None:
     if text.get(name := "full_attention_interval") is None:
         raise unsupported(name, None, "SGLang needs it: add the period of layer_types, usually 4")
-    period = integer(text, name)
-    kinds = ["linear" if (i + 1) % period else "full" for i in range(sizes.layers)]
+    period, layers = integer(text, name), integer(text, "num_hidden_layers")
+    kinds = ["linear" if (i + 1) % period else "full" for i in range(layers)]
     if text.get("layer_types") not in (None, [f"{kind}_attention" for kind in kinds]):
         raise unsupported("layer_types", text["layer_types"], f"it must follow {name} = {period}")
-    full = replace(sizes, qk_norm=True)._layer_shapes()
-    full["self_attn.q_proj.weight"][0] *= 2  # with the output gate
-    heads, head_dim = (integer(text, f"linear_{x}") for x in ("num_value_heads", "value_head_dim"))
-    keys = integer(text, "linear_num_key_heads") * integer(text, "linear_key_head_dim")
-    values = heads * head_dim
-    linear = {name: shape for name, shape in full.items() if "self_attn" not in name} | {
-        "linear_attn.in_proj_qkv.weight": [2 * keys + values, sizes.dim],
-        "linear_attn.in_proj_z.weight": [values, sizes.dim],
-        "linear_attn.in_proj_a.weight": [heads, sizes.dim],
-        "linear_attn.in_proj_b.weight": [heads, sizes.dim],
-        "linear_attn.conv1d.weight": [
-            2 * keys + values,
-            1,
-            integer(text, "linear_conv_kernel_dim"),
-        ],
-        "linear_attn.A_log": [heads],
-        "linear_attn.dt_bias": [heads],
-        "linear_attn.norm.weight": [head_dim],
-        "linear_attn.out_proj.weight": [sizes.dim, values],
-    }
-    return [full if kind == "full" else linear for kind in kinds]
+    for size in ("num_value_heads", "key_head_dim", "value_head_dim"):  # for memory estimates
+        integer(text, f"linear_{size}")
 
 
 _GEMMA3 = Family(
@@ -189,7 +160,6 @@ _GEMMA3 = Family(
         "sliding_window": 4096,
         "tie_word_embeddings": True,
     },
-    _gemma3_layers,
     rope_types=("default", "linear"),
     fixed={
         "hidden_activation": "gelu_pytorch_tanh",
@@ -198,10 +168,15 @@ _GEMMA3 = Family(
     },
     serves_window=True,
 )
+_MISTRAL = Family(
+    "MistralForCausalLM",
+    {"num_key_value_heads": 8, "max_position_embeddings": 131072, "sliding_window": 4096},
+    fixed={_PARTIAL: 1},
+)
 _QWEN3_5 = Family(
     "Qwen3_5ForCausalLM",
     {"num_key_value_heads": 4, "head_dim": 256, _PARTIAL: 0.25},
-    _qwen3_5_layers,
+    _check_qwen3_5,
     fixed={"attn_output_gate": True, "output_gate_type": "swish"},
     carried=("mtp.",),
 )
@@ -216,15 +191,11 @@ WRAPPED = {
         carried=("vision_tower.vision_model.", "multi_modal_projector."),
     ),
     "gemma3_text": _GEMMA3,
-    "mistral": Family(
-        "MistralForCausalLM",
-        {"num_key_value_heads": 8, "max_position_embeddings": 131072, "sliding_window": 4096},
-        fixed={_PARTIAL: 1},
-    ),
+    "ministral": replace(_MISTRAL, model_class="MinistralForCausalLM", served_as="mistral"),
+    "mistral": _MISTRAL,
     "phi3": Family(
         "Phi3ForCausalLM",
         {"max_position_embeddings": 4096, _ORIGINAL: 4096},
-        _phi3_layers,
         rope_types=("default", "longrope"),
     ),
     "qwen3_5": replace(

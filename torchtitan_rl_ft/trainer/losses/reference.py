@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
 
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import read_header
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
@@ -31,10 +34,18 @@ def load_hf_weights(
     """Load a Hugging Face directory in place. Raises OSError, CheckpointException."""
     model = ModelWrapper(model_parts)
     weights = adapter.to_hf(without_adapter(model.state_dict()))
-    dcp.load(
-        weights, storage_reader=adapter.get_hf_storage_reader(directory), planner=LoadPlanner()
-    )
+    stored = _stored_names(adapter, directory)
+    wanted = {stored.get(name, name): tensor for name, tensor in weights.items()}
+    dcp.load(wanted, storage_reader=adapter.get_hf_storage_reader(directory), planner=LoadPlanner())
     model.load_state_dict(adapter.from_hf(weights))
+
+
+def _stored_names(adapter: BaseStateDictAdapter, directory: str) -> dict[str, str]:
+    """The policy's name of a tensor -> its name in another folder, such as a merged fine-tune."""
+    if not adapter.hf_assets_path or adapter.hf_assets_path == directory:
+        return {}
+    policy, files = read_architecture(adapter.hf_assets_path), Path(directory).glob("*.safetensors")
+    return {policy.released_name(name): name for file in files for name in read_header(file)}
 
 
 def build_reference(

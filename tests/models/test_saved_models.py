@@ -1,0 +1,126 @@
+"""Every family is trained as it was released, however transformers has saved it since."""
+
+import shutil
+
+import pytest
+import torch
+from fine_tunes import WAYS, logits, save_again
+from hf_models import make_model
+from model_configs import edit_config, problems
+from moe_models import make_moe
+from safetensors.torch import load_file, save_file
+from weight_distance import load_weights
+from wrapped_models import make_wrapped, released_class
+
+from torchtitan_rl_ft.config.derived.model_folder import converted_folder, model_folder
+from torchtitan_rl_ft.config.derived.start_state import holds_run
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.model_identity import record_model
+from torchtitan_rl_ft.job.setup import prepare_model
+from torchtitan_rl_ft.journal.checkpoints import MARKER
+from torchtitan_rl_ft.models.families import SUPPORTED, read_architecture
+from torchtitan_rl_ft.models.families.wrapped import WRAPPED
+from torchtitan_rl_ft.models.hf_config import read_hf_config
+from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
+from torchtitan_rl_ft.trainer.model_spec import build_model_spec
+from torchtitan_rl_ft.weights.carried import carried_tensors
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+
+def released(folder, family):
+    if family in WRAPPED:
+        return make_wrapped(folder, family)
+    if family == "qwen3_moe":
+        return make_moe(folder)
+    return make_model(folder, "llama3" if family == "llama" else family)
+
+
+def prepared(folder, model):
+    prepare_model(
+        job := resolve([f"--job.dump_folder={folder}", f"--model.hf_assets_path={model}"])
+    )
+    return job
+
+
+def trainer_weights(policy, folder):
+    spec = build_model_spec("qwen3", "hf", str(policy))
+    model = spec.model.build()
+    load_hf_weights([model], spec.state_dict_adapter(spec.model, str(policy)), str(folder))
+    return {name: p.bfloat16() for name, p in model.named_parameters()}
+
+
+@pytest.mark.parametrize(
+    ("family", "way"),
+    [(f, way) for f in SUPPORTED for way in WAYS if (f, way) != ("qwen3_moe", "as_in_memory")],
+)
+def test_a_saved_model_gets_the_released_layout(tmp_path, family, way):
+    source = released(tmp_path / "released", family)
+    saved = save_again(source, tmp_path / "saved", way)
+    assert problems(saved) == []
+    used = model_folder(prepared(tmp_path / "run", saved))
+    names, tower = load_weights(used).keys(), carried_tensors(saved)
+    assert names == read_architecture(used).tensor_shapes().keys() | tower.keys()
+    assert all(torch.equal(t, carried_tensors(source)[name]) for name, t in tower.items())
+    assert (used == saved) == (names == load_weights(saved).keys() and family != "ministral")
+    assert torch.equal(logits(released_class(used)), logits(released_class(saved)))
+    expected = trainer_weights(source, source)
+    torch.testing.assert_close(trainer_weights(used, used), expected, rtol=0, atol=0)
+    as_reference = trainer_weights(source, saved)
+    torch.testing.assert_close(as_reference, expected, rtol=0, atol=0)
+
+
+def test_engines_get_a_saved_ministral_as_mistral(tmp_path):
+    windows = {"sliding_window": 512, "layer_types": ["full_attention", "sliding_attention"]}
+    saved = save_again(make_wrapped(tmp_path / "model", "mistral", **windows), tmp_path / "saved")
+    used = model_folder(prepared(tmp_path / "run", saved))
+    assert read_hf_config(saved)["architectures"] == ["MinistralForCausalLM"]
+    assert read_hf_config(used)["architectures"] == ["MistralForCausalLM"]
+    assert (used / "model.safetensors").samefile(saved / "model.safetensors")
+
+
+def test_fused_experts_are_refused_with_a_remedy_that_works(tmp_path):
+    fused = save_again(make_moe(tmp_path / "model"), tmp_path / "fused", "as_in_memory")
+    (problem,) = problems(fused)
+    assert "stored fused" in problem and "from_config" in problem
+    assert problems(save_again(fused, tmp_path / "split", "rebuilt")) == []
+
+
+@pytest.fixture
+def saved(tmp_path):
+    return save_again(make_wrapped(tmp_path / "model", "qwen3_5"), tmp_path / "saved")
+
+
+def edit_weights(folder, **changes):
+    tensors = {name: t.clone() for name, t in load_file(folder / "model.safetensors").items()}
+    save_file(tensors | changes, folder / "model.safetensors")
+
+
+def test_a_tensor_that_is_stored_under_two_names_is_refused(saved):
+    edit_weights(saved, **{"model.norm.weight": torch.ones(64)})
+    assert "hold model.language_model.norm.weight" in problems(saved)[0]
+
+
+def test_a_new_run_does_not_use_the_copy_of_another_model(tmp_path, saved):
+    prepared(tmp_path / "run", saved)
+    edit_config(saved, {"rms_norm_eps": 0.5})
+    assert read_architecture(model_folder(prepared(tmp_path / "run", saved))).norm_eps == 0.5
+    assert model_folder(prepared(tmp_path / "run", tmp_path / "model")) == tmp_path / "model"
+
+
+def test_a_resume_keeps_the_copy_or_restores_it_from_the_same_model(tmp_path, saved):
+    record_model(job := prepared(run := tmp_path / "run", saved), fresh=True)
+    (run / "checkpoint/step-1").mkdir(parents=True)
+    (run / "checkpoint/step-1" / MARKER).write_text("{}")
+    assert holds_run(job)
+    file = converted_folder(job) / "model.safetensors"
+    written, data = file.stat().st_mtime_ns, file.read_bytes()
+    prepared(run, saved)
+    assert file.stat().st_mtime_ns == written
+    shutil.rmtree(file.parent)
+    prepared(run, moved := saved.rename(tmp_path / "moved"))
+    edit_weights(moved, **{"model.language_model.norm.weight": torch.ones(64)})
+    with pytest.raises(ConfigError, match="differs in: weights"):
+        prepared(run, moved)
+    assert file.read_bytes() == data

@@ -1,0 +1,43 @@
+"""How a job changes the model that it names: see `models/conversion.py`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from torchtitan_rl_ft.config.derived.lora import LoraRecord
+from torchtitan_rl_ft.config.derived.model_folder import (
+    model_errors,
+    preview_folder,
+    source_folder,
+)
+from torchtitan_rl_ft.config.derived.start_state import holds_run
+from torchtitan_rl_ft.models.conversion import Conversion
+from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.resolve import Resolved
+
+
+def job_conversion(resolved: Resolved) -> Conversion:
+    """For a job that has its model. Raises ConfigError, ModelConfigError, OSError."""
+    return Conversion.of(source_folder(resolved), adapter_tokenizer(resolved))
+
+
+def converted_preview(resolved: Resolved, scratch: Path, *, required: bool = False) -> Path:
+    """As `preview_folder`, with the config and tokenizer that the job's roles would read."""
+    source = preview_folder(resolved, scratch, required=required)
+    if not source.exists():
+        return source
+    with model_errors(resolved):
+        return Conversion.of(source, adapter_tokenizer(resolved)).preview(scratch)
+
+
+def adapter_tokenizer(resolved: Resolved) -> Path | None:
+    """The initial adapter's folder, if the job uses tokenizer files in it. A run that began without
+    them continues so. Raises ConfigError, OSError."""
+    path = resolved.sections.lora.adapter_path
+    if not path or not any(any(Path(path).glob(pattern)) for pattern in TOKENIZER_PATTERNS):
+        return None
+    recorded = LoraRecord.read(resolved) if holds_run(resolved) else None
+    return Path(path) if recorded is None or recorded.own_tokenizer else None
