@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
         ("gemma3", "witness", "--rollout.weight_transport=disk"),
         ("mistral", "exact", "--rl.kl_coef=0.01"),
         ("phi3", "exact", ""),
+        ("olmo2", "witness", ""),
         ("qwen3_5_text", "witness", "--lora.rank=4"),
         ("gemma3_text", "witness", ""),
     ],

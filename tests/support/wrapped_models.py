@@ -153,6 +153,8 @@ CONFIGS = {
         "layer_types": ["full_attention", "sliding_attention"],
         "sliding_window": 512,
     },
+    "olmo2": (SIZES | TOKENS)
+    | {"architectures": ["Olmo2ForCausalLM"], "model_type": "olmo2", "rope_theta": 500000},
     "phi3": PHI,
     "phi3-longrope": PHI
     | {

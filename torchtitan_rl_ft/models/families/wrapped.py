@@ -193,6 +193,7 @@ WRAPPED = {
     "gemma3_text": _GEMMA3,
     "ministral": replace(_MISTRAL, model_class="MinistralForCausalLM", served_as="mistral"),
     "mistral": _MISTRAL,
+    "olmo2": Family("Olmo2ForCausalLM", {"max_position_embeddings": 2048}, fixed={_PARTIAL: 1}),
     "phi3": Family(
         "Phi3ForCausalLM",
         {"max_position_embeddings": 4096, _ORIGINAL: 4096},
