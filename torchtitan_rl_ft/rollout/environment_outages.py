@@ -97,11 +97,13 @@ class Outages:
         """Wait until the controls pass. Returns whether any has failed. Raises EnvironmentDown."""
         inquiry, asked_s = self.inquiry(operations), time.monotonic()
         async with inquiry.lock:
-            timer, controls = OutageTimer(self._config, self._warn), self.controls.of(operations)
+            timer, first = OutageTimer(self._config, self._warn), self.controls.of(operations)
             while inquiry.passed_s < asked_s:
                 if inquiry.verdict:
                     raise EnvironmentDown(inquiry.verdict)
                 began_s, last = time.monotonic(), timer.expired(self.controls.added_s(operations))
+                # Newer controls come from episodes that may not have needed the sandbox.
+                controls = first + [c for c in self.controls.of(operations) if c not in first]
                 if (error := await self._play(controls, last)) is None:
                     inquiry.passed_s = began_s
                 elif last:
