@@ -67,6 +67,26 @@ class Game:
         vars(self).update(state)
 
 
+def connect():
+    if Path(os.environ["CALLS"], "down").exists():
+        raise ConnectionError("the sandbox is down")
+
+
+class Remote(Game):
+    """Its sandbox is away while $CALLS/down exists. The first reset of row 13 takes it down."""
+
+    def __init__(self):
+        connect()
+
+    def reset(self, index, **row):
+        with contextlib.suppress(FileExistsError):
+            if index == 13:
+                Path(os.environ["CALLS"], "was-down").touch(exist_ok=False)
+                Path(os.environ["CALLS"], "down").touch()
+        connect()
+        return super().reset()
+
+
 class ThreeSeats(Game):
     """Only three resets of row 1 succeed."""
 

@@ -1,5 +1,6 @@
 """What a resume accepts and refuses, on the folder of a killed run of the first release."""
 
+import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -14,10 +15,15 @@ from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.automatic import PRECISION
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.journal.turns import TurnRow
 from torchtitan_rl_ft.models.files import INDEX_FILE, WEIGHTS_FILE
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.roles import supervisor
+from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
+from torchtitan_rl_ft.samples import SampleChunk
 from torchtitan_rl_ft.weights import model_digest
 
 OWN = "--model.hf_assets_path=own"
@@ -90,7 +96,7 @@ def test_a_role_that_joins_a_running_job_names_its_other_values(capsys):
         ("optimizer.param_groups", json.dumps(MOMENTUM), "no state for this optimizer"),
         ("fault_tolerance.semi_sync_method", "diloco", "no outer momentum"),
         ("rollout.temperature", 0.5, "earlier temperature"),
-        ("training.seq_len", 4, "longer samples"),
+        ("training.seq_len", 2, "longer samples"),
         ("model.flavor", "hf", "another model"),
         (
             "rl.data_source",
@@ -104,11 +110,79 @@ def test_a_key_that_stored_state_contradicts_is_refused(key, value, why):
     assert key in message and why in message
 
 
+def test_seq_len_may_shrink_to_the_longest_sealed_sample():
+    resume("--training.seq_len=4")
+
+
 def test_the_temperature_may_change_once_the_sealed_batches_are_saved(tmp_path):
     harness.edit_journal(
         tmp_path, "DELETE FROM plan WHERE step > (SELECT max(step) FROM checkpoints)"
     )
     resume("--rollout.temperature=0.5")
+
+
+@contextlib.contextmanager
+def journal_as_rollout_opens_it():
+    events = EventLog(Path("events.jsonl"), run="run", role="rollout", name="rollout", attempt=1)
+    with contextlib.closing(events), Journal.open(Path("run/journal"), events=events) as journal:
+        reissue_outdated(journal, Resolved.read("run"), events)
+        yield journal
+        assert not journal.audit().problems
+
+
+@pytest.mark.parametrize("key", ["--rollout.temperature=0.5", "--training.seq_len=2"])
+def test_sealed_batches_are_generated_again_on_request(key):
+    with journal_as_rollout_opens_it() as journal:
+        saved, steps = journal.checkpoints[0].step, len(journal.plan)
+        prompts = [group.prompt for group in (*journal.pending(), *journal.accepted())]
+        for step in range(saved + 1, steps + 1):
+            prompts += journal.prompts(journal.plan[step].batch_id).values()
+    assert "--recovery.regenerate_batches" in refusal(key)
+    resume(key, "--recovery.regenerate_batches")
+    assert "sealed batches" in refusal(key)  # that job ended before its rollout role started
+    resume()
+    with journal_as_rollout_opens_it() as journal:
+        assert len(journal.plan) == steps > saved
+    resume(key, "--recovery.regenerate_batches")
+    with journal_as_rollout_opens_it() as journal:
+        assert journal.tip.step == len(journal.plan) == saved
+        assert sorted(str(group.prompt) for group in journal.pending()) == sorted(map(str, prompts))
+    resume(key)
+
+
+@pytest.mark.parametrize(
+    ("keys", "kept"),
+    [
+        (["--rollout.temperature=0.5"], set()),
+        (["--training.seq_len=4", "--rollout.max_prompt_tokens=2"], {"short"}),
+        (["--rollout.max_response_tokens=1"], {"short", "long"}),
+        (["--rollout.top_p=0.5"], {"short", "long", "reply", "turn"}),
+    ],
+)
+def test_unsealed_groups_start_again_if_the_new_keys_contradict_them(keys, kept):
+    names = ["short", "long", "reply", "turn"]
+    with journal_as_rollout_opens_it() as journal:
+        if journal.tip.step > (saved := journal.checkpoints[0].step):
+            journal.rewind(saved, reason="test", member="test")
+        while batch := journal.head():
+            journal.drop_batch(batch.batch_id, "test")
+        for group in (*journal.pending(), *journal.accepted()):
+            journal.drop(group.group_id, "test")
+        short, long, reply, turn = journal.issue(list(map(NewGroup, names)), journal.cursor())
+        journal.accept(short, {"sample_offsets": np.array([0, 5, 10])})
+        journal.accept(long, {"sample_offsets": np.array([0, 2, 8])})
+        journal.keep_partials({reply: [SampleChunk(0, 0, [1], [-1.0], [1])]})
+        journal.keep_turns([(turn, 0, TurnRow(0, b"{}"))])
+    resume(*keys)
+    resume(*keys)  # the first may fail before its rollout role starts
+    with journal_as_rollout_opens_it() as journal:
+        groups = [*journal.pending(), *journal.accepted()]
+        assert sorted(group.prompt for group in groups) == sorted(names)
+        assert kept == {
+            g.prompt
+            for g in groups
+            if g.samples or journal.partial(g.group_id) or journal.turns(g.group_id)
+        }
 
 
 def test_the_configuration_of_a_failed_start_does_not_bind_the_run():

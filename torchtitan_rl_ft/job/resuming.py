@@ -7,12 +7,15 @@ the stored configuration may belong to a start that failed.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import pickletools
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
@@ -21,6 +24,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_fol
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.model_identity import model_differences
+from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
 from torchtitan_rl_ft.journal.checkpoints import (
     CheckpointFolder,
     CheckpointUnusable,
@@ -29,10 +33,12 @@ from torchtitan_rl_ft.journal.checkpoints import (
     flaw,
     read_marker,
 )
+from torchtitan_rl_ft.journal.protocol import BatchRef
+from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout import plugins, settings
-from torchtitan_rl_ft.samples import logprob_temperature
+from torchtitan_rl_ft.rollout.outdated_samples import ResumeNote, SampledWith, exceeds_seq_len
 
 REMEDY = "restore the earlier value, or set job.dump_folder to another folder"
 
@@ -41,6 +47,7 @@ _OF_ONE_START = (
     "job.dump_folder",
     "fault_tolerance.replica_id",
     "recovery.auto_continue_train",
+    "recovery.regenerate_batches",
 )
 _INITIAL_LOAD = "checkpoint.initial_load_"
 _IN_SAMPLES = (
@@ -138,6 +145,9 @@ class Resume:
         self._checkpoint = _newest_checkpoint(self.earlier, resolved)
         self._saved_step = self._checkpoint[1].step if self._checkpoint else 0
         self._sealed_step = self._journal("SELECT max(step) FROM plan") or 0
+        note = ResumeNote.read(resolved)
+        self._sampled_with = note.sampled_with if note else SampledWith.of(self.earlier)
+        self._tempered = self._sampled_with.temperature != SampledWith.of(resolved).temperature
 
     def check(self) -> None:
         """Raises ConfigError, OSError."""
@@ -149,15 +159,25 @@ class Resume:
     def changes(self) -> list[str]:
         return [self._change(key) for key in self._changed]
 
+    def note(self) -> ResumeNote | None:
+        """Tells rollout which samples to generate again. None without a journal."""
+        if not self._journal("SELECT 1 FROM groups LIMIT 1"):
+            return None
+        first = self._outdated[0] if self._outdated else None
+        return ResumeNote(self._sampled_with, self._saved_step, first)
+
     def warnings(self) -> Iterator[str]:
         """The changed keys that do not apply in full."""
         job, saved = self._job, self._saved_step
         batches = max(0, self._sealed_step - saved)
         groups = self._journal("SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')")
+        if self._outdated or self._tempered:
+            batches, groups = self._outdated[0] - 1 - saved if self._outdated else 0, 0
         if (batches or groups) and (keys := [k for k in self._changed if k in _IN_SAMPLES]):
             yield (
                 f"the change of {', '.join(keys)} applies to new samples; the journal's {batches} "
-                f"sealed batches and {groups} unsealed prompt groups are not made again"
+                f"sealed batches and {groups} unsealed prompt groups are kept if they "
+                "still fit"
             )
         unused = self._keys(_INITIAL_LOAD) if job.get("checkpoint.initial_load_path") else []
         if job.get("training.steps") < saved:
@@ -190,17 +210,40 @@ class Resume:
 
     def _batch_problems(self) -> Iterator[str]:
         """Sealed batches after the checkpoint are trained with this job's settings."""
-        if self._sealed_step <= self._saved_step:
+        if self._outdated is None or self._job.sections.recovery.regenerate_batches:
             return
-        old, new = self.earlier.sections.rollout, self._job.sections.rollout
-        batches = f"the sealed batches of steps {self._saved_step + 1} to {self._sealed_step}"
-        remedy = f"first resume with the earlier value and --training.steps {self._sealed_step}"
-        if len({logprob_temperature(r.temperature, r.top_k) for r in (old, new)}) > 1:
-            why = f"{batches} hold log-probs at the earlier temperature"
-            yield from self._refuse(why, "rollout.temperature", "rollout.top_k", remedy=remedy)
-        if old.max_prompt_tokens + old.max_response_tokens > self._job.get("training.seq_len"):
-            why = f"{batches} may hold longer samples"
-            yield from self._refuse(why, "training.seq_len", remedy=remedy)
+        step, why, keys = self._outdated
+        values = ", ".join(map(self._change, self._keys(*keys))) or self._job.where(keys[0])
+        yield (
+            f"cannot resume with {values}: the sealed batches of steps {step} to "
+            f"{self._sealed_step} hold {why}. Add --recovery.regenerate_batches to generate them "
+            "again from the same prompts, or first resume with the earlier value and "
+            f"--training.steps {self._sealed_step}"
+        )
+
+    @functools.cached_property
+    def _outdated(self) -> tuple[int, str, tuple[str, ...]] | None:
+        """The first step whose sealed batch this job cannot train, why, and the keys at fault."""
+        steps = range(self._saved_step + 1, self._sealed_step + 1)
+        if steps and self._tempered:
+            keys = ("rollout.temperature", "rollout.top_k")
+            return steps[0], "log-probs at the earlier temperature", keys
+        if step := next(filter(self._too_long, steps), None):
+            return step, "longer samples", ("training.seq_len", *self._sampled_with.token_limits)
+        return None
+
+    def _too_long(self, step: int) -> bool:
+        query = f"SELECT {{}} FROM plan JOIN batches ON id = batch_id WHERE step = {step}"
+        batch_id, digest, inline = (
+            self._journal(query.format(c)) for c in ("id", "digest", "payload")
+        )
+        files = BatchFiles(self._job.run_folder.journal / FOLDER_NAME)
+        try:
+            data = inline or np.memmap(files.path(BatchRef(batch_id, digest or "")), mode="r").data
+            batch = SealedBatch.from_bytes(memoryview(data))
+        except (OSError, ValueError, BatchCorrupt):  # the rollout role reports damage
+            return False
+        return exceeds_seq_len(batch.arrays["sample_offsets"], self._job)
 
     def _check_data(self) -> None:
         """A plug-in source may be costly to open twice, so it is asked only if its keys changed."""
@@ -222,9 +265,9 @@ class Resume:
             where = ", ".join(map(self._change, keys)) or self._job.where("data.path")
             raise ConfigError(f"cannot resume with {where}: {e}") from e
 
-    def _refuse(self, why: str, *prefixes: str, remedy: str = REMEDY) -> Iterator[str]:
+    def _refuse(self, why: str, *prefixes: str) -> Iterator[str]:
         if keys := self._keys(*prefixes):
-            yield f"cannot resume with {', '.join(map(self._change, keys))}: {why}; {remedy}"
+            yield f"cannot resume with {', '.join(map(self._change, keys))}: {why}; {REMEDY}"
 
     def _keys(self, *prefixes: str) -> list[str]:
         return [key for key in self._changed if key.startswith(prefixes)]

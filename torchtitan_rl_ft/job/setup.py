@@ -193,6 +193,8 @@ def _record(resolved: Resolved, warnings: StartWarnings) -> None:
             _say(f"resuming with {change}")
         warnings.add(*resume.warnings())
         close_unlisted_series(resume.earlier, resolved)
+        if note := resume.note():
+            note.write(resolved)
     with model_errors(resolved):
         record_model(resolved, fresh=not resumes)
     resolved.with_dtype_in_use().write()

@@ -281,10 +281,7 @@ class Journal(History, Partials, TurnTable):
         """Like `drop`, and issue the group's prompt as a new group in the same transaction."""
         with self._change(), self._db.write() as db:
             self._drop(db, group_id, reason)
-            query = "SELECT coalesce(key, id), prompt FROM groups WHERE id = ?"
-            key, prompt = db.execute(query, (group_id,)).fetchone()
-            again = NewGroup(json.loads(prompt), f"{key}{REISSUED}")
-            return PromptGroup(_insert_group(db, again, self._wall_s()), again.key, again.prompt)
+            return _issue_again(db, group_id, self._wall_s())
 
     def _drop(self, db: sqlite3.Connection, group_id: int, reason: str, **data: Any) -> None:
         _require(db, group_id, "pending", "accepted")
@@ -427,8 +424,9 @@ class Journal(History, Partials, TurnTable):
             groups=list(group_ids),
         )
 
-    def drop_batch(self, batch_id: int, reason: str) -> None:
+    def drop_batch(self, batch_id: int, reason: str, *, reissue: bool = False) -> None:
         """Drop an uncommitted batch and its groups permanently; later batches move up one step.
+        With `reissue`, their prompts become new groups in the same transaction.
 
         The drops that its `meta` counted are counted again in the next batch that is sealed.
         """
@@ -457,6 +455,8 @@ class Journal(History, Partials, TurnTable):
                 db.execute("UPDATE plan SET step = -step WHERE step < 0")
                 ids = [g for (g,) in groups]
                 drop_kinds.count(db, reason, len(ids))
+                for group_id in sorted(ids) if reissue else ():
+                    _issue_again(db, group_id, now)
                 self._outbox.put(
                     db,
                     ev.Drop,
@@ -464,7 +464,7 @@ class Journal(History, Partials, TurnTable):
                     step=step,
                     batch=batch_id,
                     groups=ids,
-                    drop_kind=drop_kinds.OTHER,
+                    drop_kind=drop_kinds.kind(reason),
                 )
             self._plan.reload(len(self._plan) - 1)
 
@@ -563,6 +563,13 @@ def _insert_group(db: sqlite3.Connection, group: NewGroup, now_wall_s: float) ->
     ).lastrowid
     assert group_id is not None
     return group_id
+
+
+def _issue_again(db: sqlite3.Connection, group_id: int, now_wall_s: float) -> PromptGroup:
+    query = "SELECT coalesce(key, id), prompt FROM groups WHERE id = ?"
+    key, prompt = db.execute(query, (group_id,)).fetchone()
+    again = NewGroup(json.loads(prompt), f"{key}{REISSUED}")
+    return PromptGroup(_insert_group(db, again, now_wall_s), again.key, again.prompt)
 
 
 def _accept_group(db: sqlite3.Connection, group: FinishedGroup, now_wall_s: float) -> None:

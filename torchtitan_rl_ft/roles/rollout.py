@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import aiohttp
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -55,6 +55,7 @@ from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
 from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
 from torchtitan_rl_ft.rollout.judging import Judge, open_environment, open_judge
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
+from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
 from torchtitan_rl_ft.rollout.protocols import DataSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
 from torchtitan_rl_ft.rollout.serving_client import ServingClient
@@ -132,6 +133,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
                 resolved, codec, events, stack, step=lambda: journal.tip.step
             )
         journal = stack.enter_context(_journal(resolved, events))
+        if journaling(sections.rollout):
+            reissue_outdated(journal, resolved, events)
         evaluations = _evaluations(resolved, journal, plugged, events)
         ledger = _ledger(resolved, journal, evaluations, events)
         if sections.recovery.exit_signal_handler and is_supervised():

@@ -14,6 +14,7 @@ _KEYS = frozenset(
         "recovery.fork_server",
         "recovery.logprob_tolerance",
         "recovery.parked_retry_s",
+        "recovery.regenerate_batches",
         "rl.advantage_function",
         "rl.clip_against",
         "rl.dynamic_sampling",

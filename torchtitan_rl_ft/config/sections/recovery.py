@@ -28,6 +28,11 @@ class RecoverySection:
     exit_on_missing_checkpoint: bool = False
     """With auto_continue_train, refuse to start when there is no checkpoint."""
 
+    regenerate_batches: bool = False
+    """If a resumed job cannot train the sealed batches after its checkpoint, because its
+    temperature differs or its seq_len is too short, generate them again from the same prompts.
+    False: refuse."""
+
     role_max_restarts: NonNegativeInt = 3
     """Restarts of one role allowed within role_restart_window_s. After that the role is parked: the
     job continues without it and retries it later. 0: the first failure of a replica group or a
