@@ -177,6 +177,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             await profiles.finish(sections.rollout.cleanup_timeout)
         await _linger(ledger, sections.recovery.batch_wait_timeout_s)
         code = _exit_code(ledger)
+        if code == ExitCode.DONE:
+            await RunExports(resolved, events).replace_rounded(journal.tip)
         if code == ExitCode.REQUEUE and not ledger.tip_saved():
             step = ledger.journal.tip.step
             cause = f"step {step} has no checkpoint; the job will resume from an earlier step"
