@@ -217,6 +217,7 @@ SLOW = {
     "test_episode_views.py",
     "test_episodes.py",
     "test_episode_recovery.py",
+    "test_episode_waits.py",
     "test_familiar_inputs.py",
     "test_environment_outages.py",
     "test_environment_pool.py",

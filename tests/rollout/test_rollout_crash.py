@@ -16,24 +16,20 @@ from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.store import Journal
 
-GROUPS, STEPS, KILLED_AT, SLOW = 4, 16, 5, 6
+GROUPS, STEPS, KILLED_AT, STALE = 4, 16, 5, 17
 SETTINGS = {"mode": "async", "max_policy_age": 2, "groups": GROUPS, "steps": STEPS}
 
 
 class Counting(ScriptedServing):
-    """Counts requests by prompt; the group `SLOW` is answered late."""
+    """Counts requests by prompt."""
 
     def __init__(self) -> None:
         super().__init__()
         self.by_prompt: Counter[tuple[int, ...]] = Counter()
-        self.released = asyncio.Event()
 
     async def generate(self, request, keep=None):
         self.by_prompt[tuple(request.seeds)] += 1
-        found = await super().generate(request)
-        if request.request_id == f"group-{SLOW}.0":
-            await self.released.wait()
-        return found
+        return await super().generate(request)
 
 
 def in_flight(host: Host) -> int:
@@ -43,13 +39,14 @@ def in_flight(host: Host) -> int:
 @pytest.mark.parametrize("cut", [False, True], ids=["whole", "last record cut"])
 async def test_every_prompt_is_accounted_for_once(tmp_path: Path, cut: bool) -> None:
     serving = Counting()
+    stale = f"group-{STALE}.0"  # answered by version 1: too old for what comes
+    serving.version_of = lambda r: 1 if r.request_id == stale else serving.served.number
     host = Host(tmp_path / "first", serving, **SETTINGS)
     running = asyncio.create_task(host.loop.run())
     host.publish()
     for step in range(1, KILLED_AT + 1):
         await host.batch()
         if step == 4:
-            serving.released.set()  # rolled out by version 1: too old for what comes
             await until(lambda: host.kinds("drop"))
         if step == KILLED_AT:
             await until(
@@ -85,7 +82,7 @@ async def test_every_prompt_is_accounted_for_once(tmp_path: Path, cut: bool) -> 
         assert batch.meta["policy_age/max"] <= 2
     await until(running.done)
     again = [n for n in serving.by_prompt.values() if n > 1]
-    assert again == [2] * (GROUPS + 1)  # those in flight and the late one, once more
+    assert again == [2] * (GROUPS + 1)  # those in flight and the stale one, once more
     assert sum((serving.by_prompt - asked).values()) == STEPS * GROUPS - len(finished)
     reasons = host.journal.counts()["dropped"]
     assert list(reasons.values()) == [1] and "too old" in next(iter(reasons))
@@ -110,7 +107,6 @@ async def test_without_trainers_it_goes_to_the_bound_and_stays_there(
 ) -> None:
     """Also a role that starts in that state; and what it kept is trained, in time."""
     serving, settings = Counting(), {**SETTINGS, "mode": mode}
-    serving.released.set()
     host = Host(tmp_path, serving, **settings)
     running = asyncio.create_task(host.loop.run())
     host.publish()

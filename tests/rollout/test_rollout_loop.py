@@ -107,67 +107,29 @@ async def test_semi_async_mixes_prefetched_and_fresh(tmp_path):
         assert second.meta["min_version"] == 1 and second.meta["max_version"] == 2
 
 
-async def test_too_old_groups_are_dropped_and_counted(tmp_path):
-    serving = ScriptedServing()
-    host = Host(tmp_path, serving, mode="async", max_policy_age=1, steps=10)
-    slow = "group-4."
-    gate = asyncio.Event()
-    answer = serving.generate
-
-    async def stalled(request, keep=None):
-        found = await answer(request)
-        if request.request_id.startswith(slow):
-            await gate.wait()
-        return found
-
-    serving.generate = stalled
-    async with Running(host):
-        host.publish()
-        for _ in range(3):
-            await host.train()
-        gate.set()
-        await settle(lambda: host.kinds("drop"))
-        drops = [e for e in host.kinds("drop") if "too old" in e["cause"]]
-        assert [d["group"] for d in drops] == [4]
-        metas = [(await host.train()).meta for _ in range(3)]
-        assert sum(m["dropped_groups"] for m in metas) >= 1
-        assert all(m["policy_age/max"] <= 1 for m in metas)
-        counts = host.journal.counts()
-        assert sum(counts["dropped"].values()) == 1
-
-
-async def test_an_engine_that_stalls_now_and_then_makes_no_batch_too_old(tmp_path):
-    """200 steps; every 20 steps one group takes 5 steps."""
+async def test_samples_of_a_stalled_engine_are_dropped_and_counted(tmp_path):
+    """200 steps; every 20 steps one group is answered with weights that are 5 steps old."""
     serving = ScriptedServing()
     steps, every, stall = 200, 20, 5
     host = Host(tmp_path, serving, mode="async", max_policy_age=1, steps=steps, durable=False)
-    answer, trained, released = serving.generate, 0, asyncio.Event()
-    stalled: dict[str, int] = {}
+    stalled = []
 
-    async def generate(request, keep=None):
-        nonlocal released
-        found = await answer(request)
-        if trained >= len(stalled) * every + every // 2:
-            stalled[request.request_id] = begun = trained
-            while trained < begun + stall:
-                await released.wait()
-        return found
+    def version_of(request):
+        if serving.served.number < len(stalled) * every + every // 2:
+            return serving.served.number
+        stalled.append(request.request_id)
+        return serving.served.number - stall
 
-    serving.generate = generate
+    serving.version_of = version_of
     async with Running(host) as ended:
         host.publish()
-        metas = []
-        for trained in range(1, steps + 1):  # noqa: B007  (read by `generate`)
-            released.set()
-            released = asyncio.Event()
-            metas.append((await host.train()).meta)
-            await asyncio.sleep(0.005)  # time for the step
+        metas = [(await host.train()).meta for _ in range(steps)]
         await asyncio.wait_for(ended, 5)
         counts = host.journal.counts()
     assert host.ledger.outcome.kind == "done"
     assert max(m["policy_age/max"] for m in metas) == 1
     drops = host.kinds("drop")
-    assert {f"group-{d['group']}.0" for d in drops} >= set(stalled)
+    assert [f"group-{d['group']}.0" for d in drops] == stalled
     assert len(stalled) == steps // every
     assert all("too old: policy age" in d["cause"] for d in drops)
     assert sum(m["dropped_groups"] for m in metas) == len(drops)

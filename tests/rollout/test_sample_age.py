@@ -1,4 +1,4 @@
-"""Replayed steps make no sample older, and a late group costs no prompt."""
+"""Replayed steps make no sample older, and a slow group is generated once."""
 
 import asyncio
 import random
@@ -28,6 +28,8 @@ class Stalling(ScriptedServing):
     async def generate(self, request, on_chunks=None):
         group = int(request.request_id.removeprefix("group-").partition(".")[0])
         samples = await super().generate(request) if self.early else None
+        if samples and request.partial_interval_tokens:
+            on_chunks([sample.chunk(i, 0) for i, sample in enumerate(samples)])
         self.waiting.add(group)
         try:
             await until(lambda: group not in self.slow)
@@ -81,29 +83,45 @@ async def test_running_groups_wait_while_steps_are_replayed(tmp_path, mode):
         await replay_and_finish(host)
 
 
-async def test_a_late_prompt_is_issued_again_and_then_waited_for(tmp_path):
-    serving = Stalling(2, early=True)
-    host = Host(tmp_path, serving, mode="async", max_policy_age=1, groups=2, steps=9)
-    async with Running(host):
-        host.publish()
-        for _ in range(3):
-            await host.train()
-        await until(lambda: host.journal.sealed_ahead == 1 and len(host.journal.accepted()) == 1)
-        (late,) = host.journal.pending()
-        again = host.journal.counts()["issued"] + 1
-        serving.slow = {again}
-        await until(lambda: serving.waiting == {again})
-        assert [group.prompt for group in host.journal.pending()] == [late.prompt]
-        assert late.group_id not in [e["group"] for e in host.kinds("accept")]
+async def overtake_group_2(host):
+    """Two batches pass it. The third is its last chance, and enough newer groups wait."""
+    host.publish()
+    await until(lambda: len(host.journal.plan) == 2)
+    await host.train()
+    await until(lambda: len(host.journal.accepted()) == 3)
+    await asyncio.sleep(0.05)
+    assert trained_groups(host) == [[1, 3], [4, 5]]
 
-        await host.train()
-        await until(lambda: len(host.journal.accepted()) == 3)
+
+async def finish_group_2(host):
+    host.serving.slow.clear()
+    await until(lambda: len(host.journal.plan) == 4)
+    assert trained_groups(host)[2:] == [[2, 6], [7, 8]]
+    assert host.journal.counts()["dropped"] == {} and host.journal.audit().ok
+
+
+OVERTAKING = {"mode": "async", "max_policy_age": 2, "groups": 2, "steps": 9}
+
+
+async def test_a_slow_group_is_overtaken_only_while_a_later_batch_can_take_it(tmp_path):
+    host = Host(tmp_path, Stalling(2, early=True), **OVERTAKING)
+    async with Running(host):
+        await overtake_group_2(host)
+        await finish_group_2(host)
+    assert len(host.serving.requests) == 8
+
+
+async def test_a_slow_group_keeps_its_place_and_its_tokens_over_a_restart(tmp_path):
+    host = Host(tmp_path, Stalling(2, early=True), partial_interval_tokens=1, **OVERTAKING)
+    async with Running(host):
+        await overtake_group_2(host)
+        await until(lambda: host.journal.partial_count(2))
+    host = Host(tmp_path, host.serving, partial_interval_tokens=1, **OVERTAKING)
+    async with Running(host):
+        await until(lambda: host.serving.waiting == {2})
         await asyncio.sleep(0.05)
-        assert host.journal.head() is None, "newer groups took its place"
-        serving.slow.clear()
-        assert again in (await host.train()).arrays["group_ids"]
-        assert [e["group"] for e in host.kinds("drop")] == [late.group_id]
-        assert host.journal.audit().ok
+        assert host.serving.requests[-1].held
+        await finish_group_2(host)
 
 
 async def test_a_resume_with_a_lower_age_loses_no_prompt(tmp_path):

@@ -82,6 +82,9 @@ class Questions:
             Prompt(f"q{i}", index=i, raw=f"q{i}") for i in range(self.position - n, self.position)
         ]
 
+    def held_out(self, n):
+        return [Prompt(f"e{i}", index=i, raw=f"e{i}") for i in range(n)]
+
     def state_dict(self):
         return {"position": self.position}
 
@@ -171,6 +174,7 @@ class EpisodeJob:
                 source=Questions(),
                 config=resolved.sections,
                 codec=self.codec,
+                eval_interval=self.keys.get("rl__eval_interval", 0),
             )
             async with Running(host) as host.task:
                 if self.model.served is None:

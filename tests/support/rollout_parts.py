@@ -64,6 +64,7 @@ class ScriptedServing:
 
     def __init__(self) -> None:
         self.served: ServedPolicy | None = None
+        self.newest: Version | None = None
         self.requests: list[GenerateRequest] = []
         self.fail: Callable[[GenerateRequest], Exception | None] = lambda request: None
         self.held: asyncio.Event | None = None  # when set, answers wait for it
@@ -74,7 +75,7 @@ class ScriptedServing:
         self._changed = asyncio.Event()
 
     def serve(self, version: int, state: Version) -> None:
-        self.served = ServedPolicy(version, state)
+        self.served, self.newest = ServedPolicy(version, state), state
         self._changed.set()
 
     async def policy(self, after: int, timeout_s: float) -> ServedPolicy | None:
@@ -212,7 +213,7 @@ class Host:
         return self.journal.batch(self.journal.head().batch_id)
 
     async def train(self, *, publish: bool = True) -> SealedBatch:
-        """Commit the next step as a trainer would, and publish."""
+        """Commit the next step as a trainer would, and publish. A replay gets a new history id."""
         batch = await self.batch()
         tip, head = self.journal.tip, self.journal.head()
         record = CommitRecord(
@@ -220,7 +221,7 @@ class Host:
             head.batch_id,
             head.digest,
             tip.token,
-            next_token(tip.token, head.digest, 7),
+            next_token(tip.token, head.digest, self.journal.last_commit_id()),
             1,
             1,
             split(batch, 1),

@@ -49,6 +49,24 @@ class Partials(Tables):
         """The number of a group's chunks."""
         return self._db.all("SELECT count(*) FROM partials WHERE group_id = ?", group_id)[0][0]
 
+    def partial_tokens(self, group_id: int) -> int:
+        """The number of tokens in a group's unfinished samples."""
+        ends = self._db.all(
+            "SELECT max(id), start + length(output_ids) / 4 FROM partials WHERE group_id = ?"
+            " GROUP BY sample",
+            group_id,
+        )
+        return sum(end for _, end in ends)
+
+    def first_partial_version(self, group_id: int) -> int | None:
+        """The version number that sampled a group's first token, or None if it has none."""
+        row = self._db.one(
+            "SELECT versions FROM partials WHERE group_id = ? AND length(versions) >= 4"
+            " ORDER BY id LIMIT 1",
+            group_id,
+        )
+        return None if row is None else int(np.frombuffer(row[0], _TOKENS, 1)[0])
+
     def partial(self, group_id: int) -> list[SampleChunk]:
         """The chunks of a group in order, up to the first damaged one."""
         found = []

@@ -21,6 +21,11 @@ class Background:
         self._running: set[asyncio.Task[None]] = set()
         self._essential: list[asyncio.Task[None]] = []
 
+    @property
+    def busy(self) -> bool:
+        """Whether a task is running, other than the endless ones."""
+        return len(self._running) > len(self._essential)
+
     def wake(self) -> None:
         """Call this on the event loop's thread."""
         self._changed.set()

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
-from collections.abc import Collection
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 
@@ -24,8 +23,6 @@ from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
 
 class BatchBuilder:
-    """The methods require that a policy has been served; the properties do not."""
-
     def __init__(
         self,
         context: RolloutContext,
@@ -35,7 +32,7 @@ class BatchBuilder:
     ) -> None:
         rl, rollout = context.config.rl, context.config.rollout
         self._context, self._journal = context, context.journal
-        self._evaluations, self.dumps = evaluations, dumps
+        self.evaluations, self.dumps = evaluations, dumps
         self._warned_masked = False
         self._advantages = own_advantages(rl) or rl.advantage_norm
         groups = groups_per_batch(rl, context.config.fault_tolerance)
@@ -48,81 +45,36 @@ class BatchBuilder:
         )
         self.accepted = {g.group_id: AcceptedGroup.restore(g) for g in self._journal.accepted()}
         """The groups that wait for a batch."""
-        self.reserved: dict[int, int] = {}
-        """Running groups that a batch waits for, with the policy step at which each started."""
 
-    @property
-    def all_steps_done(self) -> bool:
-        """Whether every step is committed or, without trainers, sealed."""
-        done = self._journal.tip.step if self._context.trains else len(self._journal.plan)
-        return done >= self.rules.total_steps
+    def policy(self) -> schedule.Policy | None:
+        """The served policy, placed in the run's history."""
+        watch = self._context.policy
+        if watch.current is None:
+            return None
+        number, version = watch.current.number, watch.current.version
+        self._context.metrics.served(number, watch.seen_s)
+        if not self._context.trains:  # one policy serves every step
+            return schedule.Policy(number, len(self._journal.plan))
+        return schedule.known_policy(number, version, self._journal.history_ids)
 
-    @property
-    def all_dumped(self) -> bool:
-        return self.dumps is None or self.dumps.idle
-
-    def groups_wanted(self) -> int:
-        """How many groups may be in progress without becoming too old to train on."""
-        planned = len(self._journal.plan)
-        if self.rules.mode == "sync" and self._evaluations.awaits(planned):
-            return 0  # a greedy request changes what SGLang draws for the seeds in its batch
-        return schedule.wanted(self.rules, self._policy().step, planned) - len(self.accepted)
-
-    def reserve(self, group_id: int) -> None:
-        """Keep a place in a batch for a group that starts now, however long it takes."""
-        self.reserved.setdefault(group_id, self._policy().step)
-
-    def started_later(self, group_id: int) -> bool:
-        """Whether the served policy is too old for the group's reserved place, after a rewind."""
-        step = self.reserved.get(group_id)
-        return step is not None and self._policy().step < min(step, len(self._journal.plan))
+    def policy_steps(self, groups: Iterable[AcceptedGroup]) -> schedule.Groups:
+        """By group id, the step of the policy that sampled its oldest token."""
+        planned, age = len(self._journal.plan), cache(self._age)
+        return {group.group_id: planned - max(map(age, group.versions)) for group in groups}
 
     def why_too_old(self, version_number: int) -> str | None:
         """Why this version's tokens cannot go into the next batch, or None if they can."""
         age = self._age(version_number)
         return self._age_reason(age) if age > self.rules.max_age else None
 
-    def too_late(self, finished: Collection[AcceptedGroup]) -> dict[int, str]:
-        """The finished groups for which no batch has room in time, with the reason by id. The
-        others can be accepted, and will never be too old."""
-        planned, late = len(self._journal.plan), {}
-        waiting = Counter(group.policy_step for group in self._waiting(self.accepted.values()))
-        waiting.update(self.reserved.values())
-        for group in self._waiting(finished):
-            if group.group_id in self.reserved:
-                waiting[self.reserved[group.group_id]] -= 1
-            if schedule.has_room(self.rules, waiting, group.policy_step, planned):
-                waiting[group.policy_step] += 1
-            else:
-                age = max(planned - group.policy_step, self.rules.max_age + 1)
-                late[group.group_id] = self._age_reason(age)
-        return late
-
-    async def seal_ready(self) -> dict[int, str]:
-        """Seal every batch whose groups are accepted. Returns accepted groups that are too old,
-        like `too_late`. A job has such groups only if it resumes with a tighter schedule."""
-        too_old = {}
-        while len(self._journal.plan) < self.rules.total_steps:
-            if self.dumps is not None and self.dumps.full:
-                break
-            choice = self._choose()
-            for group_id in sorted(self.accepted.keys() & choice.too_old):
-                age = max(map(self._age, self.accepted.pop(group_id).versions))
-                too_old[group_id] = self._age_reason(age)
-            complete = choice.seal and self.reserved.keys().isdisjoint(choice.seal)
-            if not complete or self._evaluations.awaits(len(self._journal.plan)):
-                break
-            if not self.engine_check.poll(self._context.background):
-                break
-            await self._seal(choice.seal)
-        return too_old
+    def why_no_place(self, policy_step: int) -> str:
+        """The reason to record when no batch has room in time for a group from `policy_step`."""
+        return self._age_reason(max(len(self._journal.plan) - policy_step, self.rules.max_age + 1))
 
     def shorten_run_to_data(self) -> None:
-        """The data, or its signal, has run out: if no further batch can be filled, make the last
-        sealed step the run's last. Raises ConfigError or NothingToLearn if there is none."""
+        """Make the last sealed step the run's last, because the data or its signal has run out.
+        Raises ConfigError or NothingToLearn if there is none."""
         sealed, rules = len(self._journal.plan), self.rules
-        if self._policy().step < sealed or sealed >= rules.total_steps or self._choose().seal:
-            return
         rest = f"{len(self.accepted)} prompts do not fill a batch of {rules.groups_per_step}"
         no_signal = self._context.starvation.no_signal
         if sealed == 0 and no_signal:
@@ -141,15 +93,17 @@ class BatchBuilder:
         self.rules = replace(rules, total_steps=sealed)
         self._context.background.wake()
 
-    async def _seal(self, group_ids: tuple[int, ...]) -> None:
-        """The work on the tokens runs in a thread, so that the ledger keeps answering."""
-        context, rl = self._context, self._context.config.rl
+    async def seal(self, group_ids: Sequence[int]) -> None:
+        """Seal these groups as the next batch. The work on the tokens runs in a thread, so that
+        the ledger keeps answering."""
+        context, rl, policy = self._context, self._context.config.rl, self.policy()
+        assert policy is not None
         groups = [self.accepted.pop(group_id) for group_id in group_ids]
         ages = {v: self._age(v) for v in {v for group in groups for v in group.versions}}
         batch = await asyncio.to_thread(
             seal,
             groups,
-            version=schedule.version_at(self._policy(), len(self._journal.plan)),
+            version=schedule.version_at(policy, len(self._journal.plan)),
             age_of=ages.__getitem__,
             advantage_norm=self._advantages,
             loss_norm=rl.loss_norm,
@@ -174,15 +128,6 @@ class BatchBuilder:
             self.dumps.add(sealed.step)
         context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
 
-    def _choose(self) -> schedule.Choice:
-        waiting = self._waiting(self.accepted.values())
-        waiting += [schedule.Waiting(*reserved) for reserved in self.reserved.items()]
-        return schedule.choose(self.rules, waiting, len(self._journal.plan))
-
-    def _waiting(self, groups: Collection[AcceptedGroup]) -> list[schedule.Waiting]:
-        planned, age = len(self._journal.plan), cache(self._age)
-        return [schedule.Waiting(g.group_id, planned - max(map(age, g.versions))) for g in groups]
-
     def _age(self, version_number: int) -> int:
         """The age in the next batch of the tokens that `version_number` sampled."""
         if not self._context.trains:
@@ -191,12 +136,3 @@ class BatchBuilder:
 
     def _age_reason(self, age: int) -> str:
         return f"{TOO_OLD}: policy age {age}, at most {self.rules.max_age}"
-
-    def _policy(self) -> schedule.Policy:
-        watch = self._context.policy
-        assert watch.current is not None
-        number, version = watch.current.number, watch.current.version
-        self._context.metrics.served(number, watch.seen_s)
-        if not self._context.trains:  # one policy serves every step
-            return schedule.Policy(number, len(self._journal.plan))
-        return schedule.known_policy(number, version, self._journal.history_ids)

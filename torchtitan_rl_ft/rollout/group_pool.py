@@ -7,7 +7,7 @@ import logging
 import time
 from bisect import bisect
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Iterable
 from itertools import accumulate
 from typing import Any
 
@@ -25,6 +25,7 @@ from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
+from torchtitan_rl_ft.rollout.schedule import Groups, Plan
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.transcript import sums_of
@@ -47,7 +48,7 @@ TRIM_TOKENS = 1 << 15
 
 
 class GroupPool:
-    """Runs one task per prompt group and hands the accepted groups to `batches`."""
+    """Runs one task per prompt group, as schedule.py decides. Accepted groups go to `batches`."""
 
     def __init__(
         self,
@@ -64,8 +65,11 @@ class GroupPool:
         self._transcripts = transcripts
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
-        self.queue: deque[PromptGroup] = deque(self._journal.pending())
-        self._tasks: dict[asyncio.Task[None], PromptGroup] = {}
+        pending = self._journal.pending()
+        self._places = self._journaled_places(pending)  # of the running and suspended groups
+        self._unstarted = deque(g for g in pending if g.group_id not in self._places)
+        self._suspended = {g.group_id: g for g in pending if g.group_id in self._places}
+        self._tasks: dict[int, tuple[PromptGroup, asyncio.Task[None]]] = {}
         self._finished: list[tuple[AcceptedGroup, dict[str, Any]]] = []  # with their event data
         self._commit_due_s = 0.0
         self._crashes: Counter[int] = Counter()
@@ -73,47 +77,82 @@ class GroupPool:
         # A file is measured at the start, but without what an environment adds.
         self._warned_too_long = bool(self._config.data.path) and not rollout.environment
         self._playing: dict[int, PartialGroup] = {}
-        for group_id, policy_step in self._journal.started_groups().items():
-            if rollout.environment:
-                batches.reserved[group_id] = policy_step
-            else:
-                self._journal.forget_turns(group_id)
-        self._rewinds = self._journal.rewinds
         if (cursor := self._journal.cursor()) is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
+
+    def _journaled_places(self, pending: list[PromptGroup]) -> dict[int, int]:
+        """The groups that an earlier process has begun, with the policy step of their start."""
+        journal = self._journal
+        if self._rollout.environment:
+            return journal.started_groups()
+        for group_id in journal.started_groups():
+            journal.forget_turns(group_id)
+        return {
+            group.group_id: journal.published_step(version)
+            for group in pending
+            if (version := journal.first_partial_version(group.group_id)) is not None
+        }
 
     @property
     def in_flight(self) -> int:
         return len(self._tasks) + len(self._finished)
 
     @property
-    def exhausted(self) -> bool:
-        """Whether the useful data has run out and its last group is accepted or dropped."""
-        return self._out_of_prompts and not self.in_flight and not self.queue
+    def unstarted(self) -> int:
+        return len(self._unstarted)
 
     @property
-    def _out_of_prompts(self) -> bool:
+    def suspended(self) -> Groups:
+        return self._places_of(self._suspended)
+
+    @property
+    def running(self) -> Groups:
+        return self._places_of(self._tasks)
+
+    @property
+    def finished(self) -> Groups:
+        return self._batches.policy_steps(group for group, _ in self._finished)
+
+    @property
+    def holds_idle_workers(self) -> bool:
+        """Whether episodes are open although no group is running."""
+        return bool(self._playing) and not self._tasks
+
+    @property
+    def out_of_prompts(self) -> bool:
         return self._source_ended or self._context.starvation.no_signal is not None
 
-    def fill(self, wanted: int) -> None:
-        """Draw prompts and start tasks until `wanted` groups are in progress."""
-        wanted -= len(self._finished)
-        self._draw_prompts(wanted - len(self._tasks) - len(self.queue))
+    def _places_of(self, group_ids: Iterable[int]) -> Groups:
+        planned = len(self._journal.plan)  # it shrinks when a batch is dropped
+        if not self._context.trains:  # nothing ages
+            return dict.fromkeys(group_ids, planned)
+        return {group_id: min(self._places[group_id], planned) for group_id in group_ids}
+
+    def apply(self, plan: Plan, policy_step: int) -> None:
+        """Move the groups as `plan` says. Those that start get a place at `policy_step`."""
+        for group_id in plan.suspend:  # it keeps its tokens and its environments
+            self._suspended[group_id], task = self._tasks.pop(group_id)
+            task.cancel()
+        for group_id, step in sorted(plan.start_over.items(), reverse=True):
+            self._start_over(group_id, self._batches.why_no_place(step))
+        for group_id, step in sorted(plan.reissue.items()):
+            self._reissue(group_id, self._batches.why_no_place(step))
+        if self._finished and self._commit_is_due():
+            self._accept_finished()
+        for group_id in plan.resume:
+            self._start(self._suspended.pop(group_id), self._places.pop(group_id))
+        if plan.draw:
+            self._draw_prompts(plan.draw)
+        for _ in range(min(plan.start, len(self._unstarted))):
+            self._start(self._unstarted.popleft(), policy_step)
+
+    def _start(self, group: PromptGroup, policy_step: int) -> None:
+        group_id, prompt = group.group_id, Prompt.from_json(group.prompt)
         max_tokens = self._config.rollout.max_prompt_tokens
-        limit = min(wanted, self._config.rollout.max_concurrent_groups)
-        while self.queue and len(self._tasks) < limit:
-            if self._batches.started_later(self.queue[0].group_id):
-                break
-            group = self.queue.popleft()
-            prompt = Prompt.from_json(group.prompt)
-            if (length := len(self._rollout.encode(prompt))) > max_tokens:
-                self._drop(group.group_id, f"{TOO_LONG}: {length} tokens, at most {max_tokens}")
-            else:
-                task = self._context.background.start(self._roll_out(group.group_id, prompt))
-                self._tasks[task] = group
-                # Or a slow prompt could be too late each time, and calls would be repeated.
-                if group.reissued or self._rollout.environment:
-                    self._batches.reserve(group.group_id)
+        if (length := len(self._rollout.encode(prompt))) > max_tokens:
+            return self._drop(group_id, f"{TOO_LONG}: {length} tokens, at most {max_tokens}")
+        task = self._context.background.start(self._roll_out(group_id, prompt))
+        self._tasks[group_id], self._places[group_id] = (group, task), policy_step
 
     def _drop(self, group_id: int, reason: str, episodes: EpisodeSums | None = None) -> None:
         self._context.drop_group(group_id, reason, episodes)
@@ -122,49 +161,42 @@ class GroupPool:
             cause = f"{reason}; raise rollout.max_prompt_tokens to train on such prompts"
             ev.emit(self._context.events, ev.Warn, cause=cause)
 
-    def reissue(self, reasons: Mapping[int, str]) -> None:
-        """Drop these groups for their age, and queue their prompts again."""
-        for group_id, reason in reasons.items():
-            group = self._journal.reissue(group_id, reason)
-            new_id = group.group_id
-            ev.emit(self._context.events, ev.Issue, groups=1, first=new_id, last=new_id)
-            self.queue.append(group)
+    def _start_over(self, group_id: int, reason: str) -> None:
+        """Discard what a suspended group has generated, and put it first in the queue."""
+        self._close_episodes(group_id)
+        tokens = self._journal.partial_tokens(group_id)
+        self._journal.forget_turns(group_id)
+        del self._places[group_id]
+        self._unstarted.appendleft(self._suspended.pop(group_id))
+        events, name = self._context.events, f"group-{group_id}"
+        ev.emit(events, ev.Partial, phase="discard", cause=reason, subject=name, tokens=tokens)
+
+    def _reissue(self, group_id: int, reason: str) -> None:
+        """Drop a finished or accepted group, and queue its prompt again."""
+        if self._batches.accepted.pop(group_id, None) is None:
+            self._finished = [each for each in self._finished if each[0].group_id != group_id]
+        group = self._journal.reissue(group_id, reason)
+        ev.emit(self._context.events, ev.Issue, groups=1, first=group.group_id, last=group.group_id)
+        self._unstarted.append(group)
 
     def collect_finished(self) -> None:
-        """Remove the finished tasks, and accept their groups once that is due. Raises FATAL_ERRORS;
-        other errors affect only their group."""
-        for task in [task for task in self._tasks if task.done()]:
-            group, error = self._tasks.pop(task), task.exception()
-            if partial := self._playing.pop(group.group_id, None):
-                partial.close()
-            if isinstance(error, FATAL_ERRORS):
+        """Remove the ended tasks. Raises FATAL_ERRORS; other errors affect only their group."""
+        for group_id in [group_id for group_id, (_, task) in self._tasks.items() if task.done()]:
+            group, task = self._tasks.pop(group_id)
+            self._close_episodes(group_id)
+            if isinstance(error := task.exception(), FATAL_ERRORS):
                 raise error
             if error is not None:
                 self._retry_or_drop(group, error)
-            else:
-                del self._crashes[group.group_id]
-        if (rewinds := self._journal.rewinds) != self._rewinds:
-            self._rewinds = rewinds
-            self._suspend()
-        if self._finished and self._commit_is_due():
-            self._accept_finished()
+            if group_id not in self._suspended:
+                del self._places[group_id], self._crashes[group_id]
         if (environment := self._rollout.environment) and environment.calls:
             self._context.ledger.note_progress()  # each call has its own time limit
             self._context.starvation.working()
-        if reserved := self._batches.reserved:
-            running = [*self._tasks.values(), *(group for group, _ in self._finished)]
-            running += self.queue if environment else ()
-            for group_id in reserved.keys() - {group.group_id for group in running}:
-                del reserved[group_id]
 
-    def _suspend(self) -> None:
-        """After a rewind the engines go back to older policies, which must not continue the running
-        groups. These wait in the queue, with their tokens and their environments, until the
-        replay is over."""
-        for task, group in reversed(self._tasks.items()):
-            task.cancel()
-            self.queue.appendleft(group)
-        self._tasks.clear()
+    def _close_episodes(self, group_id: int) -> None:
+        if partial := self._playing.pop(group_id, None):
+            partial.close()
 
     def _commit_is_due(self) -> bool:
         batches = self._batches
@@ -175,9 +207,6 @@ class GroupPool:
         tokens = list(accumulate(len(group.arrays["tokens"]) for group, _ in self._finished))
         count = max(1, bisect(tokens, COMMIT_TOKENS))
         finished, self._finished = self._finished[:count], self._finished[count:]
-        late = self._batches.too_late([group for group, _ in finished])
-        self.reissue(late)
-        finished = [(group, data) for group, data in finished if group.group_id not in late]
         now_s = time.monotonic()
         self._journal.accept_all(
             [
@@ -199,26 +228,25 @@ class GroupPool:
 
     def _draw_prompts(self, count: int) -> None:
         """Journal new prompts as pending, in one transaction with the source's position."""
-        if count <= 0 or self._out_of_prompts:
-            return
         try:
             prompts = list(self._source.next(count))
         except Exception as e:  # the user's code
             logger.exception("the data source failed")
             raise RolloutStalled(f"the data source failed: {describe_error(e)}") from e
         self._source_ended = len(prompts) < count
+        self._context.background.wake()
         groups = [NewGroup(p.to_json(), f"{p.epoch}:{p.index}") for p in prompts]
         state_dict = getattr(self._source, "state_dict", None)
         if groups:
             ids = self._journal.issue(groups, state_dict() if state_dict else None)
             ev.emit(self._context.events, ev.Issue, groups=len(ids), first=ids[0], last=ids[-1])
             for group_id, group in zip(ids, groups, strict=True):
-                self.queue.append(PromptGroup(group_id, group.key, group.prompt))
+                self._unstarted.append(PromptGroup(group_id, group.key, group.prompt))
 
     async def _roll_out(self, group_id: int, prompt: Prompt) -> None:
         started_s = time.monotonic()
         if (partial := self._playing.get(group_id)) is None:
-            step = self._batches.reserved[group_id] if self._rollout.environment else None
+            step = self._places[group_id] if self._rollout.environment else None
             partial = await self.partials.restore(
                 group_id, self._config.rl.samples_per_prompt, step
             )
@@ -255,7 +283,6 @@ class GroupPool:
         self._context.metrics.failures += 1
         cause = f"{CRASHED} {self._crashes[group_id]} times, the last one: {describe_error(error)}"
         if self._crashes[group_id] >= self._config.rl.max_prompt_failures:
-            del self._crashes[group_id]
             return self._context.drop_group(group_id, cause)
         ev.emit(self._context.events, ev.Warn, cause=f"group {group_id} {cause}", group=group_id)
-        self.queue.append(group)
+        self._suspended[group_id] = group

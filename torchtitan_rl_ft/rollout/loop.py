@@ -11,8 +11,8 @@
         +---------- sealed batches, in the journal ------------+
 
 One background task rolls out each prompt group. The loop wakes up on every change (a finished task,
-a commit, a new policy) and decides what happens next. All durable state is in the journal, so a
-restarted loop continues where the previous one stopped.
+a commit, a new policy) and does what `schedule.decide` says. All durable state is in the journal,
+so a restarted loop continues where the previous one stopped.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.exits import ExitNote
+from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
@@ -41,6 +43,7 @@ class RolloutLoop:
         """`drain_note` stores a request to drain, so that it survives a restart."""
         self._context, self._ledger = context, context.ledger
         self._groups, self._batches, self._evaluator = groups, batches, evaluator
+        self._guard = DeadlockGuard(context)
         self._drain_note = drain_note
         noted = drain_note.read() if drain_note is not None else None
         self._drain_reason = noted[1] if noted is not None else None
@@ -57,45 +60,67 @@ class RolloutLoop:
                 self._groups.collect_finished()
                 self._context.starvation.check(self._groups.in_flight)
                 self._ledger.try_exit()
-                if self._ledger.exit_asked:
-                    self._enter("exiting")  # running groups can still be accepted
-                elif self._drain_reason is not None:
-                    self._finish_draining(self._drain_reason)
-                elif self._batches.all_steps_done:
-                    await self._finish_run()
-                else:
-                    await self._advance()
+                await self._advance()
                 if self._ledger.outcome is None:
                     await asyncio.sleep(0)  # `wait` does not yield if this pass changed anything
                     await background.wait()
 
     async def _advance(self) -> None:
-        """Seal the batches that are ready, then start as many groups as the schedule allows."""
-        self._evaluator.evaluate_if_due()
-        if self._context.policy.current is None:
-            return self._enter("waiting_for_policy")
-        self._groups.reissue(await self._batches.seal_ready())
-        if self._ledger.exit_asked or self._drain_reason is not None:  # asked during a seal
-            return self._context.background.wake()
-        self._groups.fill(self._batches.groups_wanted())
-        if self._groups.exhausted:
-            self._batches.shorten_run_to_data()
-        self._enter("rollout" if self._groups.in_flight else "waiting_for_trainers")
+        """Decide, and apply the plan. Only its last action may yield, or it would be outdated."""
+        batches, state = self._batches, self._state()
+        self._guard.check(state, self._groups.holds_idle_workers)
+        plan = schedule.decide(state)
+        if state.policy_step is not None:
+            self._groups.apply(plan, state.policy_step)
+        if self._ledger.exit_asked:
+            return self._enter("exiting")
+        if self._drain_reason is not None:
+            return self._finish_draining(self._drain_reason, state.dumps_idle)
+        if plan.finish:
+            return await self._finish_run()
+        self._enter(plan.phase)
+        self._evaluator.evaluate_tip(plan.evaluate)
+        if plan.seal and batches.engine_check.poll(self._context.background):
+            await batches.seal(plan.seal)
+        elif plan.shorten:
+            batches.shorten_run_to_data()
+        elif plan.phase == "waiting_for_final_policy":
+            self._limit_wait_for_final_policy()
+
+    def _state(self) -> schedule.State:
+        context, groups, batches = self._context, self._groups, self._batches
+        planned, policy, dumps = len(context.journal.plan), batches.policy(), batches.dumps
+        return schedule.State(
+            rules=batches.rules,
+            max_running=context.config.rollout.max_concurrent_groups,
+            committed=context.journal.tip.step if context.trains else planned,
+            planned=planned,
+            policy_step=None if policy is None else policy.step,
+            unstarted=groups.unstarted,
+            suspended=groups.suspended,
+            running=groups.running,
+            finished=groups.finished,
+            accepted=batches.policy_steps(batches.accepted.values()),
+            out_of_prompts=groups.out_of_prompts,
+            evaluation_due=batches.evaluations.awaits(planned),
+            dumps_full=dumps is not None and dumps.full,
+            dumps_idle=dumps is None or dumps.idle,
+            stopping=self._ledger.exit_asked or self._drain_reason is not None,
+        )
+
+    def _limit_wait_for_final_policy(self) -> None:
+        context, step = self._context, self._context.journal.tip.step
+        if self._ledger.trainers_busy:  # the limit counts from the end of a slow publish
+            context.metrics.enter(context.metrics.phase)
+        if context.metrics.phase_s >= (limit_s := context.config.recovery.batch_wait_timeout_s):
+            raise RolloutStalled(
+                f"the policy of the last step ({step}) was not served within {limit_s:g} s"
+            )
 
     async def _finish_run(self) -> None:
         """Evaluate and export the final policy, then end the run."""
-        context, tip = self._context, self._context.journal.tip
-        if not self._batches.all_dumped:
-            return self._enter("waiting_for_dumps")
-        if (policy := context.policy.serving(tip)) is None:
-            self._enter("waiting_for_final_policy")
-            if self._ledger.trainers_busy:  # the limit counts from the end of a slow publish
-                context.metrics.enter(context.metrics.phase)
-            if context.metrics.phase_s >= (limit_s := context.config.recovery.batch_wait_timeout_s):
-                raise RolloutStalled(
-                    f"the policy of the last step ({tip.step}) was not served within {limit_s:g} s"
-                )
-            return
+        context, policy = self._context, self._context.policy.current
+        assert policy is not None
         if context.config.rl.eval_prompts:
             self._enter("evaluation")
             if not self._evaluator.evaluate(policy):
@@ -106,10 +131,10 @@ class RolloutLoop:
             done = "steps are committed" if context.trains else "rollouts are dumped"
             self._ledger.set_outcome("done", f"all {self._batches.rules.total_steps} {done}")
 
-    def _finish_draining(self, reason: str) -> None:
+    def _finish_draining(self, reason: str, all_dumped: bool) -> None:
         self._enter("draining")
         timed_out = self._context.metrics.phase_s >= self._context.config.rollout.request_timeout_s
-        if timed_out or (not self._groups.in_flight and self._batches.all_dumped):
+        if timed_out or (not self._groups.in_flight and all_dumped):
             self._ledger.set_outcome("drained", reason)
 
     def _enter(self, phase: str) -> None:
@@ -139,7 +164,7 @@ class RolloutLoop:
             "sealed": len(journal.plan),
             "policy": served and {"version": served.number, "step": served.version.step},
             "in_flight": self._groups.in_flight,
-            "queued": len(self._groups.queue),
+            "queued": self._groups.unstarted + len(self._groups.suspended),
             "accepted": len(self._batches.accepted),
             "sealed_ahead": journal.sealed_ahead,
             "draining": self._drain_reason,

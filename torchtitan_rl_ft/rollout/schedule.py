@@ -1,20 +1,38 @@
-"""Decides how far rollout may run ahead, and which groups go into a batch. Pure functions.
+"""Decides what rollout starts, holds back and seals. `decide` is pure, and loop.py applies it.
 
 The batch of step s is trained by the policy after s - 1 commits. The *age* of a sample is the
 number of steps between the policy that sampled its oldest token and the one that trains on it.
 Steps that are replayed after a rewind do not count again, although they get new version numbers.
+
+    unstarted --start--> running --> finished --accept--> accepted --seal--> batch
+        ^                 |   ^
+        |         suspend v   | resume
+        +--start over-- suspended           (also after a crash or a restart)
+
+Three rules keep the waits free of cycles:
+
+1. A group starts only if a batch within the maximum age has a *place* for it. No batch is sealed
+   that would cost a group its place, so a slow group is never generated twice.
+2. A group that has a place waits only for the replay of sealed batches, which needs nothing from
+   rollout. It may hold environment workers, so it never waits for an evaluation.
+3. Nothing waits for a group without a place. A resume with other keys leaves such groups, and
+   their prompts are generated again.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from torchtitan_rl_ft.version import Version
 
 Mode = Literal["sync", "semi_async", "async"]
+
+Groups = Mapping[int, int]
+"""By group id, the step of the policy that sampled its oldest token, or at which it started."""
 
 
 @dataclass(frozen=True)
@@ -80,13 +98,18 @@ def wanted(rules: Rules, policy_step: int, planned_steps: int) -> int:
     )
 
 
-def has_room(rules: Rules, groups: Mapping[int, int], policy_step: int, planned_steps: int) -> bool:
-    """Whether one more group from `policy_step` will be sealed in time, and delays none of the
+def room(rules: Rules, groups: Mapping[int, int], policy_step: int, planned_steps: int) -> int:
+    """How many more groups from `policy_step` will be sealed in time, and delay none of the
     waiting `groups` for too long. Those are counted by policy step."""
-    return all(
-        sum(n for older, n in groups.items() if older <= step) < wanted(rules, step, planned_steps)
-        for step in range(policy_step, planned_steps + 1)
+    return min(
+        wanted(rules, step, planned_steps) - sum(n for older, n in groups.items() if older <= step)
+        for step in {policy_step, *groups}
+        if step >= policy_step
     )
+
+
+def has_room(rules: Rules, groups: Mapping[int, int], policy_step: int, planned_steps: int) -> bool:
+    return room(rules, groups, policy_step, planned_steps) > 0
 
 
 @dataclass(frozen=True)
@@ -117,3 +140,138 @@ def choose(rules: Rules, accepted: Sequence[Waiting], step: int) -> Choice:
     if len(fresh) < missing:
         return Choice((), too_old)
     return Choice(tuple(sorted(taken + fresh[:missing])), too_old)
+
+
+@dataclass(frozen=True, kw_only=True)
+class State:
+    """Everything that `decide` depends on."""
+
+    rules: Rules
+    max_running: int
+    committed: int
+    planned: int
+    """The number of sealed batches, including the committed ones."""
+
+    policy_step: int | None
+    """Of the served policy (see `known_policy`), or None before the first one."""
+
+    unstarted: int
+    suspended: Groups
+    running: Groups
+    finished: Groups
+    accepted: Groups
+    out_of_prompts: bool = False
+    evaluation_due: bool = False
+    """The policy of step `planned` must be evaluated before the next batch is sealed."""
+
+    dumps_full: bool = False
+    dumps_idle: bool = True
+    stopping: bool = False
+    """The job exits or drains. Running groups can still be accepted."""
+
+
+@dataclass(kw_only=True)
+class Plan:
+    """What to do now, in this order. Everything else waits."""
+
+    phase: str = ""
+    suspend: Sequence[int] = ()
+    start_over: Groups = field(default_factory=dict)
+    """Suspended groups without a place. They lose their tokens and keep their ids."""
+
+    reissue: Groups = field(default_factory=dict)
+    """Finished and accepted groups without a place. The other finished ones are accepted."""
+
+    resume: Sequence[int] = ()
+    draw: int = 0
+    start: int = 0
+    """The number of unstarted groups that get a place at the served policy's step."""
+
+    evaluate: bool = False
+    """Run the due evaluation. If False, a running one is abandoned."""
+
+    seal: Sequence[int] = ()
+    shorten: bool = False
+    """No further batch can be filled, so the last sealed step is the run's last."""
+
+    finish: bool = False
+    """Evaluate and export the final policy, and end the run."""
+
+
+def decide(state: State) -> Plan:
+    """Decide what starts, what waits and what is sealed. The module's docstring has the rules."""
+    rules, planned, policy_step = state.rules, state.planned, state.policy_step
+    if planned >= rules.total_steps:
+        return _after_last_batch(state)
+    if policy_step is None:
+        return Plan(phase="waiting_for_policy")
+
+    plan, placed = Plan(), _placed(state)
+    # After a rewind the engines go back to older policies, which must not continue newer groups.
+    plan.suspend = [g for g, step in state.running.items() if step > policy_step]
+    plan.start_over = {g: step for g, step in state.suspended.items() if g not in placed}
+    plan.reissue = {
+        g: step for g, step in {**state.accepted, **state.finished}.items() if g not in placed
+    }
+    if state.stopping:
+        return plan
+
+    running = len(state.running) - len(plan.suspend)
+    ready = [g for g, step in state.suspended.items() if g in placed and step <= policy_step]
+    plan.resume = sorted(ready, key=lambda g: (placed[g], g))[: max(0, state.max_running - running)]
+    running += len(plan.resume)
+
+    # A greedy request changes what SGLang draws for the seeds in its batch. So in sync mode an
+    # evaluation has the engines to itself, after the groups that have started and before the rest.
+    exclusive = state.evaluation_due and rules.mode == "sync"
+    plan.evaluate = state.evaluation_due and policy_step == planned and not (exclusive and running)
+
+    unstarted = state.unstarted + len(plan.start_over) + len(plan.reissue)
+    unfinished = len(state.running) + len(state.suspended) - len(plan.start_over)
+    places = Counter(placed.values())
+    free = 0 if exclusive else max(0, room(rules, places, policy_step, planned))
+    plan.draw = 0 if state.out_of_prompts else max(0, free - unstarted)
+    plan.start = min(free, unstarted + plan.draw, max(0, state.max_running - unfinished))
+    places[policy_step] += plan.start
+
+    exhausted = state.out_of_prompts and not (unstarted or unfinished or state.finished)
+    accepted = [Waiting(g, step) for g, step in state.accepted.items() if g in placed]
+    # Once the data has ended, no group of a newer policy will come.
+    batch = choose(replace(rules, start_fraction=0) if exhausted else rules, accepted, planned).seal
+    others = places - Counter(placed[g] for g in batch)
+    if _all_fit(rules, others, planned + 1) and not (state.evaluation_due or state.dumps_full):
+        plan.seal = batch
+    plan.shorten = exhausted and not batch and policy_step == planned
+    plan.phase = "rollout" if running or plan.start or state.finished else "waiting_for_trainers"
+    return plan
+
+
+def _after_last_batch(state: State) -> Plan:
+    """Groups that are left stay in the journal, for a job that continues the run."""
+    if state.committed < state.rules.total_steps:
+        served = state.policy_step is not None
+        return Plan(phase="waiting_for_trainers" if served else "waiting_for_policy")
+    if not state.dumps_idle:
+        return Plan(phase="waiting_for_dumps")
+    if state.policy_step != state.committed:
+        return Plan(phase="waiting_for_final_policy")
+    return Plan(finish=not state.stopping)
+
+
+def _placed(state: State) -> Groups:
+    """The groups that have a place. If places are short, accepted groups go first. Finished ones
+    go last, because their tokens may be older than the place that they had."""
+    kinds = state.accepted, state.running, state.suspended, state.finished
+    groups = {g: kind[g] for kind in kinds for g in sorted(kind)}
+    if _all_fit(state.rules, Counter(groups.values()), state.planned):
+        return groups
+    placed, places = {}, Counter[int]()
+    for group_id, step in groups.items():
+        if has_room(state.rules, places, step, state.planned):
+            placed[group_id] = step
+            places[step] += 1
+    return placed
+
+
+def _all_fit(rules: Rules, places: Mapping[int, int], planned_steps: int) -> bool:
+    return not places or room(rules, places, min(places), planned_steps) >= 0

@@ -90,6 +90,8 @@ class ServingClient:
         self._session, self._find_url, self._on_awaited = session, find_url, on_awaited
         self._headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
         self._large_bodies = asyncio.Semaphore(LARGE_BODIES)
+        self.newest: Version | None = None
+        """The weights that the engines served or were loading at the last call of `policy`."""
 
     async def generate(
         self, request: GenerateRequest, on_chunks: OnChunks = ignore_chunks
@@ -106,6 +108,7 @@ class ServingClient:
         answer = await self._request(path, None, timeout_s + GRACE_S)
         if self._on_awaited is not None and (awaited := answer.get("awaits_publish")):
             self._on_awaited(awaited)
+        self.newest = msgspec.convert(answer, Version) if answer.get("token") else None
         if not answer.get("serving") or answer["version"] <= after:
             return None
         return ServedPolicy(answer["version"], msgspec.convert(answer, Version))

@@ -32,12 +32,12 @@ class Evaluator:
         self._task: asyncio.Task[None] | None = None
         self._was_due = False
 
-    def evaluate_if_due(self) -> None:
-        """No batch is sealed past a step that awaits its evaluation, so the engines keep that
-        step's policy until it is done. Rollouts wait too in sync mode, and continue otherwise."""
+    def evaluate_tip(self, allowed: bool) -> None:
+        """Evaluate the policy of the last commit for as long as the schedule allows it. No batch
+        is sealed meanwhile, so the engines keep that policy."""
         tip = self._context.journal.tip
         due = self._log.awaits(tip.step)
-        self.evaluate(self._context.policy.serving(tip) if due else None)
+        self.evaluate(self._context.policy.serving(tip) if allowed else None)
         if self._was_due and not due:
             self._context.ledger.flush_metrics()
         self._was_due = due
