@@ -24,24 +24,21 @@ from torchtitan_rl_ft.journal.records import Decision
 from torchtitan_rl_ft.version import Version
 
 GROUPS, STEPS, SAVED, KILLED = 6, 11, 3, 5
-STALE = 8  # a prompt group that is slow until its policy is too old
+STALE = 25  # a prompt group that is answered by the first policy, which is too old by then
 LAST_ANSWERED = (KILLED + 1) * GROUPS + 1 + 2  # two beyond the sealed batches; one is dropped
 SHAPE = {"mode": "async", "max_policy_age": 2, "groups": GROUPS, "steps": STEPS}
 
 
 class SlowServing(ScriptedServing):
-    """Groups for which `waits` is true get their answers only later."""
+    """Groups after LAST_ANSWERED get no answer."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.stale_waits, self.last_answered = True, LAST_ANSWERED
-
-    def waits(self, group: int) -> bool:
-        return group > self.last_answered or (group == STALE and self.stale_waits)
+        self.version_of = lambda request: 1 if group_of(request) == STALE else self.served.number
 
     async def generate(self, request, *args):
         answer = await super().generate(request, *args)
-        while self.waits(group_of(request)):
+        while group_of(request) > LAST_ANSWERED:
             await asyncio.sleep(0.01)
         return answer
 
@@ -62,7 +59,6 @@ async def crash(folder: Path, copy: Path) -> SlowServing:
         if step == SAVED:
             host.ledger.duty(MEMBER, SAVE, host.journal.tip)
             host.ledger.duty_done(MEMBER, SAVE, host.journal.tip, {"path": "saved"})
-    serving.stale_waits = False
     await until(lambda: host.journal.counts()["dropped"], timeout_s=20)
     await host.train(publish=False)
     await until(

@@ -66,10 +66,6 @@ class PromptGroup:
     min_version: int | None = None
     max_version: int | None = None
 
-    @property
-    def reissued(self) -> bool:
-        return self.key is not None and self.key.endswith(REISSUED)
-
 
 @dataclass(frozen=True)
 class FinishedGroup:

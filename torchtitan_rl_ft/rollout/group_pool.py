@@ -88,9 +88,10 @@ class GroupPool:
         for group_id in journal.started_groups():
             journal.forget_turns(group_id)
         return {
-            group.group_id: journal.published_step(version)
+            group.group_id: step
             for group in pending
             if (version := journal.first_partial_version(group.group_id)) is not None
+            and (step := journal.published_step(version)) <= len(journal.plan)
         }
 
     @property
