@@ -28,6 +28,7 @@ EXTENDED = {
     "test_tutorial.py": 330,
     "test_against_reference.py": 470,
     "test_changed_resume.py": 180,
+    "test_combined_faults.py": 160,
     "test_episode_faults.py": 420,
     "test_environment_outages.py::test_an_outage_leaves_no_trace_on_the_only_prompt": 20,
     "test_environment_outages.py::test_outages_before_and_after_the_first_success": 9,

@@ -87,6 +87,30 @@ class Remote(Game):
         return super().reset()
 
 
+class Gated(Game):
+    """Its sandbox is away while $CALLS/down exists. The calls of row i wait while $CALLS/hold-i
+    exists, and each adds a byte to $CALLS/held-i."""
+
+    def reset(self, index, **row):
+        connect()
+        self.index = index
+        return super().reset()
+
+    def add(self, amount: int, call_id: str) -> int:
+        """Add to the total.
+
+        Args:
+            amount: How much.
+        """
+        if (gate := Path(os.environ["CALLS"], f"hold-{self.index}")).exists():
+            with open(gate.with_name(f"held-{self.index}"), "a") as held:
+                held.write(".")
+        while gate.exists():
+            time.sleep(0.05)
+        connect()
+        return super().add(amount, call_id)
+
+
 class ThreeSeats(Game):
     """Only three resets of row 1 succeed."""
 
