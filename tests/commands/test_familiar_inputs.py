@@ -158,6 +158,12 @@ def test_a_list_of_training_files_is_one_data_set(job, tmp_path, monkeypatch, va
     assert source.rows == 21 and (source.row(20).raw, source.row(20).answer) == ("3+4", "7")
 
 
+def test_listed_files_may_spell_their_columns_differently(job, tmp_path):
+    write(tmp_path / "b.csv", "Problem,ANSWER\n3+4,7\n")
+    source = source_of(job("--data.path=[a.jsonl,b.csv]"))
+    assert source.row(20).columns == {"problem": "3+4", "answer": "7"}
+
+
 def test_mistakes_in_a_list_of_files(job, tmp_path):
     write(tmp_path / "b.csv", "question,answer\n3+4,7\n")
     assert_warns(job("--data.path=[a.jsonl,a.*]"), "listed more than once")

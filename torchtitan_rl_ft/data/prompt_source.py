@@ -346,6 +346,7 @@ def _open(
         encoding=data.encoding,
         skip_bad_rows=data.skip_bad_rows,
         whole_rows=whole_rows,
+        listed=len(paths_of(data.path)) > 1,
     )
     return Dataset(locate_all(paths_of(data.path), split, data.subset, commits), options)
 

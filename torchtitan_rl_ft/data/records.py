@@ -33,6 +33,9 @@ class ReadOptions:
     whole_rows: bool = False
     """An environment gets each row, so any column may hold the task, and none has to."""
 
+    listed: bool = False
+    """The files come from a list of paths, so each may spell the columns in its own way."""
+
     def too_large(self) -> BadRow:
         return BadRow(
             f"the row is too large: the size limit is {self.max_row_bytes:,} bytes "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -11,11 +12,11 @@ import msgspec
 import numpy as np
 import xxhash
 
-from torchtitan_rl_ft.data.columns import Row
+from torchtitan_rl_ft.data.columns import Row, fold
 from torchtitan_rl_ft.data.formats import read_records
 from torchtitan_rl_ft.data.layout import Layout, detect_layout
 from torchtitan_rl_ft.data.messages import Messages, has_question, last_question
-from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, origin
+from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, origin
 from torchtitan_rl_ft.data.template_arguments import row_arguments
 from torchtitan_rl_ft.data.values import decode, encode, row_json
 
@@ -65,7 +66,8 @@ def _first_rows(name: str, files: list[DataFile], options: ReadOptions) -> list[
     """The first readable rows. Raises DataError if there are none."""
     sample: list[Row] = []
     problems: list[str] = []
-    for file, record in ((f, r) for f in files for r in read_records(f, options, [])):
+    spellings: dict[str, str] = {}
+    for file, record in ((f, r) for f in files for r in _records(f, options, [], spellings)):
         try:
             sample.append(decode(row_json(record.row, options)))
         except BadRow as e:
@@ -78,6 +80,19 @@ def _first_rows(name: str, files: list[DataFile], options: ReadOptions) -> list[
     if not sample:
         raise DataError("\n".join(problems) or f"{name} is empty: it has no rows")
     return sample
+
+
+def _records(
+    file: DataFile, options: ReadOptions, warnings: list[str], spellings: dict[str, str]
+) -> Iterator[Record]:
+    """In a list of paths, a column keeps its first spelling, which `spellings` collects."""
+    spelled = functools.cache(lambda name: spellings.setdefault(fold(str(name)), name))
+    for record in read_records(file, options, warnings):
+        if options.listed and isinstance(record.row, dict):
+            row = {spelled(name): value for name, value in record.row.items()}
+            if len(row) == len(record.row):  # or it has both `a` and `A`
+                record = record._replace(row=row)
+        yield record
 
 
 def entry_origin(files: list[DataFile], entry: Any) -> str:
@@ -120,9 +135,10 @@ class _Scan:
         )
 
     def _good_rows(self) -> Iterator[tuple[bytes, tuple[int, ...]]]:
+        spellings: dict[str, str] = {}
         for position, file in enumerate(self._files):
             number = 0
-            for number, stored, unit in read_records(file, self._options, self._warnings):
+            for number, stored, unit in _records(file, self._options, self._warnings, spellings):
                 try:
                     data = row_json(stored, self._options)
                     hashes = self._check(row := decode(data))
