@@ -1,11 +1,14 @@
-"""Hundreds of seeded faults in real jobs, and the growth of a job over 5,000 steps.
+"""Hundreds of seeded faults in real jobs, features in combination, and growth over 5,000 steps.
 
     python -m benchmarks.soak [--quick] [--verify] [--seed N] [--only PART ...] [--out FILE]
 
-The parts are six jobs with faults (storm.py) and `growth`. Each result is merged into FILE when its
-part ends, so parts can be run or repeated alone. The folder of a part that misses an aim is kept.
-The seed fixes the faults, their order and their durations, but not the state in which they find
-the job.
+The parts are six jobs with faults (storm.py), `growth`, and the jobs of a pairwise plan
+(combinations/plan.py). `--only combinations` runs that plan, and `--only combination-4` one job of
+it. Its jobs on Ray need root, as the cluster tests do.
+
+Each result is merged into FILE when its part ends, so parts can be run or repeated alone. The
+folder of a part that misses an aim is kept. The seed fixes the plan, the faults, their order and
+their durations, but not the state in which they find the job.
 """
 
 from __future__ import annotations
@@ -24,14 +27,17 @@ from typing import Any
 from benchmarks import pages, report
 from benchmarks.sections.text import markdown_table
 from benchmarks.soak import growth, storm, summary
+from benchmarks.soak.combinations import plan
 from benchmarks.soak.jobs import SPECS
 from benchmarks.soak.summary import GROWTH, PARTS, Parts
 
+from namespace_host import why_impossible
 from torchtitan_rl_ft.files import write_atomic
 
 FAULTS, QUICK_FAULTS = 50, 12  # of each job, at least
 STEPS, QUICK_STEPS = 5000, 400
-QUICK_PARTS = ("sync-2", GROWTH)
+COMBINATIONS = "combinations"
+QUICK_PARTS = ("sync-2", GROWTH, COMBINATIONS)
 
 
 def load(path: Path | None) -> Parts:
@@ -69,6 +75,10 @@ def _run(name: str, args: argparse.Namespace) -> dict[str, Any]:
     commit, began = _commit(), time.monotonic()
     if name == GROWTH:
         result = growth.run(folder, QUICK_STEPS if args.quick else STEPS)
+    elif name in plan.NAMES:
+        from benchmarks.soak.combinations import running  # imports torch
+
+        result = running.run(plan.draw(args.seed)[name], folder)
     else:
         result = storm.run(SPECS[name], folder, args.seed, QUICK_FAULTS if args.quick else FAULTS)
     result |= {"seed": args.seed, "commit": commit, "seconds": round(time.monotonic() - began)}
@@ -82,23 +92,38 @@ def _run(name: str, args: argparse.Namespace) -> dict[str, Any]:
     return result
 
 
+def chosen(only: list[str] | None, seed: int, *, quick: bool) -> list[str]:
+    """The parts to run. Raises ValueError if one of them cannot run here."""
+    names: list[str] = []
+    for name in only or (QUICK_PARTS if quick else PARTS):
+        if name != COMBINATIONS:
+            names.append(name)
+        else:
+            names += [plan.sample(seed)] if quick else plan.NAMES
+    on_ray = [name for name in names if name in plan.NAMES and plan.draw(seed)[name].has("Ray")]
+    if on_ray and (reason := why_impossible()):
+        raise ValueError(f"{', '.join(on_ray)} cannot start Ray ({reason}): name others in --only")
+    return names
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="one short job and 400 steps")
+    parser.add_argument("--quick", action="store_true", help="one short part of each kind")
     parser.add_argument("--verify", action="store_true", help="fail when an aim is missed")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--only", nargs="+", choices=PARTS, help="run these parts")
+    parser.add_argument("--only", nargs="+", choices=(*PARTS, COMBINATIONS), help="run these parts")
     parser.add_argument("--keep", action="store_true", help="keep the folders of passed parts too")
     parser.add_argument("--out", type=Path, help="merge the results into this JSON file")
     args = parser.parse_args()
     try:
+        names = chosen(args.only, args.seed, quick=args.quick)
         parts = load(args.out)
         if args.out:
             save(args.out, parts)  # find out now if it cannot be written
     except (ValueError, OSError) as e:
         parser.error(str(e))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # end the job's processes too
-    for name in args.only or (QUICK_PARTS if args.quick else PARTS):
+    for name in names:
         result = _run(name, args)
         parts |= load(args.out) | {name: result}
         if args.out:

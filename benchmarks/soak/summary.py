@@ -8,14 +8,15 @@ from typing import Any
 
 from benchmarks.report import Aim
 from benchmarks.sections.text import number
+from benchmarks.soak.combinations import pairwise, plan
 from benchmarks.soak.jobs import SPECS, pairs
-from benchmarks.soak.verdicts import VERDICTS
+from benchmarks.soak.verdicts import OF_COMBINATIONS, VERDICTS
 
 Parts = dict[str, dict[str, Any]]
 Table = dict[str, Any]
 
 GROWTH = "growth"
-PARTS = (*SPECS, GROWTH)
+PARTS = (*SPECS, GROWTH, *plan.NAMES)
 KINDS = ("kill", "stop", "blackhole")
 COLUMNS = {
     "overlapping": "overlapping",
@@ -43,10 +44,14 @@ MEASURES = {
 
 def aims(parts: Parts, *, whole: bool) -> dict[str, Aim]:
     """`whole`: also the aims that only the full soak can meet."""
+    combined = [parts[name]["levels"].values() for name in plan.NAMES if name in parts]
     found = {
-        text: Aim(sum(len(part["problems"][verdict]) for part in parts.values()), 0)
-        for verdict, text in VERDICTS.items()
+        text: Aim(sum(len(part["problems"].get(verdict, ())) for part in parts.values()), 0)
+        for verdict, text in (VERDICTS | (OF_COMBINATIONS if combined else {})).items()
     }
+    if whole or len(combined) == len(plan.NAMES):
+        missing = plan.PAIRS.difference(*map(pairwise.pairs_in, combined))
+        found["pairs of features that never met"] = Aim(len(missing), 0)
     marks = parts.get(GROWTH, {}).get("marks")
     if whole:
         hits = _hits(parts)
@@ -87,7 +92,7 @@ def _hits(parts: Parts) -> Counter[str]:
 
 
 def tables(parts: Parts) -> list[Table]:
-    found = [_jobs(parts), _roles(parts), _problems(parts)]
+    found = [_jobs(parts), _roles(parts), _combinations(parts), _problems(parts)]
     if parts.get(GROWTH, {}).get("marks"):
         found.append(_growth(parts[GROWTH]))
     return [table for table in found if table["rows"]]
@@ -119,12 +124,30 @@ def _roles(parts: Parts) -> Table:
     }
 
 
+def _combinations(parts: Parts) -> Table:
+    return {
+        "title": "Features in combination. The distance from a twin is that of their weights, as a "
+        "share of the update.",
+        "head": ["job", "features and faults", "from its twin", "time (s)", "seed", "commit"],
+        "rows": [
+            [
+                name,
+                ", ".join(part["levels"].values()),
+                "" if part.get("from_twin") is None else f"{part['from_twin']:.2g}",
+                *(part[column] for column in ("seconds", "seed", "commit")),
+            ]
+            for name in plan.NAMES
+            if (part := parts.get(name))
+        ],
+    }
+
+
 def _problems(parts: Parts) -> Table:
     return {
         "title": "Problems.",
         "head": ["job", "verdict", "count", "first"],
         "rows": [
-            [name, VERDICTS[verdict], len(lines), lines[0].splitlines()[0]]
+            [name, (VERDICTS | OF_COMBINATIONS)[verdict], len(lines), lines[0].splitlines()[0]]
             for name, part in parts.items()
             for verdict, lines in part["problems"].items()
             if lines

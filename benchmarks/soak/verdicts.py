@@ -21,6 +21,13 @@ VERDICTS = {
     "samples": "findings of samples lost or trained twice",
     "left": "processes, ports and shared memory left",
 }
+OF_COMBINATIONS = {
+    "degraded": "findings of a job below its full strength",
+    "spread": "healthy processes that failed",
+    "skipped": "planned faults, promotions and evaluations that never came",
+    "export": "wrong exports",
+    "twin": "differences from a twin without faults",
+}
 
 
 def judged(job: Job, drive: Callable[[], None], leave_s: float = 10.0) -> dict[str, Any]:

@@ -32,3 +32,16 @@ async def reward(prompt, response):
     while prompt.index >= os.path.getsize(os.environ["GATE"]):
         await asyncio.sleep(0.02)
     return float(sum(character in prompt.text for character in response.text))
+
+
+class Sums:
+    """An environment with state: it answers each of three replies with their total length."""
+
+    def reset(self, row, seed):
+        self.lengths = []
+        return [{"role": "user", "content": str(seed % 1000)}], []
+
+    def step(self, message):
+        self.lengths.append(len(message["content"]))
+        total = sum(self.lengths)
+        return [{"role": "user", "content": str(total)}], total % 3, len(self.lengths) == 3

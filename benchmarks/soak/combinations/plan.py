@@ -1,0 +1,159 @@
+"""The features and faults that are combined, and the jobs that a seed draws from them. Pure."""
+
+from __future__ import annotations
+
+import functools
+import json
+from dataclasses import dataclass
+
+from benchmarks.soak.combinations import pairwise
+from benchmarks.soak.jobs import MODES, STREAMING
+
+NAMES = tuple(f"combination-{number}" for number in range(1, 14))
+STEPS, STRUCK_AFTER = 8, 3
+"""The faults follow a step that has no checkpoint."""
+
+COMMON = f"""
+    --model.flavor hf --training.steps {STEPS} --training.seq_len 64 --training.local_batch_size 1
+    --optimizer.lr 1e-3 --rl.groups_per_step 3 --rollout.engines 1 --rollout.retain_ttl 0
+    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward
+    --rollout.max_response_tokens 8 --rollout.stream_interval_tokens 2
+    --recovery.partial_interval_tokens 2
+    --rl.reward_timeout_s 300 --rollout.request_timeout_s 300 --rollout.health_check_timeout 30
+    --fault_tolerance.process_group_timeout_ms 10000 --fault_tolerance.heartbeat_timeout_ms 3000
+"""
+FEATURES = {
+    "mode": {
+        "sync": "",
+        "semi_async": "--rl.mode semi_async --rl.max_policy_age 1",
+        "async": "--rl.mode async --rl.max_policy_age 1",
+    },
+    "groups": {
+        "1 group": "--fault_tolerance.replica_groups 1",
+        "3 groups": "--fault_tolerance.replica_groups 3",
+        "4 groups": "--fault_tolerance.replica_groups 4 --rl.groups_per_step 4",
+    },
+    "updates": {
+        "1 update": "",
+        "2 updates": "--rl.updates_per_batch 2",
+        "streamed semi-sync": f"{MODES['semi_sync']} {STREAMING}",
+    },
+    "model": {
+        "dense": "",
+        "expert-parallel MoE": """
+            --fault_tolerance.ranks_per_group 2 --parallelism.expert_parallel_degree 2
+        """,
+        "wrapped": "",
+    },
+    "placement": {"one host": "", "colocated": "--rollout.placement colocated", "Ray": ""},
+    "standby": {
+        "no standby": "",
+        "spares": "--recovery.standby spare --rollout.standby_engines 1",
+        "borrowed engine": "--recovery.standby from_rollout --rollout.engines 2",
+    },
+    "trained": {"all weights": "", "LoRA": "--lora.rank 4"},
+    "task": {
+        "single turn": "",
+        # With more stop tokens, a random model finishes most of its replies.
+        "episodes": """
+            --environment.factory gated_task:Sums --environment.workers 8
+            --rollout.max_response_tokens 32 --rollout.stop_token_ids [4,5,6,7]
+        """,
+    },
+    "evaluation": {
+        "no evaluation": "--rl.eval_prompts 0",
+        "evaluation": f"--rl.eval_prompts 4 --rl.eval_interval {STRUCK_AFTER}",
+    },
+    "saves": {"blocking saves": "", "async saves": "--checkpoint.async_mode async"},
+    "transport": {"memory": "", "disk": "--rollout.weight_transport disk"},
+}
+STRETCHES = {
+    "long steps": {"generate": 0.05, "compute": 2.0},
+    "long transfers": {"publish": 1.5, "save": 3.0, "heal": 12.0},
+}
+"""Seconds, as in tests/fakes/stretching.py. `compute` is that of a whole step."""
+
+FAULTS = {
+    "engine lost": (("kill trainer-0", 0.3), ("kill any engine", 1), ("stop rollout for 4 s", 2)),
+    "all trainers lost": (("kill trainer-{each}", 0.3), ("kill rollout", 2)),
+    "serving lost": (("kill trainer-0", 0.3), ("kill serving", 1), ("kill lighthouse", 2)),
+}
+"""Overlapping faults, each with its delay in seconds."""
+
+FACTORS = {
+    factor: list(levels)
+    for factor, levels in {**FEATURES, "stretched": STRETCHES, "faults": FAULTS}.items()
+}
+REFUSED = {
+    frozenset(("colocated", other))
+    for other in ("semi_async", "async", "spares", "borrowed engine")
+}
+"""`torchtitan check` refuses these pairs."""
+
+EXCLUDED = REFUSED | {frozenset(("Ray", "borrowed engine"))}
+"""On Ray, a group borrows only after the loss of a host, which tests/cluster/ covers."""
+
+PAIRS = pairwise.all_pairs(FACTORS) - EXCLUDED
+
+
+@dataclass(frozen=True)
+class Combination:
+    """One job: a level of each factor."""
+
+    levels: dict[str, str]
+
+    def has(self, level: str) -> bool:
+        return level in self.levels.values()
+
+    @property
+    def groups(self) -> int:
+        return int(self.levels["groups"].split()[0])
+
+    @property
+    def keys(self) -> list[str]:
+        """What differs from rl_ft_debug.toml, apart from the faults and the model's folder."""
+        keys = [COMMON, *(FEATURES[factor][self.levels[factor]] for factor in FEATURES)]
+        if self.groups > 1:
+            keys.append("--recovery.replica_hash_interval 1")
+        if self.has("colocated"):  # every rank shares the device of an engine
+            ranks = 2 if self.has("expert-parallel MoE") else 1
+            keys.append(f"--rollout.engines {self.groups * ranks}")
+        return " ".join(keys).split()
+
+    @property
+    def faults(self) -> list[str]:
+        lines = (
+            f"{deed.format(each=group)} at step {STRUCK_AFTER} plus {delay_s} s"
+            for deed, delay_s in FAULTS[self.levels["faults"]]
+            for group in range(self.groups)
+        )
+        return list(dict.fromkeys(lines))
+
+    @property
+    def fault_keys(self) -> list[str]:
+        return ["--chaos.enable", "--chaos.faults", json.dumps(self.faults)]
+
+    @property
+    def stretches(self) -> dict[str, float]:
+        seconds = STRETCHES[self.levels["stretched"]]
+        passes = {"2 updates": 2, "streamed semi-sync": 4}.get(self.levels["updates"], 1)
+        return seconds | {"compute": seconds.get("compute", 0) / passes}
+
+    @property
+    def has_twin(self) -> bool:
+        """Whether docs/reproducibility.md promises the result of the job without faults."""
+        return self.has("sync") and not self.has("streamed semi-sync")
+
+
+@functools.cache
+def draw(seed: int) -> dict[str, Combination]:
+    """The jobs by name. Raises ValueError if this seed finds no plan."""
+    rows = pairwise.cover(FACTORS, EXCLUDED, len(NAMES), seed)
+    jobs = (Combination(dict(zip(FACTORS, row, strict=True))) for row in rows)
+    return dict(zip(NAMES, jobs, strict=True))
+
+
+def sample(seed: int) -> str:
+    """The job of a quick run: one on this host, if possible with a twin and several groups."""
+    jobs = {name: job for name, job in draw(seed).items() if not job.has("Ray")}
+    return max(jobs, key=lambda name: (jobs[name].has_twin, jobs[name].groups > 1))
