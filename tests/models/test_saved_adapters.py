@@ -27,6 +27,7 @@ from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.resuming import require_same_model
 from torchtitan_rl_ft.job.setup import prepare_model
 from torchtitan_rl_ft.journal.checkpoints import MARKER
+from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, stored_keys
 
 pytestmark = pytest.mark.timeout(300)
@@ -34,9 +35,9 @@ OWN = "Task: {{ messages[0].content }}{{ eos_token }} Working:"
 CHAT = [{"role": "user", "content": "12 <new>"}]
 
 
-def job_of(base, adapter=""):
+def job_of(base, adapter="", *more):
     keys = [f"--model.hf_assets_path={base}", f"--lora.adapter_path={adapter}"]
-    return resolve([f"--job.dump_folder={base.parent / 'run'}", *keys])
+    return resolve([f"--job.dump_folder={base.parent / 'run'}", *keys, *more])
 
 
 def started(base, adapter):
@@ -126,6 +127,29 @@ def test_a_resume_needs_the_same_template_wherever_the_files_are(tmp_path, base)
         prepare_model(job)
     assert torch.equal(logits(load(model_folder(job))), expected)
     assert (model_folder(job) / "chat_template.jinja").read_text() == OWN
+
+
+def test_a_job_without_trainers_leaves_the_run_its_template(tmp_path, base):
+    job = started(base, tuned_adapter(base, tmp_path / "adapter", chat_template=OWN))
+    prepare_model(other := job_of(base, "", "--rollout.debug_mode=rollout_only"))
+    record_model(other, fresh=True)
+    assert model_folder(other) == base
+    prepare_model(job)
+    assert (model_folder(job) / "chat_template.jinja").read_text() == OWN
+
+
+def test_links_to_a_model_in_the_run_folder_move_with_it(tmp_path, base):
+    adapter = tuned_adapter(base, tmp_path / "adapter", chat_template=OWN)
+    source = shutil.copytree(base, tmp_path / "run/model")
+    Conversion.of(source, adapter).write(tmp_path / "run/converted")
+    moved = source.parent.rename(tmp_path / "moved")
+    assert torch.equal(logits(load(moved / "converted")), logits(load(base)))
+
+
+def test_a_damaged_tokenizer_file_is_blamed_on_the_adapter(tmp_path, base):
+    (file := tuned_adapter(base, tmp_path / "adapter") / "tokenizer.json").write_text("{")
+    (problem,) = checks.check(job_of(base, file.parent)).problems
+    assert problem.startswith("lora.adapter_path") and f"{file} is not JSON" in problem
 
 
 def test_a_run_of_an_earlier_release_keeps_the_template_of_its_base(tmp_path, base):

@@ -36,6 +36,8 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
     """Keep the model's config, its tokenizer and a digest of its weights in the run folder. Exports
     then outlive the user's model folder. Raises ModelConfigError, OSError."""
     source, target = model_folder(resolved), metadata_folder(resolved)
+    if not has_trainers(resolved) and (kept := LoraRecord.read(resolved)) and kept.own_tokenizer:
+        return  # the folder's checkpoints need the adapter's tokenizer, which this job lacks
     if fresh or not (target / DIGEST_FILE).exists():
         with atomic_folder(target) as copy:
             copy_metadata(source, copy)

@@ -17,7 +17,7 @@ from xxhash import xxh3_128
 from torchtitan_rl_ft.files import atomic_folder, read_if_exists
 from torchtitan_rl_ft.models import files
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
-from torchtitan_rl_ft.models.hf_config import optional_json, read_json
+from torchtitan_rl_ft.models.hf_config import optional_json
 
 _SETTINGS = "tokenizer_config.json"
 _SOURCE_FILE = "source.xxh3"
@@ -89,9 +89,6 @@ def _with_tokenizer(stored: Mapping[str, bytes], base: Path, adapter: Path) -> d
     own = files.read_metadata(adapter, files.TOKENIZER_PATTERNS)
     if own.items() <= stored.items():
         return dict(stored)
-    for name in own:
-        if name.endswith(".json"):
-            read_json(adapter / name)  # so that an error names the user's file
     settings = optional_json(adapter / _SETTINGS)
     dropped = ("special_tokens_map.json", "added_tokens.json") if settings else ()
     if settings.get("chat_template") or "chat_template.jinja" in own:
@@ -105,7 +102,10 @@ def _rename_tensors(source: Path, target: Path, renamed: Mapping[str, str]) -> N
     with open(source, "rb") as old:
         header = files.raw_header(old)
         if header.keys().isdisjoint(renamed):
-            return target.symlink_to(source.absolute())
+            # A model in the run folder moves with it.
+            beside = Path("..", source.parent.name, source.name)
+            moves = (target.parent / beside).resolve() == source.resolve()
+            return target.symlink_to(beside if moves else source.absolute())
         text = json.dumps({renamed.get(name, name): t for name, t in header.items()}).encode()
         text += b" " * (-len(text) % 8)
         with open(target, "wb") as new:

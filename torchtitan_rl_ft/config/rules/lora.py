@@ -55,6 +55,7 @@ def _misfits(job: CheckedJob) -> Iterator[str]:
         tiny = not resolved.sections.model.hf_assets_path
         folder = preview_folder(resolved, Path(scratch)) if tiny else source_folder(resolved)
         try:
+            adapter_tokenizer(resolved)
             job_lora(resolved, folder)
         except ConfigError as e:
             yield str(e)
