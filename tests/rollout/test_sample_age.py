@@ -83,45 +83,43 @@ async def test_running_groups_wait_while_steps_are_replayed(tmp_path, mode):
         await replay_and_finish(host)
 
 
-async def overtake_group_2(host):
-    """Two batches pass it. The third is its last chance, and enough newer groups wait."""
+AHEAD = {"mode": "async", "max_policy_age": 1, "groups": 2, "steps": 9}
+
+
+async def wait_behind_group_3(host):
+    """The second batch is its last chance, and newer groups could fill that."""
     host.publish()
-    await until(lambda: len(host.journal.plan) == 2)
     await host.train()
     await until(lambda: len(host.journal.accepted()) == 3)
+
+
+async def finish_group_3(host):
     await asyncio.sleep(0.05)
-    assert trained_groups(host) == [[1, 3], [4, 5]]
-
-
-async def finish_group_2(host):
+    assert host.journal.head() is None, "newer groups took its place"
     host.serving.slow.clear()
-    await until(lambda: len(host.journal.plan) == 4)
-    assert trained_groups(host)[2:] == [[2, 6], [7, 8]]
+    await until(lambda: len(host.journal.plan) == 3)
+    assert trained_groups(host) == [[1, 2], [3, 4], [5, 6]]
     assert host.journal.counts()["dropped"] == {} and host.journal.audit().ok
 
 
-OVERTAKING = {"mode": "async", "max_policy_age": 2, "groups": 2, "steps": 9}
-
-
-async def test_a_slow_group_is_overtaken_only_while_a_later_batch_can_take_it(tmp_path):
-    host = Host(tmp_path, Stalling(2, early=True), **OVERTAKING)
+async def test_a_batch_waits_for_a_slow_group(tmp_path):
+    host = Host(tmp_path, Stalling(3, early=True), **AHEAD)
     async with Running(host):
-        await overtake_group_2(host)
-        await finish_group_2(host)
-    assert len(host.serving.requests) == 8
+        await wait_behind_group_3(host)
+        await finish_group_3(host)
+    assert len(host.serving.requests) == 6
 
 
 async def test_a_slow_group_keeps_its_place_and_its_tokens_over_a_restart(tmp_path):
-    host = Host(tmp_path, Stalling(2, early=True), partial_interval_tokens=1, **OVERTAKING)
+    host = Host(tmp_path, Stalling(3, early=True), partial_interval_tokens=1, **AHEAD)
     async with Running(host):
-        await overtake_group_2(host)
-        await until(lambda: host.journal.partial_count(2))
-    host = Host(tmp_path, host.serving, partial_interval_tokens=1, **OVERTAKING)
+        await wait_behind_group_3(host)
+        await until(lambda: host.journal.partial_count(3))
+    host = Host(tmp_path, host.serving, partial_interval_tokens=1, **AHEAD)
     async with Running(host):
-        await until(lambda: host.serving.waiting == {2})
-        await asyncio.sleep(0.05)
+        await until(lambda: host.serving.waiting == {3})
         assert host.serving.requests[-1].held
-        await finish_group_2(host)
+        await finish_group_3(host)
 
 
 async def test_a_resume_with_a_lower_age_loses_no_prompt(tmp_path):

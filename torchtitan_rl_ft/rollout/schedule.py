@@ -11,8 +11,8 @@ Steps that are replayed after a rewind do not count again, although they get new
 
 Three rules keep the waits free of cycles:
 
-1. A group starts only if a batch within the maximum age has a *place* for it. No batch is sealed
-   that would cost a group its place, so a slow group is never generated twice.
+1. A group starts only if a batch within the maximum age has a *place* for it. A batch takes the
+   oldest groups and waits for them, so a slow group is never generated twice.
 2. A group that has a place waits only for the replay of sealed batches, which needs nothing from
    rollout. It may hold environment workers, so it never waits for an evaluation.
 3. Nothing waits for a group without a place. A resume with other keys leaves such groups, and
@@ -59,7 +59,7 @@ class Rules:
 
 @dataclass(frozen=True)
 class Waiting:
-    """An accepted group that is not sealed."""
+    """A group that has a place and is not sealed."""
 
     group_id: int
     policy_step: int  # of the policy that sampled its oldest token
@@ -120,16 +120,16 @@ class Choice:
     too_old: tuple[int, ...]
 
 
-def choose(rules: Rules, accepted: Sequence[Waiting], step: int) -> Choice:
+def choose(rules: Rules, waiting: Sequence[Waiting], step: int) -> Choice:
     """Choose the groups of the next batch, which the policy of `step` will train.
 
     Older groups go first, but at least `fresh_needed` must come from that policy itself.
     """
-    too_old = tuple(g.group_id for g in accepted if step - g.policy_step > rules.max_age)
-    if len(accepted) < rules.groups_per_step:
+    too_old = tuple(g.group_id for g in waiting if step - g.policy_step > rules.max_age)
+    if len(waiting) < rules.groups_per_step:
         return Choice((), too_old)
     usable = sorted(
-        (g for g in accepted if step - g.policy_step <= rules.max_age),
+        (g for g in waiting if step - g.policy_step <= rules.max_age),
         key=lambda g: (g.policy_step, g.group_id),
     )
     fresh = [g.group_id for g in usable if g.policy_step >= step]
@@ -228,18 +228,18 @@ def decide(state: State) -> Plan:
 
     unstarted = state.unstarted + len(plan.start_over) + len(plan.reissue)
     unfinished = len(state.running) + len(state.suspended) - len(plan.start_over)
-    places = Counter(placed.values())
-    free = 0 if exclusive else max(0, room(rules, places, policy_step, planned))
+    free = 0 if exclusive else max(0, room(rules, Counter(placed.values()), policy_step, planned))
     plan.draw = 0 if state.out_of_prompts else max(0, free - unstarted)
     plan.start = min(free, unstarted + plan.draw, max(0, state.max_running - unfinished))
-    places[policy_step] += plan.start
 
     exhausted = state.out_of_prompts and not (unstarted or unfinished or state.finished)
-    accepted = [Waiting(g, step) for g, step in state.accepted.items() if g in placed]
+    waiting = [Waiting(*group) for group in placed.items()]
     # Once the data has ended, no group of a newer policy will come.
-    batch = choose(replace(rules, start_fraction=0) if exhausted else rules, accepted, planned).seal
-    others = places - Counter(placed[g] for g in batch)
-    if _all_fit(rules, others, planned + 1) and not (state.evaluation_due or state.dumps_full):
+    batch = choose(replace(rules, start_fraction=0) if exhausted else rules, waiting, planned).seal
+    # During a replay, a group that starts now can be older than these, and needs its place.
+    displaced = plan.start and any(placed[g] > policy_step for g in batch)
+    complete = state.accepted.keys() >= set(batch) and not displaced
+    if complete and not (state.evaluation_due or state.dumps_full):
         plan.seal = batch
     plan.shorten = exhausted and not batch and policy_step == planned
     plan.phase = "rollout" if running or plan.start or state.finished else "waiting_for_trainers"
@@ -263,7 +263,8 @@ def _placed(state: State) -> Groups:
     go last, because their tokens may be older than the place that they had."""
     kinds = state.accepted, state.running, state.suspended, state.finished
     groups = {g: kind[g] for kind in kinds for g in sorted(kind)}
-    if _all_fit(state.rules, Counter(groups.values()), state.planned):
+    steps = Counter(groups.values())
+    if not steps or room(state.rules, steps, min(steps), state.planned) >= 0:
         return groups
     placed, places = {}, Counter[int]()
     for group_id, step in groups.items():
@@ -271,7 +272,3 @@ def _placed(state: State) -> Groups:
             placed[group_id] = step
             places[step] += 1
     return placed
-
-
-def _all_fit(rules: Rules, places: Mapping[int, int], planned_steps: int) -> bool:
-    return not places or room(rules, places, min(places), planned_steps) >= 0
