@@ -30,36 +30,46 @@ def unpack(folder, release=FIRST):
     with tarfile.open(release.folder / "killed_run.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
-    relocate(folder, PLACEHOLDERS, (str(folder.resolve()), socket.gethostname()))
+    relocate(folder, release, PLACEHOLDERS, (str(folder.resolve()), socket.gethostname()))
     return folder / "run"
 
 
-def relocate(folder, old, new):
+def relocate(folder, release, old, new):
     """Rewrite what a job stored, from one (working folder, host name) to another."""
     (old_path, old_host), (path, host) = old, new
-    patterns = ("*/**/*.json*", "run/leases/*", "session/memory")
-    for file in (file for pattern in patterns for file in folder.glob(pattern)):
-        text = re.sub(rf"\b{re.escape(old_host)}\b", host, file.read_text())
-        file.write_text(text.replace(old_path, path))
+    rewrite(
+        folder, lambda x: re.sub(rf"\b{re.escape(old_host)}\b", host, x).replace(old_path, path)
+    )
     edit_journal(folder, "UPDATE checkpoints SET path = replace(path, ?, ?)", old_path, path)
     edit_journal(folder, "UPDATE members SET host = ?", host)
     if (history := folder / "run/plugins/history.json").exists():
-        before, after = (plugin_fingerprint(folder, at) for at in (old_path, path))
+        before, after = (plugin_fingerprint(folder, release, at) for at in (old_path, path))
         assert before in history.read_text()
         history.write_text(history.read_text().replace(before, after))
 
 
-def plugin_fingerprint(folder, path):
-    """How release 1501a2d identifies the reward and filter of its job, if that is in `path`."""
-    source = (folder / "reward.py").read_text()
-    text = f"{path}/reward.py:compute_score{source}reward:crash_on_one_prompt{source}"
+def rewrite(folder, change):
+    """Apply `change` to the text files of a job. The cut of its event log stays at its line."""
+    if (cut := folder / "run/events.recent/1.start").exists():
+        log = (folder / "run/events.jsonl").read_bytes()
+        before = log[: log.index(b"\n", int(cut.read_text()) - 1) + 1]
+        cut.write_text(str(len(change(before.decode()).encode())))
+    patterns = ("*/**/*.json*", "run/leases/*", "session/memory")
+    for file in (file for pattern in patterns for file in folder.glob(pattern)):
+        file.write_text(change(file.read_text()))
+
+
+def plugin_fingerprint(folder, release, path):
+    """How a release identifies the plug-ins of its job, if that is in `path`."""
+    source = Path(release.plugins[0].partition(":")[0].format(folder)).read_text()
+    text = "".join(spec.format(path) + source for spec in release.plugins)
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def edit_journal(folder, statement, *values):
     journal = sqlite3.connect(folder / "run/journal/journal.sqlite", isolation_level=None)
     with contextlib.closing(journal):
-        journal.execute(statement, values)
+        return journal.execute(statement, values).fetchall()
 
 
 def read_lines(path):

@@ -15,8 +15,8 @@ from pathlib import Path
 import torchtitan_rl_ft
 
 from . import surface
-from .harness import PLACEHOLDERS, Workspace, edit_journal, relocate, unpack
-from .releases import FIRST, RELEASES
+from .harness import PLACEHOLDERS, Workspace, edit_journal, read_lines, relocate, rewrite, unpack
+from .releases import FIRST, RELEASES, THIRD
 from .resumed_job import resume
 
 # Fields of a live job whose presence depends on timing, or whose names are messages.
@@ -30,10 +30,14 @@ CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}>"
 
 
 def record_run(workspace):
-    """Kill a job that has a checkpoint, a commit after it and an untrained batch."""
+    """Kill a job that has a checkpoint, a commit after it and an untrained or unfinished batch."""
     write_inputs(workspace)
     workspace.start(*workspace.release.job)
-    workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
+    if workspace.release is THIRD:
+        workspace.wait_for(lambda: holds_episodes(workspace))
+        (workspace.path / "hold").unlink()
+    else:
+        workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
     workspace.job.kill()
     workspace.job.wait()
     workspace.wait_for_session("kept")
@@ -41,31 +45,50 @@ def record_run(workspace):
         archive(workspace, Path(folder))
 
 
+def holds_episodes(workspace):
+    """Whether each of the 16 episodes of step 6 has been accepted or is held in its second turn."""
+    held = sum(turn["held"] for turn in read_lines(workspace.path / "turns.jsonl"))
+    accepted = "SELECT id FROM groups WHERE state = 'accepted'"
+    return held and held + 4 * len(edit_journal(workspace.path, accepted)) == 16
+
+
 def write_inputs(workspace):
     if workspace.release is FIRST:
         shutil.copy(FIRST.folder / "configs/rl_ft_debug.toml", workspace.path / "job.toml")
         return
     shutil.copytree(Path(__file__).with_name("data_job"), workspace.path, dirs_exist_ok=True)
+    if workspace.release is THIRD:
+        shutil.copytree(Path(__file__).with_name("episode_job"), workspace.path, dirs_exist_ok=True)
+        (workspace.path / "reward.py").unlink()
+        (workspace.path / "hold").touch()
     with tempfile.TemporaryDirectory() as folder:
         shutil.move(unpack(Path(folder)) / "model", workspace.path)
     (workspace.path / "model/chat_template.jinja").write_text(CHAT_TEMPLATE)
 
 
 def archive(workspace, copy):
-    """Store the run and its session without logs, scratch files, keys or the host name."""
+    """Store the run and its session without logs, caches, keys, paths or the host name."""
     scratch = ("logs", "phases", "serving", "state", "__pycache__", "*.lock", "*.log", "token")
-    local = shutil.ignore_patterns(*scratch, "torchtitan_rl_ft-*")
+    local = shutil.ignore_patterns(*scratch, "snapshots", "*-closed", "torchtitan_rl_ft-*")
     shutil.copytree(workspace.path, copy, ignore=local, dirs_exist_ok=True)
     shutil.copytree(workspace.sessions / "released", copy / "session", ignore=local)
     installed = sys.prefix, sys.base_prefix, str(Path(torchtitan_rl_ft.__file__).parents[1])
     code = "|".join(map(re.escape, installed))
-    for file in copy.glob("*/**/*.json*"):
-        text = re.sub(r'(?<="admin_key": ")[^"]+', "removed", file.read_text())
-        file.write_text(re.sub(code, "/INSTALLED", text))
-    relocate(copy, (str(workspace.path), socket.gethostname()), PLACEHOLDERS)
+    rewrite(copy, lambda text: re.sub(r'("(?:admin|api)_key": ")[^"]+', r"\1removed", text))
+    rewrite(copy, lambda text: re.sub(code, "/INSTALLED", text))
+    relocate(copy, workspace.release, (str(workspace.path), socket.gethostname()), PLACEHOLDERS)
+    relocate_origins(copy, str(workspace.path), PLACEHOLDERS[0])
     edit_journal(copy, "VACUUM")
     with tarfile.open(workspace.release.folder / "killed_run.tar.xz", "w:xz") as tar:
         tar.add(copy, ".", filter=without_owner)
+
+
+def relocate_origins(folder, old, new):
+    """A stored prompt names the file of its row."""
+    edit_journal(folder, "UPDATE groups SET prompt = replace(prompt, ?, ?)", old, new)
+    for dump in folder.glob("run/rollouts/*.safetensors"):
+        padded = new + r"\1" + " " * (len(old) - len(new))  # its JSON must keep its length
+        dump.write_bytes(re.sub(f'{old}([^"]*")'.encode(), padded.encode(), dump.read_bytes()))
 
 
 def without_owner(member):

@@ -25,6 +25,12 @@ class Release:
     other_routes: tuple[tuple[str, str, str], ...]
     """Role, method and paths below /v1 that would change the job or need arguments."""
 
+    sealed: int = 6
+    """The number of batches that the job had sealed when it was killed."""
+
+    plugins: tuple[str, ...] = ()
+    """What its plug-in history depends on, all in one file. `{}` is the working folder."""
+
     def __str__(self):
         return self.commit
 
@@ -96,6 +102,27 @@ SECOND = Release(
         ("rollout", "POST", "ledger/leave ledger/revoked"),
         ("rollout", "GET", "ledger/dead"),
     ),
+    plugins=("{}/reward.py:compute_score", "reward:crash_on_one_prompt"),
 )
 
-RELEASES = (FIRST, SECOND)
+THIRD = Release(
+    commit="41bc0ae",
+    folder=Path(__file__).with_name("release_41bc0ae"),
+    job=SECOND.job,  # with the files of episode_job/
+    commands=SECOND.commands,
+    json_commands={**SECOND.json_commands, "preview": "job.toml --response 0 --response 1"},
+    json_files=(
+        *SECOND.json_files,
+        *("export_adapter/adapter_config.json", "export_best_adapter/adapter_config.json"),
+        *("model_metadata/lora.json", "transcripts.jsonl"),
+    ),
+    json_routes=(*SECOND.json_routes, "supervisor /api/transcripts"),
+    other_routes=(
+        *SECOND.other_routes,
+        ("serving", "POST", "vacate copy copy/reserve holders holders/lease holders/returned"),
+    ),
+    sealed=5,
+    plugins=("{}/game.py:reward", "{}/game.py:TwoDigits"),
+)
+
+RELEASES = (FIRST, SECOND, THIRD)

@@ -71,8 +71,11 @@ def resume(workspace):
     workspace.start(*workspace.release.job, "--training.steps", seen.steps, *changes)
     seen.exit_codes.append(workspace.exit_code())
     for name in workspace.release.json_files:
-        assert (workspace.run / name).exists(), workspace.log()
-        seen.documents[name] = json.loads((workspace.run / name).read_text())
+        assert (file := workspace.run / name).exists(), workspace.log()
+        if file.suffix == ".jsonl":
+            seen.documents[name] = read_lines(file)[-16:]  # the release wrote the first ones
+        else:
+            seen.documents[name] = json.loads(file.read_text())
     seen.documents["metrics.jsonl"] = workspace.metrics()[8:]
     seen.documents["finished: report --json"] = workspace.json("report", "run")
     return seen

@@ -3,8 +3,11 @@
 import inspect
 import pkgutil
 import re
+from pathlib import Path
 
 import msgspec
+
+PLANS = {"qwen3_30b_a3b_math.toml": ("--nodes", "8", "--gpus", "8")}  # instead of a real cluster
 
 
 def flags(output, command):
@@ -22,7 +25,8 @@ def keys(output, section):
 
 def values(workspace, *arguments):
     """Key -> value, as `torchtitan check` prints them before it judges them."""
-    done = workspace.command("check", "--quick", *arguments)
+    plan = PLANS.get(Path(arguments[0]).name, ())
+    done = workspace.command("check", "--quick", *arguments, *plan)
     assert done.stdout, done.stderr
     found = dict(line.split("\t")[:2] for line in done.stdout.splitlines() if "\t" in line)
     del found["job.config_file"]

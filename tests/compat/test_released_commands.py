@@ -5,13 +5,17 @@ import json
 import re
 import sys
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file, save_file
+from tokenizers import Tokenizer, decoders, models
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.exit_codes import ExitCode
 
 from . import surface
-from .releases import FIRST, RELEASES
+from .harness import unpack
+from .releases import FIRST, RELEASES, THIRD
 
 KEYS = [row for release in RELEASES for row in release.pinned("keys").items()]
 CONFIGS = [(release, file) for release in RELEASES for file in release.configs]
@@ -110,6 +114,39 @@ def test_another_package_adds_a_section(workspace):
     )
     listing = workspace.output("check", "--quick", "rl_ft.toml", "--greeting.text", "hi")
     assert "greeting.text\thi\tcommand line" in listing.splitlines()
+
+
+CALL = '<tool_call>{"name": "double", "arguments": {"number": 21}}</tool_call>'
+
+
+@pytest.mark.parametrize(
+    ("key", "name", "reply", "reward"),
+    [("tools", "double", CALL, 1), ("factory", "Doubler", CALL, 29), ("agent", "agent", "0", 15)],
+    ids=["tools", "factory", "agent"],
+)
+def test_each_form_of_environment_plays(workspace, key, name, reply, reward):
+    model = unpack(workspace.path, THIRD).with_name("model")
+    tokens = ["<pad>", "<bos>", "<eos>", *map(chr, range(10, 127))]  # calls need letters
+    tokenizer = Tokenizer(models.BPE({token: i for i, token in enumerate(tokens)}, []))
+    tokenizer.add_special_tokens(tokens[:3])
+    tokenizer.decoder = decoders.Fuse()
+    tokenizer.save(str(model / "tokenizer.json"))
+    config = json.loads((model / "config.json").read_text())
+    config |= {"vocab_size": len(tokens), "max_position_embeddings": 4096}
+    (model / "config.json").write_text(json.dumps(config))
+    weights, table = load_file(model / "model.safetensors"), np.ones((len(tokens), 64), np.float32)
+    weights |= {"model.embed_tokens.weight": table, "lm_head.weight": table}
+    save_file(weights, model / "model.safetensors")
+    (workspace.path / "job.toml").write_text(
+        'model.hf_assets_path = "./model"\ndata.path = "data.jsonl"\nrl.reward = "exact_match"\n'
+        "rollout.max_prompt_tokens = 1024\n"
+    )
+    played = workspace.json(
+        *("preview", "job.toml", f"--environment.{key}", f"released_environments:{name}"),
+        *("--response", reply, "--response", "07"),
+    )
+    assert [message["content"] for message in played["turns"][0]["messages"]] == ["42"]
+    assert (played["outcome"], played["reward"]) == ("done", reward)
 
 
 def test_doctor_json(workspace):

@@ -2,7 +2,9 @@
 
 import json
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -15,10 +17,11 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
 from . import surface
-from .harness import Workspace, edit_journal
-from .releases import FIRST, RELEASES, SECOND
+from .harness import Workspace, edit_journal, read_lines
+from .releases import FIRST, RELEASES, SECOND, THIRD
 
 of_the_data_job = pytest.mark.parametrize("killed", [SECOND], indirect=True, ids=str)
+of_the_episode_job = pytest.mark.parametrize("killed", [THIRD], indirect=True, ids=str)
 
 
 @pytest.fixture(params=RELEASES, ids=str)
@@ -58,7 +61,8 @@ def test_the_resolved_configuration(killed):
 def test_the_event_log(killed):
     log = killed.run / "events.jsonl"
     events = list(read_events(log))
-    assert len(events) == len(log.read_text().splitlines())
+    files = [log, *killed.run.glob("events.recent/*.jsonl")]  # lasting events are in both
+    assert len(events) == len({line for file in files for line in file.read_text().splitlines()})
     ettr = measure(events)
     assert ettr.steps == 5 and 0 < ettr.strict.ratio < ettr.paper.ratio < 1
 
@@ -82,10 +86,40 @@ def test_the_plugin_history_is_read_and_written_as_before(killed):
     assert surface.fields(stored) <= surface.fields(json.loads(path.read_text()))
 
 
-def test_the_cluster_plan_is_read_and_written_as_before(tmp_path):
-    ClusterPlan.read(RunFolder(SECOND.folder)).write(RunFolder(tmp_path))
+@of_the_episode_job
+def test_the_adapter_checkpoint_is_exported(killed):
+    killed.output("export", "run", "adapter", "--adapter")
+    killed.output("export", "run", "merged")
+    (published,) = killed.run.glob("adapters/step-4-*/adapter_model.safetensors")
+    adapter = load_file(killed.path / "adapter/adapter_model.safetensors")
+    np.testing.assert_equal(adapter, load_file(published))
+    base, merged = (load_file(killed.path / x / "model.safetensors") for x in ("model", "merged"))
+    layer = "model.layers.1.mlp.down_proj"
+    a, b = (adapter[f"base_model.model.{layer}.lora_{factor}.weight"] for factor in "AB")
+    update = merged[f"{layer}.weight"] - base[f"{layer}.weight"]
+    assert b.any() and update == pytest.approx(2 * b @ a, abs=1e-6)
+
+
+@of_the_episode_job
+def test_a_new_job_accepts_the_exported_adapter(killed):
+    check = ("check", "--quick", "job.toml", "--lora.adapter_path", "run/export_best_adapter")
+    killed.output(*check)
+    refused = killed.command(*check, "--lora.rank", "8")
+    assert refused.returncode == 2 and "lora.rank" in refused.stderr
+
+
+@of_the_episode_job
+def test_episodes_and_evaluation_sets_are_reported(killed):
+    report = killed.json("report", "run")
+    assert report["episodes"]["finished"] == len(read_lines(killed.run / "transcripts.jsonl")) == 84
+    assert list(report["eval_sets"]) == ["held_out"]
+
+
+@pytest.mark.parametrize("release", RELEASES[1:], ids=str)
+def test_the_cluster_plan_is_read_and_written_as_before(tmp_path, release):
+    ClusterPlan.read(RunFolder(release.folder)).write(RunFolder(tmp_path))
     written = json.loads((tmp_path / "cluster.json").read_text())
-    assert SECOND.pinned("cluster").items() <= written.items()
+    assert release.pinned("cluster").items() <= written.items()
 
 
 def test_dumps(killed):

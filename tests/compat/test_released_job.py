@@ -8,7 +8,7 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 
 from . import surface
 from .harness import Workspace, read_lines
-from .releases import FIRST, SECOND
+from .releases import FIRST, SECOND, THIRD
 from .resumed_job import resume
 
 pytestmark = pytest.mark.timeout(600)
@@ -23,7 +23,7 @@ def workspace(request, tmp_path_factory):
 @pytest.fixture(scope="class")
 def sealed(workspace):
     """Digests of the batches that the release sealed."""
-    return [dump_of(workspace, step).digest for step in range(1, 7)]
+    return [dump_of(workspace, step).digest for step in range(1, workspace.release.sealed + 1)]
 
 
 @pytest.fixture(scope="class")
@@ -50,7 +50,7 @@ class ResumedJob:
         ledger = workspace.json("report", "run", "--ledger")
         assert ledger["ok"] and ledger["problems"] == []
         assert [commit["step"] for commit in ledger["history"]] == list(range(1, job.steps + 1))
-        assert [commit["digest"] for commit in ledger["history"][:6]] == sealed
+        assert [commit["digest"] for commit in ledger["history"][: len(sealed)]] == sealed
 
     def test_the_restored_model_and_optimizer_repeat_the_step(self, workspace, job, tmp_path):
         """Step 5 is trained again. The release rolled batch 6 out with the policy that it gave."""
@@ -94,9 +94,7 @@ class TestPluginJob(ResumedJob):
         assert (workspace.run / "reward-closed").exists()
 
 
-class TestDataJob(ResumedJob):
-    release = SECOND
-
+class ResumedDataJob(ResumedJob):
     def test_the_data_continues_at_its_row_with_the_same_split(self, workspace, job):
         samples = samples_of(workspace, job)
         visits = {(s.prompt["epoch"], s.prompt["index"]): s.prompt["text"] for s in samples}
@@ -104,10 +102,6 @@ class TestDataJob(ResumedJob):
         first, *later = ({i: text for (e, i), text in visits.items() if e == n} for n in range(3))
         assert later == [first, first]  # the release was killed in the second epoch
         assert all(10 <= sample.reward <= 11 for sample in samples)
-
-    def test_the_quarantine_holds(self, workspace, job):
-        assert (workspace.path / "crashes.txt").read_text() == "crash\n" * 2  # the release's
-        assert 6 not in {sample.prompt["index"] for sample in samples_of(workspace, job)}
 
     def test_evaluations_and_the_best_export_continue(self, workspace, job):
         records = [json.loads(file.read_text()) for file in workspace.run.glob("eval/*.json")]
@@ -117,3 +111,41 @@ class TestDataJob(ResumedJob):
         assert workspace.metrics()[-1]["eval/reward/initial"] == rewards[0]
         assert rewards[job.documents["export_best/export.json"]["step"]] == max(rewards.values())
         assert job.documents["export/export.json"]["step"] == job.steps
+
+
+class TestDataJob(ResumedDataJob):
+    release = SECOND
+
+    def test_the_quarantine_holds(self, workspace, job):
+        assert (workspace.path / "crashes.txt").read_text() == "crash\n" * 2  # the release's
+        assert 6 not in {sample.prompt["index"] for sample in samples_of(workspace, job)}
+
+
+class TestEpisodeJob(ResumedDataJob):
+    release = THIRD
+
+    def test_episodes_continue_from_their_snapshots_with_their_replies(self, workspace, job):
+        turns = read_lines(workspace.path / "turns.jsonl")
+        held = [turn for turn in turns if turn["held"]]
+        assert len(held) == 12
+        for lost in held:  # only the step whose result was lost runs again
+            steps = [turn["said"] for turn in turns if turn["id"] == lost["id"]]
+            assert steps == [lost["said"][:1], lost["said"], lost["said"]]
+        trained = {sample.prompt["answer"] for sample in dump_of(workspace, 6).samples()}
+        assert {turn["answer"] for turn in held} <= trained
+        assert workspace.json("report", "run", "--ledger")["dropped"] == 0
+
+    def test_the_plugins_work(self, workspace, job):
+        advantages = [sample.advantage for sample in dump_of(workspace, 7).samples()]
+        assert min(advantages) == 0 < max(advantages)
+        assert (workspace.path / "environment-closed").exists()
+
+    def test_the_series_and_the_logs_continue(self, workspace, job, tmp_path):
+        released = Workspace(tmp_path, THIRD).restore().run
+        assert workspace.metrics()[-1]["eval/series"] == 0
+        for name in ("transcripts.jsonl", "events.recent/1.jsonl"):
+            before, after = (
+                [line["wall_s"] for line in read_lines(run / name)]
+                for run in (released, workspace.run)
+            )
+            assert after[: len(before)] == before != after

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .releases import RELEASES, SECOND
+from .releases import RELEASES
 from .surface import message
 
 pytestmark = pytest.mark.timeout(120)
@@ -31,8 +31,9 @@ def test_signatures(tmp_path):
     assert {name: why for name, why in broken.items() if why} == {}
 
 
-def test_messages_keep_their_fields_and_require_no_new_ones():
-    for name, old in SECOND.pinned("messages").items():
+@pytest.mark.parametrize("release", RELEASES[1:], ids=str)
+def test_messages_keep_their_fields_and_require_no_new_ones(release):
+    for name, old in release.pinned("messages").items():
         new = message(name)
         assert old.keys() <= new.keys(), name
         assert [field for field, required in new.items() if required and not old.get(field)] == []

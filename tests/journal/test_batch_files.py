@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from compat.harness import unpack
-from compat.releases import RELEASES
+from compat.releases import FIRST, SECOND
 from journal_cases import accept, issue, make_batch, make_ledger, member, record, seal
 from rollout_parts import Host, ScriptedServing
 from safetensors.numpy import save
@@ -87,7 +87,7 @@ def test_a_kill_between_file_and_row_loses_nothing(tmp_path):
         assert journal.batch_bytes(1) == written and journal.audit().ok
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", [FIRST, SECOND], ids=str)  # those with format 2
 def test_a_released_journal_is_migrated_also_after_a_kill(tmp_path, release):
     unpack(tmp_path, release)
     folder = tmp_path / "run/journal"
