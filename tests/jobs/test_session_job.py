@@ -27,6 +27,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
+from torchtitan_rl_ft.supervisor.job_supervisor import INSPECT_INTERVAL_S
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -403,6 +404,24 @@ def test_nothing_is_kept_for_no_time(job, end):
     else:
         assert job.finish(1) == ExitCode.FAILED
         assert "is kept" not in job.err()
+        assert job.left() == []
+    check_nothing(job, within_s=5)
+
+
+@pytest.mark.parametrize("end", ["killed", "done"])
+def test_engines_that_end_with_their_job_survive_serving(job, end):
+    job.start("--rollout.retain_ttl", "0").up()
+    assert job.publish(0) == 1
+    time.sleep(INSPECT_INTERVAL_S + 1)  # the supervisor can only kill processes that it has seen
+    engines, first = job.engines(), job.serving_id()
+    process.kill(first)
+    job.wait_for(lambda: job.serving_id() != first, "another serving role")
+    assert job.up().engines() == engines
+    assert job.generate_status(20) == 200
+    if end == "killed":
+        job.kill()
+    else:
+        assert job.finish(0) == ExitCode.DONE
         assert job.left() == []
     check_nothing(job, within_s=5)
 

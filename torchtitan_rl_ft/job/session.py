@@ -190,7 +190,9 @@ class Session:
         adopt = None
         if self.serving is not None:
             adopt = (self.serving.id, Path(self.serving.log))
-        return replace(spec, outlives_parent=self.outlives_job, adopt=adopt)
+        return replace(
+            spec, outlives_parent=self.outlives_job, hands_over_children=True, adopt=adopt
+        )
 
     def _attach(self, serving: ServingAt, claim: Claim) -> bool:
         """Kills the role and returns False if it does not answer. Raises ConfigError."""

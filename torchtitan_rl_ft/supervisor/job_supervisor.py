@@ -22,6 +22,7 @@ from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.shutdown import ServingSession, Shutdown
 
 CHECK_INTERVAL_S = 0.25
+INSPECT_INTERVAL_S = 5.0
 
 
 class JobSupervisor:
@@ -32,7 +33,7 @@ class JobSupervisor:
         *,
         worker_end_timeout_s: float,
         session: ServingSession | None = None,
-        inspect_interval_s: float = 5.0,
+        inspect_interval_s: float = INSPECT_INTERVAL_S,
     ) -> None:
         """`worker_end_timeout_s` bounds how long the job may continue after all trainers have
         finished, and how long they may take to save when the job fails."""

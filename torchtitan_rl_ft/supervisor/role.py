@@ -259,7 +259,7 @@ class Role(SupervisedProcess):
             outcome = JobOutcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
         self.exited(phase, how, returncode, attempt=self.start_number)
-        if not self.spec.outlives_parent:  # its orphans must not run beside its successor
+        if not self.spec.hands_over_children:  # its orphans must not run beside its successor
             await process.end(self._job.cleanup_timeout_s)
         if verdict.action is Action.DONE:
             self._job.end(JobOutcome(verdict.exit_code, verdict.reason))

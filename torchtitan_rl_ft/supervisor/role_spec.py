@@ -18,7 +18,10 @@ class RoleSpec:
     kind: RoleKind
     argv: tuple[str, ...]
     outlives_parent: bool = False
-    """The role and its children survive the supervisor's death."""
+    """The role survives the supervisor's death."""
+
+    hands_over_children: bool = False
+    """Its children survive its exit, because its successor adopts them."""
 
     adopt: tuple[ProcessId, Path] | None = None
     """The process and log of a role that is already running."""
