@@ -209,6 +209,40 @@ async def test_random_kills_convict_nobody(engines: int) -> None:
         assert not await asking, seed
 
 
+def dying_at(requests: range) -> Bench:
+    """One slot, whose engine is killed during each of these requests, counted from 0."""
+
+    async def script(engine: ScriptedEngine, body: Body, take: Take) -> None:
+        if sum(len(e.asked) for e in bench.engines) - 1 in requests:
+            kill(bench, engine)
+            raise EngineUnreachable("reset")
+        await answers(engine, body, take)
+
+    bench = Bench(script)
+    return bench
+
+
+async def refused_of(bench: Bench, requests: int) -> list[int]:
+    """All requests have one prompt, like the first turns of a game."""
+    return [i for i in range(requests) if await failures(bench, [7])]
+
+
+async def test_unrelated_deaths_do_not_convict_a_prompt_that_has_finished() -> None:
+    assert await refused_of(bench := dying_at(range(1, 7)), 50) == []
+    assert len(dead(bench)) == 6
+
+
+async def test_a_wrong_verdict_expires() -> None:
+    assert await refused_of(dying_at(range(3)), 50) == list(range(6))
+
+
+@pytest.mark.parametrize(("finished", "deaths"), [(0, 3), (1, 9)])
+async def test_a_deadly_prompt_is_retried_ever_more_rarely(finished: int, deaths: int) -> None:
+    bench = dying_at(range(finished, 1000))
+    assert await refused_of(bench, 100) == list(range(finished, 100))
+    assert len(dead(bench)) == deaths + 4  # after 6, 18, 42 and 90 refusals
+
+
 async def test_a_slot_that_dies_of_every_prompt_convicts_nobody() -> None:
     async def dies(engine: ScriptedEngine, body: Body, take: Take) -> None:
         if not engine.gone.is_set():

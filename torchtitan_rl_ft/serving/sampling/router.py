@@ -180,7 +180,7 @@ class Router:
         """The record of the request's prompt. Raises RequestFailed if the prompt is deadly."""
         suspect = self._suspects.get(work.prompt)
         if suspect is not None and suspect.deadly:
-            self._suspects.excuse(suspect.incidents)
+            self._suspects.refused(suspect)
             raise RequestFailed("the prompt crashes or hangs its engine, also alone", tried=True)
         return suspect
 

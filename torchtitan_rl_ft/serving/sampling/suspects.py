@@ -7,15 +7,30 @@
 A prompt is cleared when it finishes, or gets past the point of its failures. It is deadly once two
 engines have died while it was their only suspect, the last with nothing else to do. Engines that
 are killed at random hit different suspects, because these take turns.
+
+A verdict can be wrong, and all episodes of a game may begin with one prompt. So a prompt that has
+finished before takes more deaths, and every verdict expires: the prompt then gets one more trial.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
 from torchtitan_rl_ft.engines.engine import Engine, Incident
+
+DEATHS = 2
+DEATHS_AFTER_FINISHING = 8
+"""Such a prompt is harmless, but one of its samples may still kill every engine."""
+
+FINISHED_PROMPTS = 2**16
+"""The number of finished prompts that are remembered."""
+
+FIRST_REFUSALS = 6
+"""A verdict expires after refusing this many requests, and each later one after twice as many. A
+time limit would not do: refusals are so quick that a job can lose all its prompts within it."""
 
 MAX_EXCUSES = 16
 """After this many failures of isolated suspects without any finished request, the engines are the
@@ -32,6 +47,9 @@ class Isolation(Enum):
 class SuspectPrompt:
     """The failures of one prompt since it last advanced."""
 
+    deaths_to_convict: int
+    refusals: int = 0
+    expires_at_refusals: int = FIRST_REFUSALS
     failures: int = 0
     isolation: Isolation = Isolation.NONE
     reached_tokens: int = 0
@@ -42,19 +60,37 @@ class SuspectPrompt:
     """For each failure in isolation, the incidents of the engines involved."""
 
     @property
+    def deaths(self) -> int:
+        return sum(any(incident.fatal for incident in trial) for trial in self.trials)
+
+    @property
     def deadly(self) -> bool:
-        return sum(any(incident.fatal for incident in trial) for trial in self.trials) >= 2
+        return self.deaths >= self.deaths_to_convict
 
 
 class Suspects(dict[Hashable, SuspectPrompt]):
     """The suspects by prompt. An entry outlives its request, so a deadly prompt is known again in
     the next epoch."""
 
-    _excuses = 0
+    def __init__(self) -> None:
+        self._excuses = 0
+        self._finished: OrderedDict[int, None] = OrderedDict()
 
     def finished(self, prompt: Hashable) -> None:
         self._excuses = 0
         self.pop(prompt, None)
+        self._finished[key := hash(prompt)] = None
+        self._finished.move_to_end(key)
+        if len(self._finished) > FINISHED_PROMPTS:
+            self._finished.popitem(last=False)
+
+    def refused(self, suspect: SuspectPrompt) -> None:
+        """Record that a request was refused because its prompt is deadly."""
+        self._excuse(suspect.incidents)
+        suspect.refusals += 1
+        if suspect.refusals >= suspect.expires_at_refusals:
+            suspect.refusals, suspect.expires_at_refusals = 0, 2 * suspect.refusals
+            suspect.deaths_to_convict = suspect.deaths + 1
 
     def failed(
         self,
@@ -68,7 +104,8 @@ class Suspects(dict[Hashable, SuspectPrompt]):
     ) -> None:
         """Record a failed attempt, which began after `earlier` failures. Concurrent attempts with
         the same prompt thus count once."""
-        suspect = self.setdefault(prompt, SuspectPrompt())
+        deaths = DEATHS_AFTER_FINISHING if hash(prompt) in self._finished else DEATHS
+        suspect = self.setdefault(prompt, SuspectPrompt(deaths))
         incidents = [engine.incident for engine in engines]
         suspect.failures = max(suspect.failures, min(earlier, suspect.failures) + 1)
         suspect.reached_tokens = max(suspect.reached_tokens, tokens)
@@ -81,9 +118,9 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         if isolated:
             suspect.trials.append(incidents)
             self._excuses += 1
-            self.excuse(incidents)
+            self._excuse(incidents)
 
-    def excuse(self, incidents: Iterable[Incident]) -> None:
+    def _excuse(self, incidents: Iterable[Incident]) -> None:
         """Keep these deaths out of their slots' restart budgets."""
         for incident in incidents:
             incident.excused |= self._excuses <= MAX_EXCUSES
