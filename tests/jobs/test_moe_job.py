@@ -21,7 +21,7 @@ def test_a_killed_group_heals_its_experts_and_the_engine_gets_exact_weights(tmp_
 
 @pytest.mark.timeout(300)
 def test_logprobs_stay_the_same_when_an_answer_continues_alone(tmp_path, monkeypatch):
-    model = make_moe(tmp_path / "initial", like_the_hub=False)
+    model = make_moe(tmp_path / "initial", like_the_hub=False, moe_intermediate_size=16)  # padded
     prompt = [3 + i * i % 13 for i in range(40)]
     monkeypatch.setattr(serving_role, "tiny_model", lambda _: model)
     with serving_role.serving_role(tmp_path, engines=1, engine_max_restarts=0) as role:

@@ -25,7 +25,11 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
 from torchtitan_rl_ft.weights.engine_hashes import cpu_hash, gpu_hash
-from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
+from torchtitan_rl_ft.weights.engine_parameters import (
+    engine_parameters,
+    known_family,
+    padded_for_cpu,
+)
 from torchtitan_rl_ft.weights.manifest import (
     MANIFEST_FILE,
     Manifest,
@@ -129,6 +133,22 @@ def test_exact_proof(tmp_path: Path, tied: bool) -> None:
     assert "None" in (proof.problem([missing], [], None) or "")
     extra = proof.problem([{**shown, "draft.weight": "0"}], [], None)
     assert extra == "the engine has a parameter that was not published: draft.weight"
+
+
+@pytest.mark.parametrize(("hash", "zeros"), [(cpu_hash, 16), (gpu_hash, 0)])
+def test_only_a_cpu_pads_the_inner_width(tmp_path: Path, hash: Any, zeros: int) -> None:
+    path, at = published(tmp_path / "m", TinySpec(intermediate_size=48)), "model.layers.1.mlp"
+    tensors = load_file(path / "model.safetensors")
+    gate, up, down = (tensors[f"{at}.{name}_proj.weight"] for name in ("gate", "up", "down"))
+    rows = np.zeros((zeros, 64), np.float32)
+    exact = proof_of(path, EngineLayout("float32", 1, hash)).exact
+    assert exact[f"{at}.gate_up_proj.weight"] == hash([np.vstack([gate, rows, up, rows]).tobytes()])
+    assert exact[f"{at}.down_proj.weight"] == hash([np.hstack([down, rows.T]).tobytes()])
+
+
+def test_each_half_of_a_fused_checkpoint_tensor_is_padded() -> None:
+    padded = padded_for_cpu("mlp.gate_up_proj.weight", (2, 2), b"gguu")
+    assert padded == b"gg" + bytes(62) + b"uu" + bytes(62)
 
 
 def test_the_engines_dtype_is_taken_into_account(tmp_path: Path) -> None:

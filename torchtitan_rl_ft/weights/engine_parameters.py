@@ -2,7 +2,8 @@
 
 SGLang fuses projections (`qkv_proj`, `gate_up_proj`) by rows and pads vocabularies with zero rows
 to a multiple of 64 (sglang/srt/models/{llama,qwen2,qwen3}.py, layers/vocab_parallel_embedding.py).
-It stacks a layer's experts in two parameters (layers/moe/fused_moe_triton/layer.py).
+It stacks a layer's experts in two parameters (layers/moe/fused_moe_triton/layer.py). On a CPU it
+pads the inner width of each MLP and expert with zeros (configs/update_config.py).
 """
 
 from __future__ import annotations
@@ -12,12 +13,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from torchtitan_rl_ft.models import families
 from torchtitan_rl_ft.models.architecture import expert_index, is_redundant
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 
 FAMILIES = frozenset({*families.FAMILIES, "mistral", "phi3"})
 VOCABULARY_PADDING = 64
+CPU_WIDTH_PADDING = 32
 VOCABULARY = ("model.embed_tokens.weight", "lm_head.weight")
 
 _FUSED = {
@@ -83,6 +87,23 @@ def engine_parameters(
             zero_rows = -next(iter(shapes[name])) % VOCABULARY_PADDING
         found[name] = Parameter(name, tuple(places[p] for p in sorted(places)), zero_rows)
     return found
+
+
+def padded_for_cpu(name: str, shape: Sequence[int], raw: Any) -> Any:
+    """The bytes that an engine on a CPU holds for the HF tensor with the bytes `raw`."""
+    match name.split(".")[-2:]:
+        case ["gate_proj" | "up_proj", _]:
+            runs, width = 1, shape[0]
+        case ["gate_up_proj", _]:
+            runs, width = 2, shape[0] // 2
+        case ["down_proj", "weight"]:
+            runs, width = shape
+        case _:
+            return raw
+    if not (missing := -width % CPU_WIDTH_PADDING):
+        return raw
+    units = np.frombuffer(raw, np.uint8).reshape(runs, width, -1)
+    return np.pad(units, ((0, 0), (0, missing), (0, 0))).tobytes()
 
 
 def _engine_name(name: str) -> tuple[str, int]:

@@ -20,12 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.weights.dtype_casts import ENGINE_DTYPES, CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import EngineHash
+from torchtitan_rl_ft.weights.engine_hashes import EngineHash, cpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import (
     MOE_BACKEND_OPTIONS,
     Parameter,
     engine_parameters,
     known_family,
+    padded_for_cpu,
 )
 from torchtitan_rl_ft.weights.manifest import (
     HASH_THREADS,
@@ -213,6 +214,9 @@ def _hash(
     if target is None:
         raise CastUnknown(f"dtype {layout.dtype}")
     chunks = [cast(tensors.raw(n), manifest.tensors[n].dtype, target) for n in parameter.parts]
+    if layout.hash is cpu_hash:
+        parts = zip(parameter.parts, chunks, strict=True)
+        chunks = [padded_for_cpu(n, manifest.tensors[n].shape, raw) for n, raw in parts]
     if parameter.zero_rows:
         first = manifest.tensors[parameter.parts[0]]
         row_bytes = memoryview(chunks[0]).nbytes // first.shape[0]
