@@ -23,6 +23,7 @@ from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.serving.policy.published import PublishRefused
 from torchtitan_rl_ft.serving.sampling.router import RequestFailed, RequestRejected
+from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
 
 @pytest.fixture(scope="module")
@@ -210,6 +211,27 @@ async def test_engines_that_never_start_end_the_pool_with_the_reason(
         assert "exit code 1 while starting" in text
         assert "cannot start from" in text
         assert "attempt_2.log" in text
+
+
+@pytest.mark.parametrize("window_s", [600, 0.001], ids=["quick starts", "slow starts"])
+async def test_engines_that_never_prove_a_version_end_the_pool_at_once(
+    tmp_path: Path, model: Path, window_s: float
+) -> None:
+    async with open_pool(
+        tmp_path,
+        model,
+        faults={0: [{"lie_sync": True}]},
+        engines=1,
+        engine_max_restarts=2,
+        engine_restart_window_s=window_s,
+        parking=ParkingTimes(3600, 3600),
+    ) as pool:
+        publishing = asyncio.create_task(pool.publish(0, scale=1.1))
+        with pytest.raises(PoolFailed, match=r"never served.* 2 times .*parameters differ") as end:
+            async with asyncio.timeout(50):
+                await pool.service.run_until_failed()
+        publishing.cancel()
+        assert end.value.never_up and len(pool.seen("exit", subject="engine-0")) == 2
 
 
 async def test_a_slot_that_is_given_up_leaves_the_rest_working(tmp_path: Path, model: Path) -> None:

@@ -68,6 +68,7 @@ class Engine:
         self.same_layout = True
         """Its dtype and sharding match those that the exact checksums assume."""
         self.version: int | None = None
+        self.has_served = False
         self.install_failures = 0  # in a row
         self.damage_told: int | None = None  # the last version that it reported as damaged
         self.loading: int | None = None  # version being installed: its files are needed
@@ -120,6 +121,7 @@ class Engine:
     def move(self, new: EngineState, reason: str) -> None:
         routine = {self.state, new} <= _ROUTINE
         self._machine.transition(new, reason, version=self.version)
+        self.has_served |= new is EngineState.SERVING
         now = self.history.moved_mono_s = time.monotonic()
         if new in (EngineState.SERVING, EngineState.STANDBY):
             self.history.progress_mono_s = self.history.watched_mono_s = now

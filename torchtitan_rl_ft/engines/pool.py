@@ -35,7 +35,7 @@ FLOOR_CHECK_S = 0.1
 
 class PoolFailed(Exception):
     """Parked slots have kept the pool below `rollout.min_engines` for too long. `never_up`: no
-    engine has come up at all."""
+    engine of the kind that is missing has ever served, so waiting would not help."""
 
     def __init__(self, message: str, *, never_up: bool) -> None:
         super().__init__(message)
@@ -299,12 +299,16 @@ class EnginePool:
         if (missing := self._shortage({p for p in policies if not p.parked})) is None:
             minimum.reset()
             return math.inf
-        never_up = not any(s.was_ready or s.waits_for_node for s in self.slots)
+        kinds = {s.plan.takes_versions for s in self.members if s.policy.parked}
+        alike = [s for s in self.slots if s.plan.takes_versions in kinds]
+        never_up = bool(alike) and not any(s.can_serve or s.waits_for_node for s in alike)
         if not (never_up or minimum.expired(policies, now_s)):
             return FLOOR_CHECK_S
         last = max((s for s in self.members if s.parked_reason), key=lambda s: s.parked_mono_s)
         cause = f"{missing}: {last.parked_reason}"
-        if minimum.timed_out(now_s):
+        if never_up:
+            cause = f"the engines have never served, and {cause}"
+        elif minimum.timed_out(now_s):
             cause = f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), {cause}"
         raise PoolFailed(cause, never_up=never_up)
 

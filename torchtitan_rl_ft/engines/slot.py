@@ -61,6 +61,8 @@ class Slot(SupervisedProcess):
         self._forking = False  # the start waits for a fork server
         self._refused = False  # the last engine rejected its command line
         self._excused = False  # the last engine has left a draining node, or met a suspect prompt
+        self._served = False  # an engine that has ended did, or one was adopted
+        self._futile_starts = 0  # engines in a row that did not start, or could not take weights
         self._charged: list[tuple[float, Incident]] = []  # deaths that counted as restarts
         self._lost: RefillGate | None = None  # None until an engine has been lost
         self._task: asyncio.Task[None] | None = None
@@ -105,7 +107,7 @@ class Slot(SupervisedProcess):
     def take_back(self) -> None:
         """Return a lent slot to service, with a full restart budget."""
         self.lent, self._lost, self.last_failure = None, None, ""
-        self.policy = RestartPolicy(self.policy.limits)
+        self.policy, self._futile_starts = RestartPolicy(self.policy.limits), 0
         self._shared.changes.notify()
 
     @property
@@ -116,6 +118,13 @@ class Slot(SupervisedProcess):
     @property
     def up(self) -> bool:
         return self.engine is not None and self.engine.live
+
+    @property
+    def can_serve(self) -> bool:
+        """Whether an engine has served here, or has started and not failed to take weights."""
+        if self._served or (self.engine is not None and self.engine.has_served):
+            return True
+        return self.was_ready and not (self._futile_starts and self.policy.parked)
 
     def assign(self, role: EngineRole) -> None:
         """A promoted engine takes the required version at once, whatever `refill_start`."""
@@ -182,7 +191,7 @@ class Slot(SupervisedProcess):
     async def _run(self, record: EngineRecord | None) -> None:
         if record is not None:
             engine = self._begin(await EngineProcess.adopt(self.launcher, record, self.places))
-            engine.was_up = record.up
+            engine.was_up = self._served = record.up
             if record.memory is MemoryState.RELEASED:
                 engine.client.released = set(MEMORY)
                 engine.unproved = False  # it holds no weights to verify
@@ -252,6 +261,11 @@ class Slot(SupervisedProcess):
         reason = await self._run_incarnation(self._incarnation)
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
         self._excused = engine.evicted or engine.incident.excused
+        self._served |= engine.has_served
+        if engine.has_served or (engine.up.is_set() and not engine.install_failures):
+            self._futile_starts = 0
+        elif engine.incident.fatal:
+            self._futile_starts += 1
         if not self._excused:
             self._charged.append((time.monotonic(), engine.incident))
         return reason
@@ -263,7 +277,12 @@ class Slot(SupervisedProcess):
             if incident.excused:
                 self.policy.refund(died_s)
         self._charged = [(at, i) for at, i in self._charged if at > since_s and not i.excused]
-        return super().next_retry()
+        retry, starts = super().next_retry(), self._futile_starts
+        if retry.parked or starts < self.policy.limits.max_restarts:
+            return retry
+        # Slow starts never fill the budget of a window.
+        why = f"was started {starts} times without serving (rollout.engine_max_restarts)"
+        return self.policy.park(f"{why}; last: {self.last_failure}")
 
     def _blame_nodes(self) -> None:
         incident = self.engine.incident if self.engine is not None else Incident()

@@ -155,6 +155,7 @@ async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> N
         try:
             await shared.installer(engine.slot).prove_own(engine.client, target.proof)
         except ENGINE_ERRORS as e:
+            engine.install_failures += 1
             raise Retire(f"does not hold the checkpoint in {target.numbered.path}: {e}") from e
         engine.version, engine.digest = target.numbered.number, target.proof.model_digest
         reason = f"holds its own checkpoint, proved by checksum ({target.proof.kind})"

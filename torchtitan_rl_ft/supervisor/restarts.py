@@ -125,8 +125,12 @@ class RestartPolicy:
         reason = limits.exhausted()
         if limits.max_restarts == 0:
             return self.give_up(reason)
+        return self.park(reason)
+
+    def park(self, reason: str) -> Retry:
+        """Park the process, and decide on its next retry."""
         self.parked, self.on_request = True, False
-        delay_s = limits.parked_retry_s * 2.0 ** min(self._times_parked, MAX_PARKED_DOUBLINGS)
+        delay_s = self.limits.parked_retry_s * 2.0 ** min(self._times_parked, MAX_PARKED_DOUBLINGS)
         self._times_parked += 1
         return Retry(delay_s, parked=True, reason=reason)
 
