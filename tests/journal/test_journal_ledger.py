@@ -11,6 +11,7 @@ import pytest
 from journal_cases import issue, make_ledger, member, record, seal
 
 from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.journal.checkpoints import CheckpointFolder
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.members import Members, process_gone
@@ -464,3 +465,57 @@ def test_no_batch_begins_while_a_group_writes_its_local_copy(tmp_path: Path) -> 
     run.commit()
     assert run.ledger.committed(C, done, {}).duties == (), "that version is outdated"
     run.journal.close()
+
+
+# Lost saves ---------------------------------------------------------------------------------
+
+
+def told_to_save(run: Run, who: Member, held: Version | None = None) -> bool:
+    held = held or run.journal.tip
+    return run.ledger.next_now(held.step, who.uuid, held.history_id) == Offer((SAVE,))
+
+
+def begin_a_save(run: Run, later_steps: int = 0) -> Version:
+    """A is saving step 1."""
+    seal(run.journal)
+    saved = after(run.commit())
+    assert run.ledger.duty(A, SAVE, saved)[0]
+    for _ in range(later_steps):
+        seal(run.journal)
+        run.commit()
+    for who in (A, B, C):
+        run.ledger.live(who, run.journal.tip, "waiting_for_batch")
+        assert not told_to_save(run, who)
+    return saved
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("later_steps", [0, 2])
+def test_one_survivor_saves_in_place_of_a_dead_writer(run: Run, later_steps, restart) -> None:
+    begin_a_save(run, later_steps)
+    run.dead.add("a")
+    if restart:
+        run.reopen()
+    assert not told_to_save(run, C, START)
+    assert [told_to_save(run, who) for who in (B, C, B)] == [True, False, False]
+    assert run.ledger.duty(B, SAVE, run.journal.tip)[0]
+    run.dead.add("b")
+    assert told_to_save(run, C)
+
+
+def test_a_lost_save_waits_for_the_step_that_has_begun(run: Run) -> None:
+    begin_a_save(run)
+    seal(run.journal)
+    assert not told_to_save(run, C)  # it gets the batch
+    run.dead.add("a")
+    assert not told_to_save(run, B)
+    run.commit(B)
+    assert told_to_save(run, B)
+
+
+def test_a_complete_checkpoint_of_a_dead_writer_is_not_replaced(run: Run) -> None:
+    saved = begin_a_save(run)
+    run.options["find_checkpoints"] = lambda: [CheckpointFolder(1, saved.history_id, "step-1")]
+    run.reopen()
+    run.dead.add("a")
+    assert not told_to_save(run, B) and run.ledger.tip_saved()

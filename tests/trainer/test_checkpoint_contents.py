@@ -18,6 +18,7 @@ from tiny_trainer import CPU, TinyTrainer
 from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystem
 from torchtitan.components.optimizer.optimizer import ParamGroupConfig
+from waiting import wait_for
 
 from torchtitan_rl_ft.journal.checkpoints import (
     MARKER,
@@ -249,6 +250,22 @@ def test_nobody_is_told_of_an_asynchronous_save_before_it_is_durable(one_rank, t
     found = TinyTrainer(tmp_path)
     found.manager.restore(path)
     assert found.step == 1
+
+
+def test_an_asynchronous_save_is_complete_without_the_training_loop(one_rank, tmp_path):
+    trainer = saved_once(tmp_path, async_mode="async")
+    wait_for(lambda: flaw(trainer.path(), 1, "h1") is None, "the marker", 30)
+    assert trainer.told == []
+
+
+def test_a_save_is_not_written_into_the_folder_of_a_frozen_writer(one_rank, tmp_path):
+    trainer, frozen = TinyTrainer(tmp_path, interval=100), WriteLock()
+    trainer.train()
+    assert frozen.acquire(trainer.path())
+    trainer.manager.save_now(1)
+    frozen.release()
+    (marker,) = tmp_path.glob(f"checkpoint/*/{MARKER}")
+    assert marker.parent != trainer.path() and flaw(marker.parent, 1, "h1") is None
 
 
 def test_a_full_disk_loses_one_checkpoint_and_nothing_else(one_rank, tmp_path):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from torchtitan_rl_ft.journal.members import Members
-from torchtitan_rl_ft.journal.protocol import PUBLISH, DutyView
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, DutyView
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.version import Version
 
@@ -36,6 +36,7 @@ class Duties:
         self._opened_mono_s = mono_s()
         self._leases: dict[DutyKey, DutyLease] = {}
         self._offered: dict[tuple[str, Version], float] = {}
+        self._last_save = next(filter(journal.on_chain, journal.duty_versions(SAVE)), None)
 
     def view(self, kind: str, version: Version) -> DutyView | None:
         """None if the duty was never granted."""
@@ -52,6 +53,8 @@ class Duties:
     def grant(self, kind: str, version: Version, uuid: str) -> None:
         key = self._key(kind, version)
         known = self._journal.duty(*key)
+        if kind == SAVE:
+            self._last_save = version
         if known is None or known[0] != uuid:
             self._journal.grant_duty(*key, uuid)
         if (uuid, key) not in self._granted:  # nobody waits for a duty that keeps failing
@@ -92,6 +95,15 @@ class Duties:
         self._offered = {k: t for k, t in self._offered.items() if k[1] == version}
         self._offered[uuid, version] = now
         return True
+
+    def lost_save(self, asker: str) -> Version | None:
+        """The version of the newest save, if its writer has died without reporting it."""
+        version = self._last_save
+        duty = version and self._journal.on_chain(version) and self.view(SAVE, version)
+        if not duty or duty.done:
+            self._last_save = None  # every poll asks
+            return None
+        return None if duty.holder_alive or duty.holder == asker else version
 
     def leased(self, kind: str) -> set[Version]:
         """The versions for which a duty of this kind is leased."""

@@ -305,6 +305,8 @@ class Ledger:
         if (stop := self._stop_for(uuid)) is not None:
             self._attendance.leaves(uuid)
             return stop
+        if self._assign_lost_save(uuid, Version(step, history_id)):
+            return Offer((SAVE,))
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
         if batch is not None:
@@ -328,6 +330,21 @@ class Ledger:
             return Stop(self._outcome.kind, self._outcome.reason)
         reason = self._exits.leaves(uuid)
         return None if reason is None else Stop(LEFT, reason)
+
+    def _assign_lost_save(self, uuid: str, held: Version) -> bool:
+        """Have this member save the tip if the newest checkpoint died with its writer. That happens
+        only between steps, when all groups can wait for it."""
+        holds_tip = held == self.journal.tip and uuid in self._members
+        if not holds_tip or (lost := self._duties.lost_save(uuid)) is None:
+            return False
+        if self._any_at_work() or not self._exits.idle(self._members.living()):
+            return False
+        self._checkpoints.add_unreported()
+        if self._checkpoints.saved(lost) or self._checkpoints.saved(held):
+            self._duties.finish(SAVE, lost, uuid)
+            return False
+        self._duties.grant(SAVE, held, uuid)
+        return True
 
     def _any_at_work(self) -> bool:
         return self._members.any_busy() or self._attendance.in_attempt()

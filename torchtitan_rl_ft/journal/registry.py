@@ -130,6 +130,11 @@ class Registry(Tables):
         )
         return None if row is None else (row[0], bool(row[1]))
 
+    def duty_versions(self, kind: str) -> list[Version]:
+        """The versions for which a duty of this kind was granted, the highest step first."""
+        query = "SELECT step, token FROM duties WHERE kind = ? ORDER BY step DESC"
+        return [Version(*row) for row in self._db.all(query, kind)]
+
     def add_member(self, member: Member) -> None:
         with self._db.write() as db:
             db.execute(

@@ -25,13 +25,13 @@ class GroupLink:
     """Messages travel over gloo. Over NCCL they would need device memory, and a rank that waits for
     rank 0 would keep its GPU busy."""
 
-    def __init__(self) -> None:
-        """Collective over the group."""
+    def __init__(self, group: Any = None) -> None:
+        """Collective over the group. A link for another thread needs a gloo `group` of its own."""
         self._alone = not dist.is_initialized() or dist.get_world_size() == 1
         self.rank = 0 if self._alone else dist.get_rank()
         self.is_leader = self.rank == 0
-        has_gloo = self._alone or "gloo" in dist.get_backend()
-        self.group: Any = None if has_gloo else dist.new_group(backend="gloo")
+        has_gloo = self._alone or group is not None or "gloo" in dist.get_backend()
+        self.group: Any = group if has_gloo else dist.new_group(backend="gloo")
 
     def ask(self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises

@@ -54,6 +54,7 @@ class LoopTrainer(Protocol):
     def update(self) -> dict[str, float]: ...
     def committed(self, metrics: dict[str, float]) -> None: ...
     def save_if_due(self) -> None: ...
+    def save_now(self) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,7 +94,9 @@ class Loop:
             self.phases.enter("waiting_for_batch")
             self.turns.release()
             with self.recovery.group.offering_state():
-                ready = self.ledger.wait_for_batch(on_publish=self._publish_while_waiting)
+                ready = self.ledger.wait_for_batch(
+                    self._publish_while_waiting, self._save_while_waiting
+                )
             if isinstance(ready, Donor):
                 self.recovery.heal_while_idle(ready)
                 continue
@@ -124,6 +127,11 @@ class Loop:
     def _publish_while_waiting(self) -> None:
         self.turns.take()
         self.publisher.publish()
+        self.turns.release()
+
+    def _save_while_waiting(self) -> None:
+        self.turns.take()
+        self.trainer.save_now()
         self.turns.release()
 
     def _train(self, work: Work) -> Result:

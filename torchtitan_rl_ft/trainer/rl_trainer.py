@@ -261,6 +261,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             phases=phases,
             events=self.events,
             batch_wait_timeout_s=config.recovery.batch_wait_timeout_s,
+            saves=self.checkpointer,
             poll_s=min(POLL_S, config.comm.train_timeout_seconds / 3),
         )
 
@@ -589,6 +590,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     def save_if_due(self) -> None:
         self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
+
+    def save_now(self) -> None:
+        self.checkpointer.save_now(self.step, last_step=self.step == self.config.training.steps)
 
     # Restoring and healing --------------------------------------------------------------
 

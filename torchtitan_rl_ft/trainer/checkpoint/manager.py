@@ -3,10 +3,11 @@
 A checkpoint is complete once its marker, `commit.json`, is written (journal/checkpoints.py). The
 ledger decides which one to load, because it knows which history each belongs to. A checkpoint holds
 TorchTitan's model, optimizer, scheduler and trainer state, every rank's random state, and the parts
-that `add_part` added.
+that `add_part` added. An asynchronous save also writes its marker in the background, so it counts
+whatever the training loop is doing.
 
-On a cluster, a writer that was given up on may wake at any moment and go on writing. So only the
-creator of a folder writes to it, and a group that takes over a save uses a new folder.
+A writer that was given up on may wake at any moment and go on writing. So a group that takes over a
+save uses a new folder if the old one is locked, and always on a cluster.
 """
 
 from __future__ import annotations
@@ -92,11 +93,11 @@ class SaveCoordinator(Protocol):
 
 @dataclass(frozen=True)
 class _Save:
-    """A save that is not durable yet. `done` gives the sizes and hashes of this rank's files."""
+    """An asynchronous save that is not reported yet. `done` gives the reasons if it failed."""
 
     marker: Marker
     path: Path
-    done: Future[dict[str, FileMark]]
+    done: Future[list[str]]
 
 
 @dataclass(frozen=True)
@@ -145,7 +146,7 @@ class RLCheckpointManager(CheckpointManager):
         self._without_rng = False
         self._in_flight: _Save | None = None
         self._saves_last = True
-        self._exiting = False
+        self._forced = False
         self._weights_of = _saved_weights
 
     def bind(
@@ -304,17 +305,22 @@ class RLCheckpointManager(CheckpointManager):
     def save_for_exit(self, step: int, coordinator: SaveCoordinator | None = None) -> None:
         """Save the full state of `step`, even with `last_save_model_only`, and wait until it is
         durable. Does nothing if that step is saved. `coordinator` replaces the bound one."""
-        self._exiting, self._coordinator = True, coordinator or self._coordinator
+        self._coordinator = coordinator or self._coordinator
+        self.finish(wait=True)  # the save in flight may be of this step
+        self.save_now(step)
+        self.finish(wait=True)
+
+    def save_now(self, step: int, last_step: bool = False) -> None:
+        """Like `save`, but also off the interval."""
+        self._forced = True
         try:
-            self.finish(wait=True)  # the save in flight may be of this step
-            self.save(step)
-            self.finish(wait=True)
+            self.save(step, last_step=last_step)
         finally:
-            self._exiting = False
+            self._forced = False
 
     @override
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
-        if self._exiting:
+        if self._forced:
             return not self.load_only
         return super()._should_save(curr_step, last_step)
 
@@ -364,26 +370,28 @@ class RLCheckpointManager(CheckpointManager):
         except CheckpointException as e:  # the same on all ranks
             self._abort_save(marker, path, _write_failure(e))
             return False
-        self._in_flight = _Save(marker, path, self._hashing.submit(self._hash_files, path))
-        self.finish(wait=self.async_mode == AsyncMode.DISABLED or last_step)
+        if self.async_mode == AsyncMode.DISABLED or last_step:
+            self._report(marker, path, self._complete(marker, path, self._link))
+        else:
+            done = self._hashing.submit(self._complete, marker, path, GroupLink(self.pg))
+            self._in_flight = _Save(marker, path, done)
         if last_step and self._hf_dtype and self._link.is_leader and (path / MARKER).exists():
             self._save_in_hf(marker, path)
         return True
 
     def _take_folder(self, usual: Path) -> Path:
         """The folder to write to. Collective."""
-        if self._link.is_leader:
-            # The coordinator chose this group, so write even if a frozen group holds the lock.
+
+        def name() -> str:
+            free = True
             with contextlib.suppress(OSError):  # the write reports it
-                self.write_lock.acquire(usual)
-        if self.fence is not None:
-            new = usual.with_name(f"{usual.name}-{secrets.token_hex(4)}")
-            return usual.with_name(
-                self._link.ask(lambda: (usual if self.write_lock.created == usual else new).name)
-            )
-        if self._link.is_leader:  # it must not look complete while it is overwritten
-            (usual / MARKER).unlink(missing_ok=True)
-        return usual
+                free = self.write_lock.acquire(usual)  # a frozen group may hold it
+            if not free or (self.fence is not None and self.write_lock.created != usual):
+                return f"{usual.name}-{secrets.token_hex(4)}"
+            (usual / MARKER).unlink(missing_ok=True)  # it must not look complete while overwritten
+            return usual.name
+
+        return usual.with_name(self._link.ask(name))
 
     def _save_in_hf(self, marker: Marker, path: Path) -> None:
         assert self.sd_adapter and self.sd_adapter.hf_assets_path
@@ -412,7 +420,7 @@ class RLCheckpointManager(CheckpointManager):
         return mark_files(path, names)
 
     def finish(self, wait: bool) -> None:
-        """Complete the save in flight, if its files are written or `wait` is set. Collective
+        """Report the save in flight, if it has ended or `wait` is set. Collective
         while a save is in flight."""
         if not self.enable or self._in_flight is None:
             return
@@ -421,45 +429,48 @@ class RLCheckpointManager(CheckpointManager):
             return
         self._in_flight = None
         with long_work(self._link, lambda: storage.save_progress(save.path)):
-            self._complete(save)
+            self._report(save.marker, save.path, save.done.result())
 
     @property
     def is_saving(self) -> bool:
         return self._in_flight is not None
 
-    def _complete(self, save: _Save) -> None:
+    def _complete(self, marker: Marker, path: Path, link: GroupLink) -> list[str]:
+        """Write the marker once all ranks have written their files. Returns the reasons if the save
+        has failed. Collective over `link`."""
         marks: dict[str, FileMark] = {}
         why = None
         try:
-            marks = save.done.result()
+            marks = self._hash_files(path)
         except (CheckpointException, OSError) as e:
             why = _write_failure(e)
-        self.save_future = None
-        results = self._link.gather((why, marks))
+        results = link.gather((why, marks))
+        files = {name: mark for _, marks in results for name, mark in marks.items()}
         reasons = [reason for reason, _ in results if reason]
-        if not reasons:
-            files = {name: mark for _, marks in results for name, mark in marks.items()}
-            reasons = self._link.ask(lambda: self._commit(save, files))
-        if reasons:
-            self._abort_save(save.marker, save.path, reasons[0])
+        return reasons or link.ask(lambda: self._commit(marker, path, files))
+
+    def _report(self, marker: Marker, path: Path, failures: list[str]) -> None:
+        self.save_future = None
+        if failures:
+            self._abort_save(marker, path, failures[0])
             return
         self.write_lock.release()
-        removable = self._coordinator.saved(save.marker, str(save.path))
+        removable = self._coordinator.saved(marker, str(path))
         if self._link.is_leader:
-            self._remover.remove([Path(path) for path in removable])
+            self._remover.remove([Path(old) for old in removable])
 
-    def _commit(self, save: _Save, files: Mapping[str, FileMark]) -> list[str]:
+    def _commit(self, marker: Marker, path: Path, files: Mapping[str, FileMark]) -> list[str]:
         """Write the marker. Returns the reason if that fails. Raises what `Fence.confirm` does."""
         if self.fence is not None:
             self.fence.confirm()
         try:
-            metadata = FileSystemReader(save.path).read_metadata()
+            metadata = FileSystemReader(path).read_metadata()
             # A file that was removed before it was hashed would be missing from the marker too.
             written = {info.relative_path for info in (metadata.storage_data or {}).values()}
             if gone := sorted(written - files.keys()):
-                return [f"{save.path / gone[0]} was removed while it was saved"]
+                return [f"{path / gone[0]} was removed while it was saved"]
             parts = sorted(_parts(metadata.state_dict_metadata, self.states))
-            write_marker(save.path, dataclasses.replace(save.marker, parts=parts, files=files))
+            write_marker(path, dataclasses.replace(marker, parts=parts, files=files))
         except OSError as e:
             return [_write_failure(e)]
         return []

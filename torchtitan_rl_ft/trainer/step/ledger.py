@@ -7,7 +7,7 @@ import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -21,7 +21,7 @@ from torchtitan_rl_ft.journal.client import (
     Stop,
 )
 from torchtitan_rl_ft.journal.messages import Donor
-from torchtitan_rl_ft.journal.protocol import PUBLISH, AttachAnswer, BatchRef
+from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, AttachAnswer, BatchRef
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunStopped
@@ -35,9 +35,18 @@ from torchtitan_rl_ft.version import Version
 logger = logging.getLogger(__name__)
 
 POLL_S = 20.0
+SAVING_POLL_S = 1.0
 RETRY_DELAY_S = 0.2
 QUORUM_DEADLINE_S = 5.0  # the other members may be connecting already
 DEAD_GROUPS_DEADLINE_S = 0.5  # the answer only goes into a log line, and it delays recovery
+
+
+class Saves(Protocol):
+    """The asynchronous saves of `RLCheckpointManager`."""
+
+    @property
+    def is_saving(self) -> bool: ...
+    def finish(self, wait: bool) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +59,7 @@ class GroupLedger:
     phases: PhaseClock
     events: EventSink
     batch_wait_timeout_s: float
+    saves: Saves | None = None
     poll_s: float = POLL_S
     """The length of one long poll. The other ranks wait for rank 0 in a collective meanwhile, so
     it must be shorter than that collective's timeout."""
@@ -61,16 +71,20 @@ class GroupLedger:
     def report_damaged(self, path: str, reason: str) -> None:
         self.link.ask(lambda: self.client.unusable(path, reason))
 
-    def wait_for_batch(self, on_publish: Callable[[], None]) -> Ready | Donor:
+    def wait_for_batch(
+        self, on_publish: Callable[[], None], on_save: Callable[[], None] = lambda: None
+    ) -> Ready | Donor:
         """Wait for the next batch, or a group to heal from. Raises RunStopped, BatchWaitTimeout.
 
         Rollout may be waiting for weights that nobody has published, for example because a group
-        died after its commit. `on_publish` is called when the ledger gives this group that duty.
+        died after its commit. `on_publish` is called when the ledger gives this group that duty,
+        and `on_save` when it must replace a checkpoint whose writer has died.
         """
         deadline_s = time.monotonic() + self.batch_wait_timeout_s
         published = False
         self.phases.enter("waiting_for_batch")
         while True:
+            self._report_save()
             match self.link.ask(self._poll):
                 case Stop(outcome=outcome, reason=reason):
                     raise RunStopped(outcome, reason)
@@ -81,6 +95,10 @@ class GroupLedger:
                 case Offer(progressed=True):
                     deadline_s = time.monotonic() + self.batch_wait_timeout_s
                     self.phases.enter("waiting_for_batch")  # progress, for the hang detector
+                case Offer(duties=duties) if SAVE in duties:
+                    on_save()
+                    deadline_s = time.monotonic() + self.batch_wait_timeout_s
+                    self.phases.enter("waiting_for_batch")
                 case Offer(duties=duties) if PUBLISH in duties:
                     if self.claim_duty(PUBLISH):
                         on_publish()
@@ -96,12 +114,25 @@ class GroupLedger:
                     f"samples for recovery.batch_wait_timeout_s = {self.batch_wait_timeout_s:g}"
                 )
 
-    def _poll(self) -> Ready | Offer | Stop | None:
-        version = self.state.version
+    def _report_save(self) -> None:
+        """Report an asynchronous save that has ended. If the ledger is down, that can wait."""
+        if self.saves and self.saves.is_saving and self.link.ask(self._answers):
+            self.saves.finish(wait=False)
+
+    def _answers(self) -> bool:
         try:
-            return self.client.next_batch(version.step, self.poll_s, version.history_id)
+            self.client.dead_groups(SAVING_POLL_S)
+        except RoleUnreachable:
+            return False
+        return True
+
+    def _poll(self) -> Ready | Offer | Stop | None:
+        version, saving = self.state.version, self.saves and self.saves.is_saving
+        poll_s = min(self.poll_s, SAVING_POLL_S) if saving else self.poll_s
+        try:
+            return self.client.next_batch(version.step, poll_s, version.history_id)
         except BatchWaitTimeout as e:
-            logger.info("%s", e)
+            logger.log(logging.DEBUG if saving else logging.INFO, "%s", e)
             return None
 
     def is_complete(self, key: str, replica_ids: list[int]) -> bool:
