@@ -16,6 +16,7 @@ EXTENDED = {
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
     # Whole jobs.
+    "test_lost_save_job.py": 80,
     "test_full_strength_job.py": 270,
     "test_evaluation_job.py": 150,
     "test_lora_job.py": 310,
@@ -56,7 +57,7 @@ EXTENDED = {
     "test_observed_job.py": 60,
     "test_main_job_roles.py": 90,
     "test_chaos_job.py": 70,
-    "test_session_job.py": 180,
+    "test_session_job.py": 205,
     "test_holders_job.py": 120,
     "test_standby_job.py": 120,
     "test_resubmit_job.py": 90,

@@ -71,7 +71,7 @@ class Donor(Struct, frozen=True):
 
 
 class Offer(Struct, frozen=True, omit_defaults=True, tag_field="status", tag="waiting"):
-    """No batch is ready, but these duties are free. Ask `duty` for one, do it, and wait again.
+    """These duties are due before the next batch. Ask `duty` for one, do it, and wait again.
     `progressed` says that rollout received samples since the caller was last told so. With a
     `donor`, the caller should heal now; no batch is handed out until it asks again."""
 
