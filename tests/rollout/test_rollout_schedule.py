@@ -9,8 +9,10 @@ from torchtitan_rl_ft.journal.records import GENESIS
 from torchtitan_rl_ft.rollout.schedule import (
     Policy,
     Rules,
+    State,
     Waiting,
     choose,
+    decide,
     known_policy,
     version_at,
     wanted,
@@ -82,6 +84,24 @@ def test_choose_demands_fresh_groups():
 def test_choose_names_the_too_old():
     choice = choose(rules(), [Waiting(1, 4), Waiting(2, 5)], 5)
     assert choice.too_old == (1,) and choice.seal == ()
+
+
+def state(rules, step, planned, accepted):
+    steps = {"committed": step, "policy_step": step, "planned": planned}
+    groups = {"unstarted": 0, "suspended": {}, "running": {}, "finished": {}, "accepted": accepted}
+    return State(rules=rules, max_running=64, **steps, **groups)
+
+
+def test_no_seal_takes_the_place_of_a_group_that_starts_during_a_replay():
+    plan = decide(state(rules("async", 1, groups=1), 2, planned=3, accepted={7: 3}))
+    assert plan.start == 1 and not plan.seal
+
+
+def test_old_groups_make_way_for_the_fresh_ones_of_semi_async():
+    """After a resume with other keys, they fill the last batch but may not be sealed alone."""
+    old = dict.fromkeys([1, 2, 3, 4], 3)
+    plan = decide(state(rules("semi_async", 1, steps=5), 4, planned=4, accepted=old))
+    assert (list(plan.reissue), plan.draw, plan.start) == ([3, 4], 0, 2)
 
 
 @given(
