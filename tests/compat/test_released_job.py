@@ -133,7 +133,7 @@ class TestEpisodeJob(ResumedDataJob):
             assert steps == [lost["said"][:1], lost["said"], lost["said"]]
         trained = {sample.prompt["answer"] for sample in dump_of(workspace, 6).samples()}
         assert {turn["answer"] for turn in held} <= trained
-        assert workspace.json("report", "run", "--ledger")["dropped"] == 0
+        assert workspace.json("report", "run", "--ledger")["dropped"] == {}
 
     def test_the_plugins_work(self, workspace, job):
         advantages = [sample.advantage for sample in dump_of(workspace, 7).samples()]
