@@ -1,7 +1,7 @@
 """Which command runs a test. These lists are the only place that decides.
 
-An entry is a file name or `file::test`. A test that is not listed runs in `make test-fast` and in
-`make test`.
+An entry is a file name, `file::test` or `file::Class`. A test that is not listed runs in
+`make test-fast` and in `make test`.
 """
 
 # ruff: noqa: E501
@@ -16,7 +16,8 @@ EXTENDED = {
     "test_openenv_adapter.py": 60,
     "test_verifiers.py": 120,
     # Whole jobs.
-    "test_lost_save_job.py": 80,
+    "test_lost_save_job.py": 45,
+    "test_released_job.py::TestEpisodeJob": 85,
     "test_full_strength_job.py": 270,
     "test_evaluation_job.py": 150,
     "test_lora_job.py": 310,
@@ -323,7 +324,8 @@ SLOW = {
 
 
 def is_listed(node_id: str, entries: Container[str]) -> bool:
-    path, _, test = node_id.partition("[")[0].partition("::")
+    path, _, names = node_id.partition("[")[0].partition("::")
+    test = names.partition("::")[0]
     file = Path(path).name
     return file in entries or f"{file}::{test}" in entries
 

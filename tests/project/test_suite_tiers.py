@@ -82,7 +82,8 @@ def test_every_entry_names_a_test():
     for entry in (*EXTENDED, *ALONE, *SLOW):
         file, _, name = entry.partition("::")
         assert file in files, entry
-        assert not name or f"def {name}(" in files[file].read_text(), entry
+        keyword = "class" if name.startswith("Test") else "def"
+        assert not name or f"{keyword} {name}(" in files[file].read_text(), entry
 
 
 def test_tiers_and_shards_select_their_tests(suite):
