@@ -38,18 +38,17 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
     source, target = model_folder(resolved), metadata_folder(resolved)
     if not has_trainers(resolved) and (kept := LoraRecord.read(resolved)) and kept.own_tokenizer:
         return  # the folder's checkpoints need the adapter's tokenizer, which this job lacks
+    trains = has_trainers(resolved) and has_weights(source)
     if fresh or not (target / DIGEST_FILE).exists():
         with atomic_folder(target) as copy:
             copy_metadata(source, copy)
-            if has_trainers(resolved) and has_weights(source):
+            if trains:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
             if (lora := _lora_record(resolved)) is not None:
                 lora.write(copy)
     if query := tokenizer_query(source):
         query.keep_in(target)
-    if has_trainers(resolved) and isinstance(
-        model := read_architecture(source), WrappedArchitecture
-    ):
+    if trains and isinstance(model := read_architecture(source), WrappedArchitecture):
         model.shapes_query.keep_in(target)
 
 
