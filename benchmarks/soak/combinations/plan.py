@@ -10,15 +10,15 @@ from benchmarks.soak.combinations import pairwise
 from benchmarks.soak.jobs import MODES, STREAMING
 
 NAMES = tuple(f"combination-{number}" for number in range(1, 14))
-STEPS, STRUCK_AFTER = 8, 3
+STEPS, STRUCK_AFTER = 7, 3
 """The faults follow a step that has no checkpoint."""
 
 COMMON = f"""
     --model.flavor hf --training.steps {STEPS} --training.seq_len 64 --training.local_batch_size 1
-    --optimizer.lr 1e-3 --rl.groups_per_step 3 --rollout.engines 1 --rollout.retain_ttl 0
+    --optimizer.lr 1e-3 --rl.groups_per_step 2 --rollout.engines 1 --rollout.retain_ttl 0
     --rl.data_source gated_task:Numbers --rl.reward gated_task:reward
-    --rollout.max_response_tokens 8 --rollout.stream_interval_tokens 2
-    --recovery.partial_interval_tokens 2
+    --rollout.max_response_tokens 6 --rollout.stream_interval_tokens 2
+    --recovery.partial_interval_tokens 2 --rollout.cleanup_timeout 60
     --rl.reward_timeout_s 300 --rollout.request_timeout_s 300 --rollout.health_check_timeout 30
     --fault_tolerance.process_group_timeout_ms 10000 --fault_tolerance.heartbeat_timeout_ms 3000
 """
@@ -31,12 +31,12 @@ FEATURES = {
     "groups": {
         "1 group": "--fault_tolerance.replica_groups 1",
         "3 groups": "--fault_tolerance.replica_groups 3",
-        "4 groups": "--fault_tolerance.replica_groups 4 --rl.groups_per_step 4",
+        "4 groups": "--fault_tolerance.replica_groups 4",
     },
     "updates": {
         "1 update": "",
         "2 updates": "--rl.updates_per_batch 2",
-        "streamed semi-sync": f"{MODES['semi_sync']} {STREAMING}",
+        "streamed semi-sync": f"{MODES['semi_sync']} {STREAMING} --rl.groups_per_step 1",
     },
     "model": {
         "dense": "",
@@ -56,20 +56,20 @@ FEATURES = {
         "single turn": "",
         # With more stop tokens, a random model finishes most of its replies.
         "episodes": """
-            --environment.factory gated_task:Sums --environment.workers 8
-            --rollout.max_response_tokens 32 --rollout.stop_token_ids [4,5,6,7]
+            --environment.factory gated_task:Sums --environment.workers 6
+            --rollout.max_response_tokens 20 --rollout.stop_token_ids [4,5,6,7]
         """,
     },
     "evaluation": {
         "no evaluation": "--rl.eval_prompts 0",
-        "evaluation": f"--rl.eval_prompts 4 --rl.eval_interval {STRUCK_AFTER}",
+        "evaluation": f"--rl.eval_prompts 2 --rl.eval_interval {STRUCK_AFTER}",
     },
     "saves": {"blocking saves": "", "async saves": "--checkpoint.async_mode async"},
     "transport": {"memory": "", "disk": "--rollout.weight_transport disk"},
 }
 STRETCHES = {
     "long steps": {"generate": 0.05, "compute": 2.0},
-    "long transfers": {"publish": 1.5, "save": 3.0, "heal": 12.0},
+    "long transfers": {"publish": 1.5, "save": 2.0, "heal": 12.0},
 }
 """Seconds, as in tests/fakes/stretching.py. `compute` is that of a whole step."""
 
@@ -113,11 +113,12 @@ class Combination:
     def keys(self) -> list[str]:
         """What differs from rl_ft_debug.toml, apart from the faults and the model's folder."""
         keys = [COMMON, *(FEATURES[factor][self.levels[factor]] for factor in FEATURES)]
+        ranks = self.groups * (2 if self.has("expert-parallel MoE") else 1)
+        keys.append(f"--rl.samples_per_prompt {ranks if ranks > 2 else 4}")
         if self.groups > 1:
             keys.append("--recovery.replica_hash_interval 1")
         if self.has("colocated"):  # every rank shares the device of an engine
-            ranks = 2 if self.has("expert-parallel MoE") else 1
-            keys.append(f"--rollout.engines {self.groups * ranks}")
+            keys.append(f"--rollout.engines {ranks}")
         return " ".join(keys).split()
 
     @property

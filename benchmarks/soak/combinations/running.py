@@ -40,7 +40,10 @@ def run(combination: Combination, folder: Path) -> dict[str, Any]:
     with _job(folder, on_ray=combination.has("Ray")) as job:
         stretching.stretch(job.folder.path, **combination.stretches)
         job.start(*keys, *combination.fault_keys)
-        result = judged(job, lambda: _drive(job, len(combination.faults)))
+        result = judged(
+            job,
+            lambda: _drive(job, len(combination.faults), standby=not combination.has("no standby")),
+        )
     problems = result["problems"]
     if not problems["ended"] and not problems["hung"]:
         problems["hung"] += outcome.deadlocks(job.events())
@@ -87,6 +90,7 @@ def _job(folder: Path, *, on_ray: bool) -> Generator[Any]:
         else:
             job = Job(run)
         job.env |= env
+        job.watch_interval_s = 2.0  # looking for its processes takes CPU time from the job
         _hold_rewards(job, True)
         yield stack.enter_context(job)
 
@@ -97,11 +101,11 @@ def _hold_rewards(job: Job, held: bool) -> None:
         write_atomic(gate, bytes(size))
 
 
-def _drive(job: Job, faults: int) -> None:
+def _drive(job: Job, faults: int = 0, *, standby: bool = False) -> None:
     """Take the job to its end. Raises Failed.
 
     A tiny job could end before a process has started. So rewards wait for starting processes before
-    the first step, and again once the job has trained a step after its faults.
+    the faults, and again once the job has trained a step after them.
     """
     watch, processes = Watch(job), Processes()
     events = JsonlTail(job.folder.events, parse=ev.decode_line)
@@ -111,8 +115,11 @@ def _drive(job: Job, faults: int) -> None:
             processes.add(event)
         if watch.step > STRUCK_AFTER:
             _hold_rewards(job, watch.seen[Kind.CHAOS, "inject"] < faults or _starting(processes))
-        else:
-            _hold_rewards(job, not watch.step and _starting(processes))
+        elif watch.step == STRUCK_AFTER:
+            _hold_rewards(job, False)
+        else:  # a standby may start only after the first step
+            absent = standby and watch.step > 0 and "standby-0" not in processes.roles
+            _hold_rewards(job, absent or _starting(processes))
         return watch.step >= step
 
     for step in range(1, STEPS + 1):
@@ -137,7 +144,7 @@ def _compare(
     """The twin runs on one host and is not stretched, because neither may change a result."""
     with _job(job.folder.path.parent / "twin", on_ray=False) as twin:
         twin.start(*keys)
-        found = judged(twin, lambda: _drive(twin, 0))["problems"]
+        found = judged(twin, lambda: _drive(twin))["problems"]
     if failures := [f"the twin: {line}" for lines in found.values() for line in lines]:
         return None, failures
     return outcome.against_twin(job, twin, model, combination.groups)
