@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from typing import Any
 
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, mean_of, span
@@ -90,6 +91,19 @@ def soak_headline(r: Result) -> str:
         or trained twice{but}."""
 
 
+def _combinations(jobs: list[dict[str, Any]]) -> str:
+    passed = sum(not any(job["problems"].values()) for job in jobs)
+    text = f"""`--only combinations` draws short jobs from a
+        [pairwise plan](benchmarks/soak/combinations/plan.py) of {len(jobs[0]["levels"])} factors,
+        such as mode, model, placement, stretched phases and overlapping faults. {passed} of
+        {count(len(jobs), "job")} ended at full strength, with a clean audit, no dropped prompt and
+        an export that matches the last checkpoint."""
+    if twins := [job["from_twin"] for job in jobs if job.get("from_twin") is not None]:
+        text += f""" The weights of {count(len(twins), "sync job")} differ from those of their twins
+            without faults by at most {max(twins):.2g} of the update."""
+    return text
+
+
 def soak(r: Result) -> list[str]:
     jobs = [part for part in r.data["parts"].values() if "faults" in part]
     blocks = []
@@ -103,6 +117,8 @@ def soak(r: Result) -> list[str]:
             processes, ports and shared memory: {r.value("processes, ports")}. The longest stall was
             {max(job["longest_stall_s"] for job in jobs):.0f} s."""
         )
+    if combined := [part for part in r.data["parts"].values() if "levels" in part]:
+        blocks.append(_combinations(combined))
     if marks := r.data["parts"].get("growth", {}).get("marks"):
         early, late = marks
         disk_mb = sum(late["disk_mb"].values()) - sum(early["disk_mb"].values())
