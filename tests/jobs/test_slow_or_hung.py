@@ -100,6 +100,39 @@ def test_a_slow_publish_or_save_costs_none_of_three_groups_a_step(job):
     job.wait_for(lambda: "healed without a restart" in job.out() + job.err(), "the warning")
 
 
+WINDOWS = {"fault_tolerance.semi_sync_method": "diloco", "fault_tolerance.sync_steps": 4}
+STREAMED = WINDOWS | {"fault_tolerance.num_fragments": 2, "fault_tolerance.fragment_sync_delay": 1}
+
+
+@pytest.mark.parametrize(
+    ("keys", "pass_s"),
+    [({}, 12), (WINDOWS, 3), (STREAMED, 4)],
+    ids=["steps", "windows", "streamed"],
+)
+def test_a_majority_learns_to_wait_for_a_group_that_stays_slow(job, keys, pass_s):
+    """Its lag exceeds the timeout of a sum, and the two others could form every quorum alone."""
+    layout = {
+        "fault_tolerance.replica_groups": 3,
+        "fault_tolerance.process_group_timeout_ms": 4000,
+        "rl.groups_per_step": 3,
+        "rl.skip_zero_gradient": "false",
+        "training.local_batch_size": 1,
+    }
+    start(job, layout | keys)
+    train(job, 3)
+
+    def waited_for_twice():
+        assert len(job.events(Kind.HEAL, restarted=False)) <= 2, "each peer may time out once"
+        refused_s = job.events(Kind.REFUSE)[-1].mono_s
+        return sum(e.mono_s > refused_s for e in job.events(Kind.COMMIT, participants=3)) >= 2
+
+    # The ledger learns of a phase only with the next heartbeat, so no pass may be instant.
+    with slow(job, "compute", pass_s / 5, "0.0", "2.0"), slow(job, "compute", pass_s, "1.0"):
+        job.wait_event(Kind.REFUSE)
+        job.wait_for(waited_for_twice, "two steps of all groups without a refusal")
+    assert not job.events(Kind.EXIT), job.story()
+
+
 def test_saves_and_restores_are_killed_only_once_they_stop(job):
     """Rank 0 is done at once, and waits for rank 1 beyond the timeout of their collectives."""
     keys = {

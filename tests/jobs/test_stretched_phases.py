@@ -11,7 +11,6 @@ import pytest
 import stretching
 from job_run import SUPERVISOR, Job
 from lost_groups import lost_groups
-from strength import degraded
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -58,7 +57,7 @@ def job(request, tmp_path_factory):
     with Job(tmp_path_factory.mktemp(request.param) / "run") as job:
         stretching.prepare(job, CONSTANTS)
         job.start(*f"{KEYS} {LIMITS} {JOBS[request.param]}".split())
-        train(job)
+        train(job)  # until the engine has started, trainers may exceed their short wait
         yield job
         assert not job.audit().problems and not lost_groups(job.folder)
 
@@ -76,7 +75,7 @@ def train(job):
     job.wait_for(lambda: sizes_since(job, now_s)[-2:] == [GROUPS] * 2, "two steps of all groups")
 
 
-def stretch_until(job, kind, *ranks, **seconds):
+def stretch_until(job, kind, **seconds):
     """Stretch a work until an event of this kind ends a pause of about `LONG_S`."""
     began_s = time.monotonic()
 
@@ -84,19 +83,19 @@ def stretch_until(job, kind, *ranks, **seconds):
         times = [began_s, *(e.mono_s for e in since(job, began_s, kind))]
         return any(b - a > 0.95 * LONG_S for a, b in zip(times, times[1:], strict=False))
 
-    with stretching.stretched(job.folder.path, *ranks, **seconds):
+    with stretching.stretched(job.folder.path, **seconds):
         job.wait_for(paused, f"a late {kind} event", 4 * LONG_S)
 
 
 @contextlib.contextmanager
-def harmless(job, *allowed):
+def harmless(job):
     """No process is replaced, no work is repeated, and no group misses a step."""
     began_s = time.monotonic()
     yield
     train(job)
-    assert not since(job, began_s, *(kind for kind in HARM if kind not in allowed)), job.story()
+    assert not since(job, began_s, *HARM), job.story()
     assert set(sizes_since(job, began_s)) == {GROUPS}
-    assert not degraded(job.events())
+    job.assert_whole()
 
 
 def test_generation(job):
@@ -126,12 +125,6 @@ def test_a_save(job):
         stretch_until(job, Kind.CHECKPOINT, save=LONG_S)
 
 
-def test_a_pass_of_one_slow_group(job):
-    """The first sum times out. After that, the others wait."""
-    with harmless(job, Kind.REFUSE):
-        stretch_until(job, Kind.COMMIT, "1.0", compute=LONG_S / 2)
-
-
 @pytest.mark.parametrize(("work", "until"), [("heal", Kind.HEAL), ("compute", Kind.COMMIT)])
 def test_the_return_of_a_killed_group(job, work, until):
     began_s = time.monotonic()
@@ -140,7 +133,7 @@ def test_the_return_of_a_killed_group(job, work, until):
     train(job)
     assert [e.data["subject"] for e in since(job, began_s, Kind.EXIT)] == ["trainer-1"]
     assert {e.name.partition(".")[0] for e in since(job, began_s, Kind.HEAL)} <= {"trainer-1"}
-    assert not degraded(job.events())
+    job.assert_whole()
 
 
 def test_the_save_of_a_preempted_job(job):

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState
+from torchtitan_rl_ft.trainer.replica.peers import Peers
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.semi_sync.outer_optimizer import outer_optimizer
 from torchtitan_rl_ft.trainer.semi_sync.windows import WindowAttempt
@@ -62,6 +63,10 @@ class FakeGroup:
         self.config = config
         self.meeting = self.rank = self.error = None
         self.steps_set = []
+        self.peers = Peers()
+
+    def find_slow(self, quorum, since_s):
+        pass
 
     def around_sum(self, quorum, last):
         return contextlib.nullcontext()

@@ -416,6 +416,11 @@ class ReplicaGroup(TorchFTManager):
         timeout_s = self.config.process_group_timeout_ms / 1000
         return self.peers.around_sum(_replica_ids(quorum.members), timeout_s, last)
 
+    def find_slow(self, quorum: Quorum, since_s: float) -> None:
+        """For a failed sum that ran in the background, and so outside of `around_sum`."""
+        timeout_s = self.config.process_group_timeout_ms / 1000
+        self.peers.find_slow(_replica_ids(quorum.members), timeout_s, since_s)
+
     def all_reduce(self, tensor: torch.Tensor) -> Callable[[], None]:
         """Start the sum of `tensor` over the groups, in place; returns its wait.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
@@ -57,8 +57,15 @@ class Peers:
                 self._slow -= slow
             self._waited_s = 0.0
         yield
-        if time.monotonic() - ready_s >= timeout_s:
+        self.find_slow(members, timeout_s, ready_s)
+
+    def find_slow(self, members: Mapping[str, int], timeout_s: float, since_s: float) -> None:
+        """Remember who is still computing, if a sum that began at `since_s` may have timed out."""
+        if time.monotonic() - since_s >= timeout_s:
             self._slow |= self._computing(members)
+
+    def any_slow(self, members: Iterable[str]) -> bool:
+        return not self._slow.isdisjoint(members)
 
     def _computing(self, members: Mapping[str, int]) -> set[str]:
         ids = {m["replica_id"] for m in self.living() if m["phase"] in _COMPUTING}

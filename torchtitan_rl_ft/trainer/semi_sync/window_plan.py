@@ -31,7 +31,7 @@ class WindowStatus:
 
     done: np.ndarray  # bool [P, N]
     non_finite: np.ndarray  # bool [P]: its numbers were not finite in this window
-    retry: bool = False  # some group has worked on this window before
+    retry: bool = False  # some group has worked on this window before, or knows of a slow one
 
 
 def status_size(n_samples: int, participants: int) -> int:

@@ -7,7 +7,8 @@ After a refused attempt the model holds the base again and the group's work is s
 (window_work.py). The next attempt continues from it, so only a lost group's work is repeated.
 
 With streaming (fragment_stream.py) the groups' work is mixed, so a refused attempt is
-discarded. Retries do not stream: a slow or flapping group can cost the others their work only once.
+discarded. Retries do not stream, nor do windows with a group that is known to be slow. So a slow or
+flapping group can cost the others their work only once.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import dataclasses
 import functools
 import logging
 import math
+import time
 from collections.abc import Callable
 
 import numpy as np
@@ -141,7 +143,7 @@ class WindowAttempt:
     ) -> Result:
         """A group with fewer batches than inner steps still takes part in every fragment's sync."""
         share = sum(map(len, batches)) / work.claim.n_samples
-        non_finite = ""
+        non_finite, started_s = "", time.monotonic()
         for i in stream.steps(self._window.base(), share, functools.partial(self._start_sum, work)):
             if not self._link.all_agree(self._group.errored() is None):
                 result = self._attempt.vote(Result(cause=self._attempt.failure() or PEERS_LOST))
@@ -152,6 +154,7 @@ class WindowAttempt:
         else:
             result = self._sync(work, plan, non_finite)
         if not result.committed:
+            self._group.find_slow(work.quorum, started_s)
             logger.warning("the streamed window was refused; restarting it from its base")
             self._window.discard()
             stream.reset()
@@ -159,13 +162,14 @@ class WindowAttempt:
 
     def _agree_on_plan(self, work: Work) -> tuple[Plan | None, str]:
         """Returns the plan, or None and the reason why there is none."""
+        slow_peer = self._group.peers.any_slow(work.quorum.members)
         vector = window_plan.status_vector(
             work.claim,
             rank=work.rank,
             participants=work.quorum.participants,
             done=self._window.totals.done,
             non_finite=self._non_finite_window == _key(work),
-            retry=self._started_window == _key(work),
+            retry=self._started_window == _key(work) or slow_peer,
             leader=self._attempt.dp.is_leader,
         )
         total = self._attempt.sum_over_ranks(vector)
@@ -243,9 +247,10 @@ class WindowAttempt:
             if self._stream is not None:
                 self._stream.exclude_offsets(gradients, share)
         own = fingerprint(totals.loss, gradients, with_total=False)
-        for fragment in self._outer.fragments:
-            shards = local_gradients(fragment)
-            sum_over_groups(shards, lambda flat: self._start_sum(work, flat).wait)
+        with self._group.around_sum(work.quorum, last=True):
+            for fragment in self._outer.fragments:
+                shards = local_gradients(fragment)
+                sum_over_groups(shards, lambda flat: self._start_sum(work, flat).wait)
         vector = coverage.fill(
             work.claim,
             np.flatnonzero(totals.done) if leader else np.zeros(0, dtype=np.int64),
