@@ -73,16 +73,14 @@ def connect():
 
 
 class Remote(Game):
-    """Its sandbox is away while $CALLS/down exists. The first reset of row 13 takes it down."""
+    """Its sandbox is away while $CALLS/down exists. The reset of row 15 waits for $CALLS/go."""
 
     def __init__(self):
         connect()
 
     def reset(self, index, **row):
-        with contextlib.suppress(FileExistsError):
-            if index == 13:
-                Path(os.environ["CALLS"], "was-down").touch(exist_ok=False)
-                Path(os.environ["CALLS"], "down").touch()
+        while index == 15 and not Path(os.environ["CALLS"], "go").exists():
+            time.sleep(0.05)
         connect()
         return super().reset()
 

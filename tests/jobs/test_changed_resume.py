@@ -38,15 +38,17 @@ def test_a_lost_sandbox_ends_the_job_which_resumes_at_another_temperature(tmp_pa
         episodes, calls = Episodes(job, keys), job.folder.path.parent / "calls"
         (calls / "all").write_bytes(bytes(FREE))
         episodes.start("--environment.outage_timeout_s=3")
+        job.wait_event(Kind.ACCEPT, 15)
+        (calls / "down").touch()
+        (calls / "go").touch()
         assert job.end() == ExitCode.FAILED and "was unavailable for 3 s" in job.err(), job.story()
         assert job.step() == 3 and not job.audit().dropped
-        print(job.out(), job.err())
-        episodes.start("--rollout.temperature=0.7", REGENERATE)
-        job.wait_for(lambda: "unavailable for 1" in str(job.events(Kind.WARN)), "a wait of 10 s")
+        episodes.start("--rollout.temperature=0.7")
+        job.wait_for(lambda: "has been unavailable" in job.out(), "the constructor's wait")
         (calls / "down").unlink()
         episodes.finish()
-        print(job.out(), job.err())
         assert_each_prompt_trained_once(job, 16, "another temperature")
+        assert job.audit().counts["dropped"] == 3
 
 
 def test_a_killed_job_resumes_with_a_shorter_seq_len(tmp_path):
@@ -59,8 +61,6 @@ def test_a_killed_job_resumes_with_a_shorter_seq_len(tmp_path):
         job.kill()
         job.wait_for_none_alive(60)
         assert job.start(*shorter).end() == ExitCode.CONFIG and REGENERATE in job.err()
-        print(job.err())
         assert job.start(*shorter, REGENERATE).end() == 0, job.story()
-        print(job.out(), job.err())
         assert job.audit().superseded >= 2
         assert_each_prompt_trained_once(job, 48, "a longer training.seq_len")
