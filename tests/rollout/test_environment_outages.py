@@ -21,6 +21,7 @@ def use(where):
     except (FileNotFoundError, ValueError):
         return
     if where in places:
+        time.sleep(600 * (error == "hang"))
         raise getattr(builtins, error)("the sandbox is away")
 
 def boots():
@@ -114,6 +115,7 @@ async def whole_batch(host, groups, dropped=0):
         ("step", "ConnectionError", {"environment__workers": 1}),
         ("step", "ConnectionError", {"environment__recovery": "resume"}),
         ("step", "ConnectionError", {"environment__recovery": "abandon"}),
+        ("step", "hang", {"environment__timeout_s": 2}),
         ("reward", "OSError", {"rl__max_prompt_failures": 1}),
     ],
 )

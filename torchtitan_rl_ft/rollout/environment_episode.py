@@ -192,6 +192,18 @@ class EnvironmentEpisode(Episode):
             await pause(losses)
         return losses
 
+    async def _after_timeout(self, error: CallTimeout, began_s: float) -> None:
+        """A step that hangs ends its episode, unless no such step has succeeded meanwhile and
+        the controls fail too."""
+        self._release()
+        self._loss, self._needs_new_worker, outages = str(error), True, self._outages
+        shared, operations = self._environment.outages, self._to_control(error)
+        self._excused = False
+        if outages and shared and shared.controls.added_s(operations) < began_s:
+            self._excused = await outages.excuses(error, operations)
+        if not self._excused or (outages and outages.guilty):
+            await self._end("timeout", str(error))
+
     def _to_control(self, error: InstanceLost) -> list[str]:
         """The operations whose controls can show whether the last call met an outage."""
         outages, failed = self._environment.outages, self._qualified(self._operations)
@@ -314,10 +326,11 @@ class EnvironmentEpisode(Episode):
         return None
 
     async def _step(self, instance: Instance) -> None:
+        began_s = time.monotonic()
         try:
             observation, snapshot = await self._observe(instance, len(self._state.turns))
         except CallTimeout as e:
-            return await self._end("timeout", str(e))
+            return await self._after_timeout(e, began_s)
         observation.took_s = self.times.unsettled_s
         await self._record(observation, snapshot)
         failed = any(message.get("error") for message in observation.messages)
