@@ -138,6 +138,8 @@ def test_bfloat16_engines_get_dithered_weights_and_an_early_end_exports_exact_on
     keys = {
         "data.path": "train.csv",
         "lora.rank": 4,
+        "training.steps": 16,
+        "rl.groups_per_step": 3,
         "rl.epochs": 1,
         "rl.dynamic_sampling": True,
         "fault_tolerance.replica_groups": 1,
