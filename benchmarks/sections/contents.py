@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from benchmarks.sections import (
     accuracy_under_faults,
+    bfloat16,
     episodes,
     ettr_live,
     fault_cost,
@@ -48,6 +49,7 @@ SECTIONS: dict[str, Callable[[Result], list[str]]] = {
         episodes.episodes,
         sync_vs_async.sync_vs_async,
         lora.lora,
+        bfloat16.bfloat16,
         fault_cost.fault_cost,
         faults.replica_loss,
         faults.host_loss,
