@@ -36,7 +36,7 @@ class OutageTimer:
 
     def __init__(self, config: EnvironmentSection, warn: Callable[[str], None]) -> None:
         self._key, self._warn = config.key, warn
-        self._limit_s = config.outage_timeout_s or max(300.0, config.timeout_s)
+        self._limit_s = config.outage_timeout_s
         self._since_s = self._tried_s = time.monotonic()
         self._warn_s, self._pauses = FIRST_WARNING_S, 0
 

@@ -48,9 +48,9 @@ class EnvironmentSection:
     timeout_s: PositiveFloat = 300.0
     """Seconds after which a call of the environment is killed, which ends its episode."""
 
-    outage_timeout_s: PositiveFloat | None = None
+    outage_timeout_s: PositiveFloat = 300.0
     """Seconds for which episodes wait while the environment is unavailable. Then the job ends, and
-    keeps their prompts. Unset: 300, or timeout_s if that is longer."""
+    keeps their prompts."""
 
     timeout_reward: float | None = None
     """The reward of an episode in which a step timed out. Unset: it is scored as it stands, or left
