@@ -28,7 +28,7 @@ def assert_whole_within_two_steps(job, groups):
 
 @pytest.mark.parametrize("mode", ["sync", "semi_async", "async"])
 def test_every_group_trains_after_a_kill_a_scaling_and_a_resume(tmp_path, mode):
-    keys = [*KEYS.split(), f"--rl.mode={mode}"]
+    keys = [*KEYS.split(), f"--rl.mode={mode}", f"--rl.max_policy_age={int(mode != 'sync')}"]
     with Job(tmp_path / "run") as job:
         stretching.prepare(job)
         stretching.stretch(job.folder.path, compute=1.3)  # the join timeout is 1 s
