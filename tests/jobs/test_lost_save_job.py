@@ -59,6 +59,7 @@ def job(tmp_path_factory):
 def test_the_survivor_saves_before_the_next_batch_and_no_step_is_lost(job):
     first = job.events(Kind.CHECKPOINT)[0]
     assert (first.step, first.data["saved_by"]) == (SAVED, 1 - job.writer)
+    assert f"/step-{SAVED}-" in first.data["path"]
     assert {event.step for event in job.events(Kind.RESTORE)} == {SAVED}
     audit = job.audit()
     assert audit.problems == [] and audit.superseded == 0 and len(audit.history) == STEPS

@@ -592,7 +592,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
 
     def save_now(self) -> None:
-        self.checkpointer.save_now(self.step, last_step=self.step == self.config.training.steps)
+        step = self.train_state.step  # `self.step` already counts the step that is awaited
+        self.checkpointer.save_now(step, last_step=step == self.config.training.steps)
 
     # Restoring and healing --------------------------------------------------------------
 
