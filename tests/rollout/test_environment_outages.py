@@ -144,6 +144,14 @@ async def test_outages_before_and_after_the_first_success(sandbox, source):
         await whole_batch(host, {3, 4})
 
 
+async def test_a_sandbox_that_never_answers_is_bad_input(sandbox):
+    job = sandbox(rl__groups_per_step=2, environment__outage_timeout_s=0.5)
+    job.down("reset")
+    with pytest.raises(ConfigError, match="is away"):
+        async with job.running() as host:
+            await host.task
+
+
 async def test_an_evaluation_waits_too(sandbox, monkeypatch):
     held_out = [Prompt("e", index=0, raw="e")]
     monkeypatch.setattr("episode_hosts.Questions.held_out", lambda *_: held_out, raising=False)

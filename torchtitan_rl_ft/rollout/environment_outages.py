@@ -16,6 +16,7 @@ import time
 import weakref
 from collections.abc import Callable, Generator, Sequence
 
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.environments.controls import Control, Controls
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
@@ -116,12 +117,12 @@ class Outages:
 
     async def pause(self, inquiry: _Inquiry, seed: int, error: InstanceLost) -> bool:
         """Without a control, episodes try again themselves. At the limit, this returns False if
-        only one prompt has failed, and otherwise raises EnvironmentDown."""
+        only one prompt has failed, and otherwise raises ConfigError: this has never worked."""
         timer = inquiry.timer = inquiry.timer or OutageTimer(self._config, self._warn)
         inquiry.seeds.add(seed)
         if timer.expired():
             if len(inquiry.seeds) > 1:
-                raise EnvironmentDown(timer.verdict(error))
+                raise ConfigError(timer.verdict(error))
             return False
         with self._waiting():
             await timer.pause(error)
@@ -161,7 +162,7 @@ class TurnOutages:
 
     async def excuses(self, error: InstanceLost, operations: Sequence[str]) -> bool:
         """Whether an outage explains the loss. Returns when the episode should try again. Raises
-        EnvironmentDown."""
+        EnvironmentDown, ConfigError."""
         outages = self._outages
         if not outages.controls.of(operations):
             self._inquiry = outages.inquiry(operations)
