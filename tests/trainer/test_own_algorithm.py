@@ -86,5 +86,6 @@ def test_check_names_a_replaced_key_and_a_missing_file(spec_of, key, replaced):
             resolve(["--job.config_file=rl_ft.toml", f"--rl.{key}_function={spec}", replaced])
         )
 
-    assert "has no effect" in report(spec_of("x: x")).warnings[0]
+    (unused,) = [w for w in report(spec_of("x: x")).warnings if "has no effect" in w]
+    assert f"{replaced[2:].partition('=')[0]} = " in unused
     assert "gone.py does not exist" in report("gone.py:f").problems[0]
