@@ -63,6 +63,7 @@ class WindowAttempt:
         self._window = WindowWork(attempt.parameters, optimizer_tensors)
         self._stream = fragment_stream(attempt.parameters, outer, self._config)
         self._started_window: object = None  # the last window in which this group began to train
+        self._repeats = False  # this attempt is not its first at that window
         self._non_finite_window: object = None  # the last one in which only this group diverged
         self._heal_requested = False
 
@@ -117,7 +118,7 @@ class WindowAttempt:
         plan, cause = self._agree_on_plan(work)
         if plan is None:
             return self._attempt.vote(Result(cause=cause))
-        self._started_window = _key(work)
+        self._repeats, self._started_window = self._started_window == _key(work), _key(work)
         if not plan.keeps[work.rank]:
             logger.warning(
                 "discarding this group's inner steps: another group has the same samples"
@@ -247,7 +248,8 @@ class WindowAttempt:
             if self._stream is not None:
                 self._stream.exclude_offsets(gradients, share)
         own = fingerprint(totals.loss, gradients, with_total=False)
-        with self._group.around_sum(work.quorum, last=True):
+        # A slow group that has kept its work is on time for the retry, and still slow.
+        with self._group.around_sum(work.quorum, last=not self._repeats):
             for fragment in self._outer.fragments:
                 shards = local_gradients(fragment)
                 sum_over_groups(shards, lambda flat: self._start_sum(work, flat).wait)
