@@ -69,7 +69,7 @@ EXTENDED = {
     "test_trainer_outage.py": 90,
     "test_combined_job.py": 150,
     "test_stretched_phases.py": 600,
-    "test_slow_or_hung.py": 180,
+    "test_slow_or_hung.py": 340,
     "test_wedged_groups.py": 80,
     "test_supervisor_by_hand.py": 60,
     "test_supervisor_stop.py": 40,

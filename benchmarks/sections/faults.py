@@ -99,8 +99,9 @@ def _combinations(jobs: list[dict[str, Any]]) -> str:
         {count(len(jobs), "job")} ended at full strength, with a clean audit, no dropped prompt and
         an export that matches the last checkpoint."""
     if twins := [job["from_twin"] for job in jobs if job.get("from_twin") is not None]:
-        text += f""" The weights of {count(len(twins), "sync job")} differ from those of their twins
-            without faults by at most {max(twins):.2g} of the update."""
+        how = f"within {max(twins):.2g} of the update from" if any(twins) else "bitwise equal to"
+        text += f""" The weights of {count(len(twins), "sync job")} are {how} those of their twins
+            without faults."""
     return text
 
 

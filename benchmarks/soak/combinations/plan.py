@@ -155,6 +155,6 @@ def draw(seed: int) -> dict[str, Combination]:
 
 
 def sample(seed: int) -> str:
-    """The job of a quick run: one on this host, if possible with a twin and several groups."""
+    """The job of a quick run: one on this host, if possible with a twin and few engines."""
     jobs = {name: job for name, job in draw(seed).items() if not job.has("Ray")}
-    return max(jobs, key=lambda name: (jobs[name].has_twin, jobs[name].groups > 1))
+    return max(jobs, key=lambda name: (jobs[name].has_twin, not jobs[name].has("colocated")))
