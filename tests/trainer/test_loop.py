@@ -17,7 +17,7 @@ from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.errors import HealFailed, NumericStop, RunStopped, TooManyRefusals
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.loop import Loop
-from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
+from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.step import ledger as ledger_module
 from torchtitan_rl_ft.trainer.step import recovery as recovery_module
 from torchtitan_rl_ft.trainer.step.attempt import Result, Work
@@ -206,6 +206,21 @@ def test_a_group_on_another_history_abstains_heals_and_does_not_train(monkeypatc
     loop.step()
     first = script.calls[: script.calls.index("group.set_step") + 1]
     assert "attempt.abstain" in first and "attempt.forward_backward" not in first
+
+
+@pytest.mark.parametrize("held", [0, 1])
+def test_only_a_group_that_held_trained_weights_is_told_that_it_was_slow(monkeypatch, held):
+    loop, state, _, events = build(monkeypatch)
+    state.version = Version(held, "own")
+    loop.recovery.form_quorum(force_heal=False)
+
+    def heal():
+        state.version = Version(2, "tip")
+        return Quorum(2, 0, 6, must_heal=True, heal=Heal("peer", 1, 0.0, 0.0, 0.0))
+
+    loop.recovery.group.start_quorum = heal
+    loop.recovery.form_quorum(force_heal=False)
+    assert kinds(events).count(Kind.WARN) == held
 
 
 def test_alone_there_is_nobody_to_abstain_for(monkeypatch):

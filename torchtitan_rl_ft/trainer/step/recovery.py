@@ -200,7 +200,7 @@ class Recovery:
             load_s=round(heal.load_s, 4),
             restarted=not self._joined,
         )
-        if self._joined and (missed := self.state.step - from_step) > 0:
+        if self._joined and from_step > 0 and (missed := self.state.step - from_step) > 0:
             cause = (
                 f"trainer-{self.group.config.replica_id} missed {missed} step(s) and healed "
                 "without a restart; if that repeats, look for a slow host or raise "
