@@ -31,3 +31,14 @@ def test_when_a_group_stops_waiting_for_a_quorum(peer_at, end_s):
         while (now_s := now_s + 1) < 2000:
             deadline.check()
     assert now_s == end_s
+
+
+def test_a_quick_retry_does_not_clear_a_slow_group_but_a_quick_step_does():
+    peer, members = dict(PEER), {"b": 1}
+    peers = Peers(0, lambda: [peer])
+    peers.find_slow(members, timeout_s=0, since_s=0)
+    peer["phase"] = "reduce"
+    for still_slow in (True, False):
+        with peers.around_sum(members, timeout_s=240):
+            pass
+        assert peers.any_slow(members) is still_slow

@@ -7,6 +7,7 @@ which bounds these waits.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
@@ -61,8 +62,9 @@ class Peers:
 
     def find_slow(self, members: Mapping[str, int], timeout_s: float, since_s: float) -> None:
         """Remember who is still computing, if a sum that began at `since_s` may have timed out."""
-        if time.monotonic() - since_s >= timeout_s:
-            self._slow |= self._computing(members)
+        if time.monotonic() - since_s >= timeout_s and (late := self._computing(members)):
+            self._slow |= late
+            self._waited_s = math.inf  # the retry reuses their work, so it shows no recovery
 
     def any_slow(self, members: Iterable[str]) -> bool:
         return not self._slow.isdisjoint(members)
