@@ -77,7 +77,7 @@ ci-plan:
 
 soak: environment
 	@mkdir -p benchmarks/results
-	@set -o pipefail; $(BIN)/python -m pytest -m soak -v -rP --durations=0 -p no:warnings $(ARGS) \
+	@set -o pipefail; $(BIN)/python -m pytest -m soak -v -rP --durations=0 --disable-warnings $(ARGS) \
 		| sed "s#$(CURDIR)#.#g" | tee benchmarks/results/soak_tests.txt
 
 # The tests start and stop Slurm from Debian's packages. Its three nodes are namespaces.
