@@ -31,7 +31,7 @@ from benchmarks.report import Aim, aims_json, finish
 from job_run import COMMAND, SUPERVISOR, Job
 from phase_strike import POINTS, EventTail, strike
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-from torchtitan_rl_ft.host.phase_file import records
+from torchtitan_rl_ft.liveness.phase_file import records
 from torchtitan_rl_ft.run_folder import RunFolder
 from trainer_run import TOKEN, TrainerRun, assert_each_step_once
 

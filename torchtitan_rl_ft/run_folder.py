@@ -14,7 +14,7 @@ Layout (`job.dump_folder` is the run folder itself):
     adapters/              the LoRA adapters of the newest policies
     model/                 the tiny model directory, when the job makes its own
     profiles/              traces of profilers, step_N/ (observability.profile_steps)
-    phases/                each rank's phase (see host/phase_file.py), and learned limits
+    phases/                each rank's phase (see liveness/phase_file.py), and learned limits
     plugins/               reward and filter calls in progress, and quarantined prompts
     roles/<name>.json      address, pid and start time of each role that is up
     chaos.json             faults that were injected on purpose (chaos-command-*: by the command)

@@ -20,11 +20,11 @@ from benchmarks.real_size.load import CYCLE, current
 from benchmarks.real_size.stand_in_ray import node_name
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.host.leases import Leases
-from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats, Offer, Ready, Stop
 from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.records import CommitRecord, SealedBatch, Share, next_token
+from torchtitan_rl_ft.liveness.leases import Leases
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.roles.lighthouse import load_extension
 from torchtitan_rl_ft.roles.trainer import wait_for_role
 from torchtitan_rl_ft.rpc.client import RoleClient

@@ -10,8 +10,8 @@ from torchtitan_rl_ft.engines import verdict
 from torchtitan_rl_ft.engines.prober import REFUSED_DELAY_S
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import Health, HealthObservation
-from torchtitan_rl_ft.host import phase_limits
-from torchtitan_rl_ft.host.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness import phase_limits
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 
 POLL_S = 1.0
 """The polling interval of the hang detector."""

@@ -17,9 +17,9 @@ import torch
 
 from benchmarks.weight_paths.crew import LIMIT_S, Sample
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers

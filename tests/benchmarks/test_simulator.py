@@ -37,8 +37,8 @@ from benchmarks.simulator.strategies.role_isolated import RoleIsolated
 from benchmarks.simulator.strategies.slime_like import SlimeLike
 from benchmarks.simulator.targets import Target, Verdict, machines_fail
 from torchtitan_rl_ft.engines import verdict
-from torchtitan_rl_ft.host import phase_limits
 from torchtitan_rl_ft.journal import protocol, views
+from torchtitan_rl_ft.liveness import phase_limits
 
 SMALL = Cluster.of_gpus(64)
 STRATEGIES: tuple[Callable[[], Strategy], ...] = (

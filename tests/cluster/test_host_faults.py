@@ -22,7 +22,7 @@ from ray_hosts import GCS_ADDRESS, RayHosts
 from torchtitan_rl_ft.events.ettr import measure
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.epochs import EPOCH_ENV, EPOCH_HEADER
+from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV, EPOCH_HEADER
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 
 WALL_SKEW_S = {"node1": 3600, "node2": -3600}

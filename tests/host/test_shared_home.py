@@ -13,8 +13,9 @@ import pytest
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.host import epochs, storage
+from torchtitan_rl_ft.host import storage
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.roles import supervisor
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder, state_home
 from torchtitan_rl_ft.serving.session import reaper

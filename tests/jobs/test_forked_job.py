@@ -8,7 +8,7 @@ import pytest
 from job_run import SUPERVISOR, Job
 
 from torchtitan_rl_ft.events.log import Kind
-from torchtitan_rl_ft.host import phase_file
+from torchtitan_rl_ft.liveness import phase_file
 
 pytestmark = pytest.mark.timeout(300)
 

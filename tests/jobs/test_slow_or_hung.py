@@ -11,7 +11,7 @@ from stretching import stretched
 
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.host.phase_file import records
+from torchtitan_rl_ft.liveness.phase_file import records
 
 pytestmark = pytest.mark.timeout(400)
 

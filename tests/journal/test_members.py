@@ -7,12 +7,12 @@ import pytest
 from journal_cases import make_ledger, member, record, seal
 
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.host import awake_clock
 from torchtitan_rl_ft.journal.members import BUSY_TTL_S, Members
 from torchtitan_rl_ft.journal.messages import NextBatch
 from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE
 from torchtitan_rl_ft.journal.records import INITIAL
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.liveness import awake_clock
 
 A, B = member("a", 0), member("b", 1)
 

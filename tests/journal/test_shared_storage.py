@@ -22,7 +22,6 @@ from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.journal import readers, snapshot
@@ -34,6 +33,7 @@ from torchtitan_rl_ft.journal.errors import JournalBusy, JournalError, JournalWr
 from torchtitan_rl_ft.journal.members import process_gone
 from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.run_folder import RunFolder
 
 OWNER = """

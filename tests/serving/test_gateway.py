@@ -18,9 +18,9 @@ from typing import Any
 import aiohttp
 import pytest
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.events.log import EventList
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway import gateway as gateway_module
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, smg_program

@@ -11,7 +11,7 @@ import pytest
 from router_bench import ABORT, Bench, Script, ScriptedEngine, Take, answers, say, whole
 
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
-from torchtitan_rl_ft.host.stall_limit import stall_limit
+from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed
 from torchtitan_rl_ft.serving.sampling.router import MAX_ABORTS
 

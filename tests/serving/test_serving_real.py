@@ -35,10 +35,10 @@ from serving_role import (
 from tombstone import Tombstone
 
 from torchtitan_rl_ft.chaos import faults
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.host.footprint import IPC_PREFIXES, SHM
 from torchtitan_rl_ft.rpc.client import RoleRefused
 from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId

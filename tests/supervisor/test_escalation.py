@@ -6,8 +6,8 @@ import torch.distributed as dist
 from restart_cases import failed_at
 
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.regroup import RESTARTING
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
+from torchtitan_rl_ft.liveness.regroup import RESTARTING
 from torchtitan_rl_ft.supervisor.escalation import (
     FIRST_RUNG,
     RoleFault,

@@ -16,10 +16,10 @@ import pytest_asyncio
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
-from torchtitan_rl_ft.host.loop_beats import beating
-from torchtitan_rl_ft.host.phase_file import PhaseRecord, records
-from torchtitan_rl_ft.host.phase_limits import PhaseLimits
 from torchtitan_rl_ft.job.setup import role_specs
+from torchtitan_rl_ft.liveness.loop_beats import beating
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, records
+from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
 from torchtitan_rl_ft.roles import inspector
 from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder

@@ -19,8 +19,8 @@ from pretend_groups import (
 from waiting import until
 
 from torchtitan_rl_ft.events.log import Kind, read_events
-from torchtitan_rl_ft.host import epochs, phase_file
-from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.liveness import epochs, phase_file
+from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers import mirror
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, NoRoom, ProcessSpec
@@ -37,8 +37,8 @@ from torchtitan_rl_ft.supervisor.minimums import Minimums
 TRAINER = """
 import os, sys, time
 from torchtitan_rl_ft.events.log import EventLog, Kind
-from torchtitan_rl_ft.host.leases import Leases
-from torchtitan_rl_ft.host.phase_file import PhaseFile
+from torchtitan_rl_ft.liveness.leases import Leases
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.run_folder import RunFolder
 
 run = RunFolder(sys.argv[1])

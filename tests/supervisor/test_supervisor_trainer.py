@@ -13,8 +13,8 @@ import pytest
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import phase_file, regroup
 from torchtitan_rl_ft.host.ports import free_port
+from torchtitan_rl_ft.liveness import phase_file, regroup
 from torchtitan_rl_ft.roles import trainer
 from torchtitan_rl_ft.roles.trainer import (
     RankGroup,
@@ -173,7 +173,8 @@ def test_role_that_comes_up_is_found(folder):
 
 REGROUPING = """
     import os, pathlib, sys, time
-    from torchtitan_rl_ft.host import phase_file, regroup
+    from torchtitan_rl_ft.liveness import phase_file
+    from torchtitan_rl_ft.liveness import regroup
     from torchtitan_rl_ft.trainer.process import heartbeat
 
     run = pathlib.Path(os.environ["TORCHTITAN_RL_FT_RUN"])

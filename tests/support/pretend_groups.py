@@ -10,8 +10,8 @@ from waiting import until
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.host.local_folder import local_mirror
+from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor import crowding
 from torchtitan_rl_ft.supervisor import process as supervised

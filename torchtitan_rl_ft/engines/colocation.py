@@ -1,6 +1,6 @@
 """Hands device memory back and forth between colocated engines and trainers.
 
-A trainer rank takes a claim (host/device_claims.py), asks for `release`, and allocates once no
+A trainer rank takes a claim (engines/device_claims.py), asks for `release`, and allocates once no
 engine holds memory. Engines start or restore their memory only while no rank has a claim. Both
 decisions are made in serving's event loop, so a rank that claims just too late to be seen finds the
 engines holding memory and waits for them.
@@ -12,13 +12,13 @@ import asyncio
 import math
 import time
 
+from torchtitan_rl_ft.engines.device_claims import claimants
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.memory import ReleaseFailed, release
 from torchtitan_rl_ft.engines.records import MemoryState
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.host.device_claims import claimants
 
 POLL_S = 0.02
 

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.client import EngineClient
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.process import EngineProcess
@@ -14,7 +15,6 @@ from torchtitan_rl_ft.engines.records import EngineRecord, MemoryState
 from torchtitan_rl_ft.engines.roles import EngineRole, RefillGate
 from torchtitan_rl_ft.engines.states import EngineState, StateMachine
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.changes import Changes
 
 
 @dataclass

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.engines.adoption import inherited_roles
 from torchtitan_rl_ft.engines.deregistration import Hook
@@ -24,7 +25,6 @@ from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.verdict import SUSPECT_DELAY_S, Health
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.supervisor.restarts import Minimum, RestartPolicy
 
 DRAIN_LIMIT_S = 5.0

@@ -7,6 +7,7 @@ import time
 from dataclasses import replace
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.samples import AnswerInvalid
@@ -23,8 +24,7 @@ from torchtitan_rl_ft.engines.verdict import (
 )
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.awake_clock import AwakeClock
-from torchtitan_rl_ft.host.tasks import wait_up_to
+from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
 
 REFUSED_DELAY_S = 5.0
 """The longest wait after a refused probe. Tokens may still arrive in this time."""

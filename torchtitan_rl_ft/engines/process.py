@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.engines import workers
 from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.records import EngineRecord, ProcessRecord, remove_files
 from torchtitan_rl_ft.engines.workers import WorkerGone
 from torchtitan_rl_ft.host.process import describe
-from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV, API_KEY_ENV
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import (

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.deregistration import Deregistration
 from torchtitan_rl_ft.engines.engine import Engine
@@ -19,7 +20,6 @@ from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.engines.roles import TAKES_VERSIONS, RefillGate
 from torchtitan_rl_ft.engines.unit import Unit
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import ProcessLauncher
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.engines.client import MEMORY, EngineClient
 from torchtitan_rl_ft.engines.engine import Engine, Incident
 from torchtitan_rl_ft.engines.groups import SlotPlan
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process
 from torchtitan_rl_ft.supervisor.process import ROOM_RETRY_S, SupervisedProcess
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry

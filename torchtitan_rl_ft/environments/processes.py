@@ -20,12 +20,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.environments.worker import MAX_ANSWER_BYTES
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.tasks import in_background
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.rewards.pool import (
     EXIT_GRACE_S,

@@ -13,7 +13,7 @@ from typing import Any
 
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.files import atomic_folder
-from torchtitan_rl_ft.host.progress import SyncingWriter
+from torchtitan_rl_ft.liveness.progress import SyncingWriter
 from torchtitan_rl_ft.models.files import WEIGHTS_FILE, copy_metadata
 from torchtitan_rl_ft.models.hf_config import (
     ModelConfigError,

@@ -1,1 +1,1 @@
-"""Operating-system helpers for this host: processes, ports, shared memory, files and logs."""
+"""Operating-system helpers: processes, signals, ports, GPUs and file systems."""

@@ -19,8 +19,8 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, 
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.host import held_start, open_files, parent_bound
-from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.run_folder import ProcessId
 
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.config.derived.cluster_needs import shape_of
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
@@ -23,7 +24,6 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.job.setup import trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
 from torchtitan_rl_ft.rpc import server

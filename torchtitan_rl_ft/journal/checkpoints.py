@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.files import fsync_dir, lock_if_supported, write_atomic
-from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
+from torchtitan_rl_ft.liveness import progress
 
 MARKER = "commit.json"
 FORMAT = 1

@@ -15,10 +15,9 @@ from typing import Any, Literal
 
 import msgspec
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host import progress
-from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.journal import protocol
 from torchtitan_rl_ft.journal.attendance import JOIN_TIMEOUT_S, Attendance
 from torchtitan_rl_ft.journal.checkpoint_register import CheckpointRegister
@@ -55,6 +54,7 @@ from torchtitan_rl_ft.journal.protocol import (
 from torchtitan_rl_ft.journal.records import INITIAL, CommitRecord, Decision, Member
 from torchtitan_rl_ft.journal.step_metrics import Evaluations, StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.version import Version
 
 RECHECK_S = 0.1  # how soon a long poll notices that a duty's holder has died

@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from torchtitan_rl_ft.host import epochs
-from torchtitan_rl_ft.host.awake_clock import AwakeClock
 from torchtitan_rl_ft.journal.protocol import MemberView
 from torchtitan_rl_ft.journal.records import Member
+from torchtitan_rl_ft.liveness import epochs
+from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.version import Version
 

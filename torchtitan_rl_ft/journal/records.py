@@ -151,7 +151,7 @@ class Member:
     pid: int
     start_time: float
     host: str
-    epoch: str = ""  # on a node of a cluster (host/epochs.py)
+    epoch: str = ""  # on a node of a cluster (liveness/epochs.py)
 
 
 class Share(NamedTuple):

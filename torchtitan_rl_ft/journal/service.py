@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from torchtitan_rl_ft.host import epochs
 from torchtitan_rl_ft.journal import messages as m
 from torchtitan_rl_ft.journal.errors import JournalError, JournalStateError, JournalWriteError
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.rpc.server import RequestError, read_body
 
 MAX_POLL_S = 30.0

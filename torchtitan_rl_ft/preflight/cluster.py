@@ -8,11 +8,11 @@ import logging
 import sys
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.preflight import plan
 from torchtitan_rl_ft.preflight.connection import connect, require_extra

@@ -11,8 +11,8 @@ from array import array
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.host.process import bound_to_parent, describe, stop_alone
-from torchtitan_rl_ft.host.tasks import wait_up_to
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.run_folder import ProcessId
 

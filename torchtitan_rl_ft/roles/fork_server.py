@@ -20,12 +20,12 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host import library_env
 from torchtitan_rl_ft.host.forking import server
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.run_folder import RUN_ENV
+from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.launchers.selection import FORK_SERVER
 
 LATE_IMPORTS = (

@@ -23,8 +23,8 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.jsonl import JsonlTail
 from torchtitan_rl_ft.events.log import EventLog, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
-from torchtitan_rl_ft.host.rank_stacks import (
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, mirrored_records, records
+from torchtitan_rl_ft.liveness.rank_stacks import (
     STACKS_SIGNAL,
     NoStacksWritten,
     StacksUnavailable,

@@ -19,11 +19,11 @@ from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.awake_clock import AwakeClock
-from torchtitan_rl_ft.host.leases import Leases
 from torchtitan_rl_ft.host.network import own_address
-from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.host.stop_signal import stop_event
+from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
+from torchtitan_rl_ft.liveness.leases import Leases
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
 from torchtitan_rl_ft.supervisor.lease_heartbeats import INTERVAL_S, LeaseWatch, server_timeout_ms

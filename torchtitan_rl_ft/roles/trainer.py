@@ -19,17 +19,18 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.concurrency.tasks import race, wait_up_to
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import library_env, process, regroup
+from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.forking.client import ForkServer
 from torchtitan_rl_ft.host.forking.server import execute, fork_own_server
-from torchtitan_rl_ft.host.loop_beats import beating
 from torchtitan_rl_ft.host.ports import free_ports
-from torchtitan_rl_ft.host.tasks import race, wait_up_to
+from torchtitan_rl_ft.liveness import regroup
+from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.platform.loopback import advertised_host
 from torchtitan_rl_ft.preflight.devices import trainer_env
 from torchtitan_rl_ft.reports.otel import export_events
@@ -45,6 +46,7 @@ from torchtitan_rl_ft.run_folder import (
     is_supervised,
     start_count,
 )
+from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Place, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher

@@ -12,8 +12,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.host.awake_clock import AwakeClock
 from torchtitan_rl_ft.journal.protocol import PUBLISH, tip_is_held
+from torchtitan_rl_ft.liveness.awake_clock import AwakeClock
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.schedule import State
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled

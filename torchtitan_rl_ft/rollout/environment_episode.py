@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from torchtitan_rl_ft.concurrency import turns as event_loop
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
 from torchtitan_rl_ft.environments.controls import Control
 from torchtitan_rl_ft.environments.pool import CallTimeout, EnvironmentPool, Instance, InstanceLost
 from torchtitan_rl_ft.environments.protocol import Message
-from torchtitan_rl_ft.host import turns as event_loop
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.turns import TurnRow
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response

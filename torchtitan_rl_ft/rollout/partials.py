@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
+from torchtitan_rl_ft.concurrency.turns import turn
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.journal.turns import TurnRow
 from torchtitan_rl_ft.rollout.episode import Episode

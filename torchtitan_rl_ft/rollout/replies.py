@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from torchtitan_rl_ft.concurrency.turns import turn
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.host.turns import turn
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.partials import PartialGroup

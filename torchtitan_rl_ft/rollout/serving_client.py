@@ -13,8 +13,8 @@ from typing import Any, Literal
 import aiohttp
 import msgspec
 
-from torchtitan_rl_ft.host.stall_limit import stall_limit
-from torchtitan_rl_ft.host.turns import turn
+from torchtitan_rl_ft.concurrency.turns import turn
+from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.rpc.client import Answer, Request
 from torchtitan_rl_ft.rpc.json_body import JsonBody
 from torchtitan_rl_ft.rpc.serving import VERSION_ROUTE, Profile, ReleaseRequest, TimedRequest

@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 import httpx
 import msgspec
 
-from torchtitan_rl_ft.host import epochs, progress
+from torchtitan_rl_ft.liveness import epochs, progress
 
 Answer = TypeVar("Answer", covariant=True)
 

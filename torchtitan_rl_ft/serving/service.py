@@ -12,6 +12,7 @@ from typing import Any
 
 import aiohttp
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.adoption import Inheritance, highest_held, inherit
@@ -32,7 +33,6 @@ from torchtitan_rl_ft.engines.scaling import FILE_NAME as SCALE_FILE
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program

@@ -8,10 +8,10 @@ import socket
 import time
 from collections.abc import Callable
 
+from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.host.phase_file import anyone_saves
-from torchtitan_rl_ft.host.tasks import cancel_and_wait
 from torchtitan_rl_ft.journal.exits import AUTORESUME_FILE, ExitNote, ExitRules, Exits, RequestFile
+from torchtitan_rl_ft.liveness.phase_file import anyone_saves
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import Owner, boot_s

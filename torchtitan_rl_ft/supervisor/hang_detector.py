@@ -1,4 +1,4 @@
-"""Kills processes that exceed the time limit of their phase (see host/phase_limits.py).
+"""Kills processes that exceed the time limit of their phase (see liveness/phase_limits.py).
 
 It runs in the supervisor, or in the launcher of a group that was started by hand. It cannot run
 inside a rank, where no Python code runs while the GIL is held. torchft's native heartbeat thread
@@ -26,8 +26,8 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.phase_file import PhaseRecord, mirrored_records, records
-from torchtitan_rl_ft.host.phase_limits import (
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, mirrored_records, records
+from torchtitan_rl_ft.liveness.phase_limits import (
     Observed,
     Overdue,
     PhaseLimits,
@@ -35,8 +35,8 @@ from torchtitan_rl_ft.host.phase_limits import (
     judge,
     limits_of,
 )
-from torchtitan_rl_ft.host.rank_stacks import STACKS_SIGNAL
-from torchtitan_rl_ft.host.stragglers import Stragglers
+from torchtitan_rl_ft.liveness.rank_stacks import STACKS_SIGNAL
+from torchtitan_rl_ft.liveness.stragglers import Stragglers
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 

@@ -11,8 +11,9 @@ from typing import Any
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host import phase_file, process
+from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.host.log_tail import last_lines
+from torchtitan_rl_ft.liveness import phase_file
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.lifecycle import COMPLETE, RoleKind
 from torchtitan_rl_ft.supervisor.minimums import Minimums

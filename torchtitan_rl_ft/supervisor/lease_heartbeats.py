@@ -2,7 +2,7 @@
 exit.
 
 The server runs with a short timeout. The lighthouse role sends it heartbeats on behalf of every
-group whose lease (host/leases.py) holds. A group that has ended drops out after the short timeout,
+group whose lease (liveness/leases.py) holds. A group that has ended drops out after the short timeout,
 and a silent one only after `fault_tolerance.heartbeat_timeout_ms`.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.liveness.leases import Leases
 
 INTERVAL_S = 0.05
 MIN_SERVER_TIMEOUT_MS = 300

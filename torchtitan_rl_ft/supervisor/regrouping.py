@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host import phase_file, process, regroup
+from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.liveness import phase_file, regroup
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.escalation import Rung, fault_of_exit, retry_at
 from torchtitan_rl_ft.supervisor.launchers.base import Process

@@ -13,8 +13,8 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
-from torchtitan_rl_ft.host.tasks import wait_up_to
 
 START_BACKOFF_S = 0.5
 """The first pause between two restarts of an engine or sidecar."""

@@ -6,9 +6,9 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessLauncher, how_it_ended
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess

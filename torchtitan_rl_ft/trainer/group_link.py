@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from torchtitan_rl_ft.host import progress
+from torchtitan_rl_ft.liveness import progress
 
 T = TypeVar("T")
 

@@ -28,10 +28,10 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RLSection, RolloutSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.phase_limits import limits_of
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats
 from torchtitan_rl_ft.journal.exits import LEFT, REQUEUE
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
+from torchtitan_rl_ft.liveness.phase_limits import limits_of
 from torchtitan_rl_ft.models.wrapper import parallelize_wrapped
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.platform.heap import keep_heap, trim_heap

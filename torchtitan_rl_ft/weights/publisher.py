@@ -19,7 +19,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.files import replacing_folder
-from torchtitan_rl_ft.host.progress import SyncingWriter
+from torchtitan_rl_ft.liveness.progress import SyncingWriter
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import copy_assets
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image

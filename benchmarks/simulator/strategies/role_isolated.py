@@ -14,7 +14,7 @@ from benchmarks.simulator.strategies.base import Steps, restart_job
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.engines import verdict
-from torchtitan_rl_ft.host import phase_limits
+from torchtitan_rl_ft.liveness import phase_limits
 from torchtitan_rl_ft.supervisor.lifecycle import Action, RoleKind, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 

@@ -8,8 +8,8 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.rules.job import CheckedJob
-from torchtitan_rl_ft.host.phase_file import FIRST, ONCE, TRAINER_PHASES
-from torchtitan_rl_ft.host.phase_limits import parse_phase_timeouts
+from torchtitan_rl_ft.liveness.phase_file import FIRST, ONCE, TRAINER_PHASES
+from torchtitan_rl_ft.liveness.phase_limits import parse_phase_timeouts
 
 
 def early_exit_keys(job: CheckedJob) -> list[str]:

@@ -11,8 +11,8 @@ from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.rules.job import CheckedJob
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
-from torchtitan_rl_ft.host.loop_beats import BEAT_S
 from torchtitan_rl_ft.host.ports import has_port
+from torchtitan_rl_ft.liveness.loop_beats import BEAT_S
 
 FT = "fault_tolerance"
 SEMI_SYNC_METHODS = ("local_sgd", "diloco")

@@ -14,12 +14,12 @@ from typing import Any, Protocol
 
 import aiohttp
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import EXTERNAL_API_KEY_ENV, external_key
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.serving.gateway.client import GatewayClient, GatewayError
 from torchtitan_rl_ft.serving.gateway.process import KEY_ENV

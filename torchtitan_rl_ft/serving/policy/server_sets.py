@@ -11,9 +11,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.shared import Shared
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.serving.policy.transfers import RECHECK_S, Transfers
 from torchtitan_rl_ft.serving.policy.weight_server import NAME_PREFIX, ServerSetup, WeightServer
 from torchtitan_rl_ft.supervisor.launchers.base import Place

@@ -7,11 +7,11 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.derived.groups import POLICY
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.pool import EnginePool
-from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.host.stall_limit import stall_limit
+from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import Affinity
 from torchtitan_rl_ft.serving.sampling.lanes import Destination, Lane, LaneRequest

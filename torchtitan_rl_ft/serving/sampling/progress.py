@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.samples import Draft
-from torchtitan_rl_ft.host.changes import Changes
 from torchtitan_rl_ft.samples import GenerateRequest, Sample, SampleChunk
 
 

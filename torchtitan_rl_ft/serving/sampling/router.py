@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.engines.sample_times import LegTimes
@@ -20,8 +21,7 @@ from torchtitan_rl_ft.engines.samples import AnswerInvalid, Draft, Leg
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.host.stall_limit import stall_limit
+from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.samples import (
     GenerateRequest,
     RequestFailed,

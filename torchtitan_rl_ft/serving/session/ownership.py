@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.derived.session_identity import differences
 from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.changes import Changes
-from torchtitan_rl_ft.host.tasks import race
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.session.admission import Admission

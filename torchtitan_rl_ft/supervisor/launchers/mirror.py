@@ -19,9 +19,9 @@ from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.events.jsonl import whole_lines
 from torchtitan_rl_ft.events.log import EventLog, parse_event
-from torchtitan_rl_ft.host import phase_file
-from torchtitan_rl_ft.host.leases import Lease, Leases
-from torchtitan_rl_ft.host.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness import phase_file
+from torchtitan_rl_ft.liveness.leases import Lease, Leases
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.supervisor import fatal
 

@@ -16,10 +16,10 @@ from dataclasses import dataclass, replace
 from signal import Signals
 from typing import Any
 
-from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.concurrency.changes import Changes
+from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
-from torchtitan_rl_ft.host.tasks import in_background
 from torchtitan_rl_ft.run_folder import LIVE_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.launchers import mirror
 from torchtitan_rl_ft.supervisor.launchers.base import Inspection, Process, ProcessSpec

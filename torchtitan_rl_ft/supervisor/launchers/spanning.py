@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from signal import Signals
 
-from torchtitan_rl_ft.host.tasks import race
+from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Inspection,

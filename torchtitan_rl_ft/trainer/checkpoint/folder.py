@@ -14,9 +14,9 @@ from typing import IO
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.host.storage import refresh
 from torchtitan_rl_ft.journal.checkpoints import MARKER
+from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.trainer.errors import FoldersDiffer
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 

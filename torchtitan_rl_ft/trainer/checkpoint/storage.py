@@ -1,4 +1,4 @@
-"""DCP's writer and loader, with reports of their progress (host/progress.py)."""
+"""DCP's writer and loader, with reports of their progress (liveness/progress.py)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWriter
 from typing_extensions import override
 
-from torchtitan_rl_ft.host import progress
+from torchtitan_rl_ft.liveness import progress
 
 
 class Writer(_FileSystemWriter):

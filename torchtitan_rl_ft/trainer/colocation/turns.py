@@ -17,9 +17,9 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.debug_mode import roles_of_trainers
 from torchtitan_rl_ft.config.derived.handover import POLL_S, handover_timeout_s
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.engines.device_claims import DeviceClaim
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.device_claims import DeviceClaim
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import ReleaseRequest
 from torchtitan_rl_ft.run_folder import RunFolder

@@ -1,4 +1,4 @@
-"""Asks the head whether epochs (host/epochs.py) are still valid.
+"""Asks the head whether epochs (liveness/epochs.py) are still valid.
 
 The head's roles refuse a replaced trainer by themselves. Shared storage and torchft's lighthouse
 do not, so a trainer asks before it relies on them. Without an epoch, nothing is asked.
@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Sequence
 
-from torchtitan_rl_ft.host.epochs import EPOCH_ENV
+from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
 from torchtitan_rl_ft.run_folder import RunFolder

@@ -14,10 +14,10 @@ import threading
 from pathlib import Path
 
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.host.phase_file import PhaseFile
-from torchtitan_rl_ft.host.phase_limits import PhaseLimits
-from torchtitan_rl_ft.host.rank_stacks import STACKS_SIGNAL
-from torchtitan_rl_ft.host.regroup import GENERATION_ENV
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
+from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
+from torchtitan_rl_ft.liveness.rank_stacks import STACKS_SIGNAL
+from torchtitan_rl_ft.liveness.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder
 
 BEAT_S = 1.0

@@ -13,8 +13,8 @@ from typing import Any
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events.log import EventLog, EventSink, Kind
-from torchtitan_rl_ft.host.epochs import EPOCH_ENV
 from torchtitan_rl_ft.journal.records import Member
+from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.reports.otel import export_events, forward_torchft
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.run_folder import (

@@ -28,9 +28,9 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
 from torchtitan_rl_ft.events import types as ev
-from torchtitan_rl_ft.host import regroup
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.journal.client import BatchWaitTimeout
+from torchtitan_rl_ft.liveness import regroup
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RunFolder

@@ -21,7 +21,7 @@ import torch
 from torchtitan_rl_ft.config.derived.published import Precision, narrowed
 from torchtitan_rl_ft.export.adapters import store_published
 from torchtitan_rl_ft.export.merging import Factors
-from torchtitan_rl_ft.host.epochs import EPOCH_ENV
+from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink

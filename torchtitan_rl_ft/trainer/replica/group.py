@@ -19,9 +19,9 @@ from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-from torchtitan_rl_ft.host import progress
-from torchtitan_rl_ft.host.epochs import EPOCH_ENV
-from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.liveness import progress
+from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
+from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.platform import loopback
 from torchtitan_rl_ft.platform.patching import patch
 from torchtitan_rl_ft.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from datetime import timedelta
 
-from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.journal.messages import Donor
+from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.trainer.errors import HealFailed
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.replica.live_state import LiveState

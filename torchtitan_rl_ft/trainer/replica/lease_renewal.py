@@ -1,4 +1,4 @@
-"""Keeps a replica group's lease (host/leases.py) for as long as it is a member."""
+"""Keeps a replica group's lease (liveness/leases.py) for as long as it is a member."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from torchft.coordination import LighthouseClient
 
-from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.liveness.leases import Leases
 
 logger = logging.getLogger(__name__)
 

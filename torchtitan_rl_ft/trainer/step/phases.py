@@ -7,8 +7,8 @@ from collections import defaultdict
 
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
-from torchtitan_rl_ft.host.phase_file import PhaseFile
 from torchtitan_rl_ft.journal.client import LiveBeats
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
 

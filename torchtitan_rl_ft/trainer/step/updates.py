@@ -17,8 +17,8 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from torchtitan_rl_ft.host import progress
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work

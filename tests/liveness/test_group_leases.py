@@ -8,7 +8,7 @@ import os
 import pytest
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
-from torchtitan_rl_ft.host.leases import Leases
+from torchtitan_rl_ft.liveness.leases import Leases
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.lease_heartbeats import LeaseWatch, server_timeout_ms
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from torchtitan_rl_ft.host.changes import Changes
+from torchtitan_rl_ft.concurrency.changes import Changes
 
 
 @pytest.mark.parametrize(

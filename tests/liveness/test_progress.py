@@ -1,6 +1,6 @@
 import numpy as np
 
-from torchtitan_rl_ft.host import progress
+from torchtitan_rl_ft.liveness import progress
 
 
 def test_a_large_write_is_synced_and_reported_piece_by_piece(tmp_path, monkeypatch):

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from torchtitan_rl_ft.host.phase_file import PhaseRecord
-from torchtitan_rl_ft.host.phase_limits import LEARNED_FLOOR_S, Observed, Overdue, PhaseLimits
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.phase_limits import LEARNED_FLOOR_S, Observed, Overdue, PhaseLimits
 
 ORIGIN = "fault_tolerance.process_group_timeout_ms"
 STEP_PHASES = ("forward_backward", "reduce", "commit", "optimizer")

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.host.phase_file import FIRST, ONCE, PhaseRecord
+from torchtitan_rl_ft.liveness.phase_file import FIRST, ONCE, PhaseRecord
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.sections import FaultToleranceSection

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from torchtitan_rl_ft.host.tasks import wait_up_to
+from torchtitan_rl_ft.concurrency.tasks import wait_up_to
 
 
 class Changes:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import torchtitan_rl_ft
-from torchtitan_rl_ft.host.phase_file import (
+from torchtitan_rl_ft.liveness.phase_file import (
     TRAINER_PHASES,
     PhaseFile,
     PhaseRecord,
@@ -15,7 +15,7 @@ from torchtitan_rl_ft.host.phase_file import (
     read,
     records,
 )
-from torchtitan_rl_ft.host.phase_limits import (
+from torchtitan_rl_ft.liveness.phase_limits import (
     UNLIMITED,
     Observed,
     PhaseLimits,
@@ -24,7 +24,7 @@ from torchtitan_rl_ft.host.phase_limits import (
     parse_phase_timeouts,
     waiting_limits,
 )
-from torchtitan_rl_ft.host.regroup import RESTARTING
+from torchtitan_rl_ft.liveness.regroup import RESTARTING
 
 WAITING = waiting_limits(batch_wait_timeout_s=600, quorum_timeout_s=300, manager_timeout_s=60)
 LIMITS = PhaseLimits(

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.host.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
 
 STACKS_SIGNAL = signal.SIGUSR1
 """Makes a rank write the stacks of all threads to its log, even while the GIL is held."""

@@ -2,9 +2,9 @@ from dataclasses import replace
 
 import pytest
 
-from torchtitan_rl_ft.host.phase_file import PhaseRecord
-from torchtitan_rl_ft.host.phase_limits import Observed, PhaseLimits
-from torchtitan_rl_ft.host.stragglers import Stragglers
+from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
+from torchtitan_rl_ft.liveness.phase_limits import Observed, PhaseLimits
+from torchtitan_rl_ft.liveness.stragglers import Stragglers
 
 LIMITS = PhaseLimits(default_s=600, silence_s=60, sum_s=100)
 COMPUTE = "forward_backward"

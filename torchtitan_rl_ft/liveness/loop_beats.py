@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from torchtitan_rl_ft.host.phase_file import PhaseFile
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile
 
 BEAT_S = 1.0
 
