@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
-from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -27,6 +26,7 @@ from torchtitan_rl_ft.config.sections import JobSection
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.devices import hide_unused_gpus, require_gpus, settle_device
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.run_folder import RUN_ENV, RunFolder, is_supervised
@@ -159,7 +159,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
 
 
 def _check_model(resolved: Resolved) -> ModelSize:
-    from torchtitan_rl_ft.config import deep_checks
+    from torchtitan_rl_ft.preflight import deep_checks
 
     name, size = deep_checks.run(resolved)
     _say(f"model {name}: {size}")

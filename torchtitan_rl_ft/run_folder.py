@@ -3,7 +3,7 @@
 Layout (`job.dump_folder` is the run folder itself):
 
     config.resolved.json   every value and where it came from
-    cluster.json           the nodes on which the roles started (config/derived/cluster_plan.py)
+    cluster.json           the nodes on which the roles started (planning/cluster_plan.py)
     exit.json              why the last job that stopped early did so (journal/exits.py)
     events.jsonl           one line per state change (see events/log.py)
     metrics.jsonl          one object per committed step

@@ -10,11 +10,11 @@ from benchmarks.real_size import stand_in_ray
 from benchmarks.real_size.load import GPUS_PER_NODE
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.setup import role_specs
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import cluster, connection
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec

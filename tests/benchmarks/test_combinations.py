@@ -12,9 +12,9 @@ from benchmarks.soak.__main__ import chosen
 from benchmarks.soak.combinations import outcome, pairwise, plan
 from benchmarks.soak.combinations.running import make_model
 from torchtitan_rl_ft.chaos import job_plan
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventLog, Kind, read_events
+from torchtitan_rl_ft.preflight.checks import check
 
 
 def plain_job_with(*levels):

@@ -24,9 +24,9 @@ from torchtitan_rl_ft.chaos.plan import (
 )
 from torchtitan_rl_ft.chaos.role import made_ready
 from torchtitan_rl_ft.chaos.schedule import Schedule, keyed
-from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.preflight import checks
 
 K = FaultKind
 KINDS = "kill, stop, slow, blackhole, fail, fill"

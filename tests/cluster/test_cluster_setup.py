@@ -14,12 +14,12 @@ from job_run import COMMAND
 from ray_hosts import CHECKOUT, RAY_NODE, RayHosts
 from waiting import wait_for
 
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import cluster
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.supervisor.launchers.base import Needs

@@ -15,9 +15,9 @@ from policies import write_policy
 from ray_hosts import RayHosts
 from serving_role import FAKES, TOKEN, ServingRole, fake_engine_program
 
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
 from torchtitan_rl_ft.weights.messages import Location

@@ -10,10 +10,10 @@ import pytest
 from chat_models import byte_tokenizer, save_tokenizer
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventLog, read_events
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.preflight import checks
 
 TINY = ("--model.hf_assets_path", "")
 

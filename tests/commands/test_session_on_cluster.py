@@ -15,13 +15,13 @@ from config_jobs import GOOD, job
 from inprocess_places import PretendRay
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.session_identity import differences, frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.scaling import without_room
 from torchtitan_rl_ft.job.session import Session, living_processes
 from torchtitan_rl_ft.job.setup import exclusive
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress
 from torchtitan_rl_ft.serving.session.free_places import free

@@ -12,13 +12,13 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.smoke import checks
 from torchtitan_rl_ft.commands.smoke.checks import CHECKS
 from torchtitan_rl_ft.commands.smoke.layout import BASE_FILE, MODEL, SmokeLayout
-from torchtitan_rl_ft.config.checks import check
-from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.planning.placement import devices_needed
+from torchtitan_rl_ft.preflight.checks import check
 
 
 def smoke(tmp_path, *arguments):

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from config_jobs import GOOD, job
 
-from torchtitan_rl_ft.config.checks import CheckReport, check
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
+from torchtitan_rl_ft.preflight.checks import CheckReport, check
+from torchtitan_rl_ft.preflight.rules.job import Machine
 
 
 def machine(*absent: str) -> Machine:

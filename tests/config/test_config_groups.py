@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from config_jobs import GOOD, job
 
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.config.derived.placement import engine_devices
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.rules.groups import placement
-from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
+from torchtitan_rl_ft.planning.placement import engine_devices
+from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.rules.groups import placement
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 
 MACHINE = Machine(lambda module: True, lambda path: "missing" not in path, lambda name: name)
 WITHOUT_ENGINES = GOOD.replace("engines = 2\n", "")

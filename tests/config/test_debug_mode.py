@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from config_jobs import GOOD, job
 
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.debug_mode import (
     DEFAULT_DUMPS,
     DebugMode,
@@ -18,9 +17,10 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
     template_problem,
 )
 from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
-from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.job.setup import role_specs
+from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.rules.job import Machine
 from torchtitan_rl_ft.run_folder import RunFolder
 
 MACHINE = Machine(has_module=lambda name: True, exists=lambda path: True)

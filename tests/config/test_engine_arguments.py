@@ -9,10 +9,10 @@ import sys
 import pytest
 from config_jobs import GOOD, job
 
-from torchtitan_rl_ft.config.checks import check
-from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.planning.placement import engine_ranks
+from torchtitan_rl_ft.preflight.checks import check
 
 QUANTIZED, DRAFT = "FP8 and other quantized engines", "engines with a draft model"
 

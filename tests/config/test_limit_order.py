@@ -8,8 +8,8 @@ from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.loading.data_defaults import REAL_SIZE_DEFAULTS
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
-from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.config.rules.replica_groups import timeouts
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.preflight.rules.replica_groups import timeouts
 from torchtitan_rl_ft.supervisor.hang_detector import job_limits
 
 ROOT = Path(__file__).parents[2]

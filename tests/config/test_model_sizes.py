@@ -9,13 +9,12 @@ from hf_models import titan_model
 from moe_models import make_moe
 from wrapped_models import QWEN, make_wrapped, released_class
 
-from torchtitan_rl_ft.config import deep_checks
-from torchtitan_rl_ft.config.derived import memory
-from torchtitan_rl_ft.config.derived.disk import disk_uses
-from torchtitan_rl_ft.config.derived.step_time import step_time
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.preflight import plan
+from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning.disk import disk_uses
+from torchtitan_rl_ft.planning.step_time import step_time
+from torchtitan_rl_ft.preflight import deep_checks, plan
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 

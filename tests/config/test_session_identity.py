@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from config_jobs import GOOD, job
 
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.derived.session_identity import differences, frozen, identify
-from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.rules.job import Machine
 
 NO_CHECKPOINT = ("--checkpoint.no-enable", "--rollout.no-journal")
 

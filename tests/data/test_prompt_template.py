@@ -5,9 +5,9 @@ import json
 import pytest
 from data_files import jsonl, pairs, source, turn, write
 
-from torchtitan_rl_ft.config.checks import check_inputs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.preflight.checks import check_inputs
 
 ROW = {
     "q": "Q",

@@ -18,13 +18,13 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from torchtitan_rl_ft import files as atomic
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.export.writer import ExportError, Weights, read_record, write_export
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.preflight.checks import check
 
 
 @pytest.fixture

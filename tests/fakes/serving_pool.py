@@ -15,7 +15,6 @@ from typing import Any
 import aiohttp
 from policies import token_of, write_policy
 
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.environment import hosts_of
@@ -26,6 +25,7 @@ from torchtitan_rl_ft.engines.launch import (
     stream_arguments,
 )
 from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest

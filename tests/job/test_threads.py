@@ -3,8 +3,8 @@
 import pytest
 
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.job import threads
 from torchtitan_rl_ft.job.setup import role_specs
+from torchtitan_rl_ft.planning import threads
 from torchtitan_rl_ft.run_folder import RunFolder
 
 

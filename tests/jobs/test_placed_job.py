@@ -12,8 +12,8 @@ import psutil
 import pytest
 from fake_gpus import with_gpus
 
-from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.planning.placement import engine_ranks
 
 JOB = [sys.executable, str(Path(__file__).parents[1] / "fakes" / "placed_job.py")]
 RUN = ["run", "rl_ft.toml", "--job.dump_folder", "run", "--rollout.weight_transport", "disk"]

@@ -12,12 +12,12 @@ import pytest
 import yaml
 from waiting import wait_for
 
-from torchtitan_rl_ft.config.checks import check
-from torchtitan_rl_ft.config.derived.cluster_placement import Host, single_points_of_failure, spread
-from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.planning.cluster_placement import Host, single_points_of_failure, spread
+from torchtitan_rl_ft.planning.placement import devices_needed
+from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

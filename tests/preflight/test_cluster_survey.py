@@ -9,13 +9,13 @@ from dataclasses import replace
 import pytest
 from inprocess_places import PretendRay
 
-from torchtitan_rl_ft.config.checks import check_trainer_host
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage, survey
+from torchtitan_rl_ft.preflight.checks import check_trainer_host
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.supervisor.launchers.base import Needs

@@ -14,13 +14,13 @@ from fake_gpus import with_gpus
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands import check, doctor
-from torchtitan_rl_ft.config.derived.disk import disk_uses
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.engines.launch import SGLangCommands, has_accelerator
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, Gpu, assume_gpus
 from torchtitan_rl_ft.job.setup import role_env, trainer_spec
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.disk import disk_uses
 from torchtitan_rl_ft.platform import torchtitan_cpu
 from torchtitan_rl_ft.preflight import host_check
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.preflight.checks import check
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,10 +6,10 @@ from socket import gethostname
 
 import pytest
 
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.job import Machine
 from torchtitan_rl_ft.events.log import EventList, Kind
+from torchtitan_rl_ft.preflight.checks import check
+from torchtitan_rl_ft.preflight.rules.job import Machine
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot

@@ -3,9 +3,9 @@
 import json
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.config.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.config.rules.model import context, model_directory
 from torchtitan_rl_ft.models.hf_config import read_hf_config
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.preflight.rules.model import context, model_directory
 
 
 def problems(folder, *more):

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from torchtitan_rl_ft.config.checks import check
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays, seal
 from torchtitan_rl_ft.samples import Sample

@@ -20,9 +20,9 @@ from torchtitan_rl_ft.chaos.plan import (
 from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.placement import spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
+from torchtitan_rl_ft.planning.placement import spare_groups
 
 LEFT_OUT = {
     DebugMode.TRAIN_ONLY: ("engine", "serving", "gateway", "relay", "source", "environment"),

@@ -7,17 +7,17 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from torchtitan_rl_ft.config.checks import check_trainer_host
-from torchtitan_rl_ft.config.derived.disk import disk_uses
-from torchtitan_rl_ft.config.derived.memory import GIB
-from torchtitan_rl_ft.config.derived.placement import devices_needed
-from torchtitan_rl_ft.config.derived.step_time import FILL, step_time
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.disk import disk_uses
+from torchtitan_rl_ft.planning.memory import GIB
+from torchtitan_rl_ft.planning.placement import devices_needed
+from torchtitan_rl_ft.planning.step_time import FILL, step_time
 from torchtitan_rl_ft.preflight import host_check, plan
+from torchtitan_rl_ft.preflight.checks import check_trainer_host
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 MAX_GPUS = 4096

@@ -6,14 +6,13 @@ from collections.abc import Callable, Iterator
 
 from torchtitan_rl_ft.commands.check import costs
 from torchtitan_rl_ft.commands.findings import Finding
-from torchtitan_rl_ft.config import checks
-from torchtitan_rl_ft.config.derived.placement import devices_needed
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.preflight import cluster, plan
+from torchtitan_rl_ft.planning.placement import devices_needed
+from torchtitan_rl_ft.preflight import checks, cluster, plan
 from torchtitan_rl_ft.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode

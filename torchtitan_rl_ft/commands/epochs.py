@@ -6,13 +6,13 @@ import os
 import sqlite3
 
 from torchtitan_rl_ft.commands.preview import opened
-from torchtitan_rl_ft.config import checks
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import COMMAND_LINE, Resolved
 from torchtitan_rl_ft.data.records import DataNotFound
+from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.rollout.input_checks import Warn
 
 EPOCHS, STEPS = "rl.epochs", "training.steps"

@@ -19,7 +19,6 @@ from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.data_defaults import NUMBERED_ROWS
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.rules.evaluation import require_context
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.loading import describe_error
@@ -29,6 +28,7 @@ from torchtitan_rl_ft.plugins.protocols import (
     Prompt,
     Response,
 )
+from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import describe_prompt, open_rewards
 from torchtitan_rl_ft.rollout import plugins

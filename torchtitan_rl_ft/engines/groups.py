@@ -12,9 +12,9 @@ from torchtitan_rl_ft.config.derived.groups import (
     slot_groups,
     takes_versions,
 )
-from torchtitan_rl_ft.config.derived.placement import engine_positions
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.roles import EngineRole
+from torchtitan_rl_ft.planning.placement import engine_positions
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Protocol
 
 from torchtitan_rl_ft.config.derived.groups import takes_versions, transfer_backend_of
-from torchtitan_rl_ft.config.derived.placement import engine_ranks
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.context_length import widened_context
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.engines.environment import PROGRAMS, EngineHost, host_prob
 from torchtitan_rl_ft.engines.groups import SlotPlan, slot_plan
 from torchtitan_rl_ft.host.gpus import expects_gpus
 from torchtitan_rl_ft.host.ports import HOST
+from torchtitan_rl_ft.planning.placement import engine_ranks
 from torchtitan_rl_ft.platform import (
     sglang_cpu,
     sglang_fork_server,

@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
-from torchtitan_rl_ft.config.derived.placement import engine_arguments, has_pipeline
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout
 from torchtitan_rl_ft.engines.drain import NotIdle, drain_and_flush
 from torchtitan_rl_ft.engines.engine import Engine
@@ -16,6 +15,7 @@ from torchtitan_rl_ft.engines.records import MemoryState
 from torchtitan_rl_ft.engines.shared import Shared, Target
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.planning.placement import engine_arguments, has_pipeline
 from torchtitan_rl_ft.weights.installer import Installed, Installer, InstallFailed
 from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 from torchtitan_rl_ft.weights.proof import Proof

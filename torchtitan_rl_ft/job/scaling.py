@@ -15,8 +15,6 @@ import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
-from torchtitan_rl_ft.config.derived.cluster_needs import shape_of
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
@@ -26,6 +24,8 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.job.setup import trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
+from torchtitan_rl_ft.planning.cluster_needs import shape_of
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import (
     Answer,

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.host.storage import mount_warnings, sharing_problem, witho
 from torchtitan_rl_ft.job import resuming, transport
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.session import SERVING, Session
-from torchtitan_rl_ft.job.threads import thread_env
+from torchtitan_rl_ft.planning.threads import thread_env
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder

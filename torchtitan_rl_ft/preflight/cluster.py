@@ -9,12 +9,11 @@ import sys
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.concurrency.tasks import race
-from torchtitan_rl_ft.config import checks
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.session import Session
-from torchtitan_rl_ft.preflight import plan
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.preflight import checks, plan
 from torchtitan_rl_ft.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.supervisor import autoscaling

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.rules.cluster import address_problem
+from torchtitan_rl_ft.preflight.rules.cluster import address_problem
 
 CONNECT_TIMEOUT_S = 5
 

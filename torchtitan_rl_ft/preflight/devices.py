@@ -6,13 +6,13 @@ import json
 import os
 
 from torchtitan_rl_ft.config.derived.groups import slot_groups
-from torchtitan_rl_ft.config.derived.placement import devices_needed, engine_positions, place
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host.gpus import ON_GPUS_ENV, only, visible_gpus
+from torchtitan_rl_ft.planning.placement import devices_needed, engine_positions, place
 from torchtitan_rl_ft.session_folder import SessionFolder
 
 GPUS_FILE = "gpus.json"

@@ -11,9 +11,7 @@ from collections import defaultdict
 from pathlib import Path
 from shutil import disk_usage
 
-from torchtitan_rl_ft.config.checks import CheckReport
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.disk import DiskUse, disk_uses
 from torchtitan_rl_ft.config.derived.groups import slot_groups
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -23,7 +21,9 @@ from torchtitan_rl_ft.engines import environment
 from torchtitan_rl_ft.host import open_files, process
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.disk import DiskUse, disk_uses
 from torchtitan_rl_ft.preflight import plan
+from torchtitan_rl_ft.preflight.checks import CheckReport
 from torchtitan_rl_ft.preflight.devices import settle_device
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 import msgspec
 
-from torchtitan_rl_ft.config.derived import cluster_placement
-from torchtitan_rl_ft.config.derived.cluster_placement import Host, Nodes, Spread
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.rules.cluster import spanning_problem
+from torchtitan_rl_ft.planning import cluster_placement
+from torchtitan_rl_ft.planning.cluster_placement import Host, Nodes, Spread
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
 
 MORE_ROOM = (
     "add nodes or wait longer for them (cluster.join_timeout_s), or lower rollout.engines, "

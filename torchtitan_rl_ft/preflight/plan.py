@@ -10,13 +10,10 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from torchtitan_rl_ft.config.derived import memory
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import slot_groups, takes_versions
 from torchtitan_rl_ft.config.derived.lora import job_lora
-from torchtitan_rl_ft.config.derived.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
-from torchtitan_rl_ft.config.derived.placement import devices_needed, place, trainer_names
 from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
@@ -25,6 +22,9 @@ from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning import memory
+from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
+from torchtitan_rl_ft.planning.placement import devices_needed, place, trainer_names
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.preflight.layout import ClusterLayout

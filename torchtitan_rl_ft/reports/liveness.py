@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 
 from torchtitan_rl_ft import files
-from torchtitan_rl_ft.config.derived import cluster_plan
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.planning import cluster_plan
 from torchtitan_rl_ft.run_folder import RunFolder
 
 SUPERVISOR = "supervisor"

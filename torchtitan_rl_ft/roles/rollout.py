@@ -16,7 +16,6 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, jo
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.rules.evaluation import require_context
 from torchtitan_rl_ft.data import run_date
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events import types as ev
@@ -36,6 +35,7 @@ from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.loop_beats import beating
+from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.reports.sinks import sinks_of

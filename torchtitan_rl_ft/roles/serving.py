@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 import aiohttp
 
 from torchtitan_rl_ft.concurrency.tasks import race
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, trained_dtype
@@ -38,6 +37,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.job.session import claim_of, kept_after
 from torchtitan_rl_ft.liveness.loop_beats import beating
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.preflight.devices import record_gpus
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc import server

@@ -17,7 +17,6 @@ from pathlib import Path
 
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived import start_state
-from torchtitan_rl_ft.config.derived.placement import slot_ranks, spare_groups
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
@@ -32,6 +31,7 @@ from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job import transport
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.planning.placement import slot_ranks, spare_groups
 from torchtitan_rl_ft.preflight import cluster, host_check, plan
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME

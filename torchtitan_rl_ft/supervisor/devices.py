@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchtitan_rl_ft.config.derived.placement import place
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.host.gpus import Gpu, only
+from torchtitan_rl_ft.planning.placement import place
 
 
 class TrainerDevices:

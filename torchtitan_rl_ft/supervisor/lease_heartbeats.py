@@ -2,8 +2,8 @@
 exit.
 
 The server runs with a short timeout. The lighthouse role sends it heartbeats on behalf of every
-group whose lease (liveness/leases.py) holds. A group that has ended drops out after the short timeout,
-and a silent one only after `fault_tolerance.heartbeat_timeout_ms`.
+group whose lease (liveness/leases.py) holds. A group that has ended drops out after the short
+timeout, and a silent one only after `fault_tolerance.heartbeat_timeout_ms`.
 """
 
 from __future__ import annotations

@@ -1,40 +1,5 @@
-"""Where the roles of a job start on a cluster. The supervisor decides, and serving reads it."""
+"""The released import path of `planning/cluster_plan.py`."""
 
-from __future__ import annotations
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 
-import msgspec
-
-from torchtitan_rl_ft.files import write_atomic
-from torchtitan_rl_ft.run_folder import RunFolder
-
-FILE = "cluster.json"
-
-
-class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
-    head_address: str
-    """The address at which nodes reach the roles of the host that runs the job."""
-
-    resource: str
-    """The Ray resource of which each rank takes one unit: "GPU" or "CPU"."""
-
-    nodes_per_group: int = 1
-    nodes: dict[str, list[str]] = {}
-    """The nodes of each replica group, standby and engine. A role starts elsewhere if they are
-    gone or full."""
-
-    left_out: list[str] = []
-    """The roles for which the nodes of `node_ids` have no room."""
-
-    node_ids: list[str] = []
-
-    def allows(self, role: str, node_id: str) -> bool:
-        """A role that was left out waits for a new node, or it would take another role's place."""
-        return role not in self.left_out or node_id not in self.node_ids
-
-    def write(self, folder: RunFolder) -> None:
-        write_atomic(folder.path / FILE, msgspec.json.format(msgspec.json.encode(self), indent=1))
-
-    @classmethod
-    def read(cls, folder: RunFolder) -> ClusterPlan:
-        """Raises OSError."""
-        return msgspec.json.decode((folder.path / FILE).read_bytes(), type=cls)
+__all__ = ["ClusterPlan"]

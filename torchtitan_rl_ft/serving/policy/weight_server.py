@@ -14,10 +14,10 @@ from typing import Any, NoReturn, TypeVar
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.concurrency.tasks import race
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.engines.shared import Shared
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, Process, ProcessSpec
 from torchtitan_rl_ft.supervisor.sidecar import Sidecar

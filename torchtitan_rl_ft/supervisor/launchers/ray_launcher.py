@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.supervisor.launchers.base import (
     Needs,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices

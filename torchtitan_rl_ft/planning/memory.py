@@ -1,0 +1,217 @@
+"""Estimates the peak memory of a trainer rank and of an engine from the model's dimensions.
+
+benchmarks/memory_estimate.py compares the estimates with real jobs on the CPU. The constants for
+GPUs are allowances, not measurements.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Self
+
+from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
+from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.derived.windows import in_windows
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.placement import engine_arguments, engine_ranks
+from torchtitan_rl_ft.platform import sglang_cpu
+
+GIB = 1 << 30
+
+CPU_TRAINER_PROCESS = GIB // 2
+CPU_ENGINE_PROCESS = 5 * GIB // 4
+"""With its fork server, and the freed memory that it keeps for reuse."""
+
+GPU_PROCESS = 3 * GIB
+"""The host memory of a process that has loaded CUDA's libraries."""
+
+GPU_CONTEXT = GIB
+"""What a process keeps on its GPU even after it has released its tensors."""
+
+GPU_WORKSPACE = 2 * GIB
+"""NCCL's buffers, kernels' workspaces and an engine's CUDA graphs."""
+
+FRAGMENTATION = 0.1
+STATIC_FRACTION = 0.8
+"""Assumed without `--mem-fraction-static`, which SGLang then derives from the GPU."""
+
+CPU_LOSS_CHUNK, GPU_LOSS_CHUNK = 256, 1024
+"""The tokens whose logits exist at a time (trainer/losses/packed_loss.py)."""
+
+LOSS_BYTES_PER_LOGIT = 21
+"""Within one chunk, as benchmarks/loss_memory.py measures it: float32 logits, their tempered copy,
+the softmax and gradients."""
+
+ENTROPY_BYTES_PER_LOGIT = 8
+
+EXPERT_IMBALANCE = 2
+"""With expert parallelism, the busiest rank is assumed to get this multiple of an even share."""
+
+RECURRENT_ROWS = 2
+"""A recurrent layer runs on up to this many times a row's tokens (models/packed_layers.py)."""
+
+CPU_STATES = 64
+"""The recurrent states of an engine on a CPU (platform/sglang_cpu_qwen3_5.py)."""
+
+STATE_RATIO = 0.9
+"""SGLang's default for `--mamba-full-memory-ratio`."""
+
+
+@dataclass(frozen=True)
+class Memory:
+    """Bytes by what they hold. On the CPU everything is host memory."""
+
+    device: dict[str, int] = field(default_factory=dict)
+    """On each GPU."""
+
+    host: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def device_bytes(self) -> int:
+        return sum(self.device.values())
+
+    @property
+    def host_bytes(self) -> int:
+        return sum(self.host.values())
+
+    def part(self, nodes: int) -> Self:
+        """What one of a role's `nodes` holds."""
+        return replace(self, host={name: size // nodes for name, size in self.host.items()})
+
+
+def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
+    """One rank during a full micro-batch. Its host memory includes the largest copies of its state
+    that can exist at once."""
+    ft, rollout, rl = job.sections.fault_tolerance, job.sections.rollout, job.sections.rl
+    shards = ft.ranks_per_group // job.get("parallelism.data_parallel_replicate_degree")
+    weights = model.parameters * item_bytes(job.get("training.dtype")) // shards
+    adapter = 4 * model.adapter // ft.ranks_per_group  # always in float32
+    trained = adapter or weights
+    state = {"parameters": weights + adapter, "gradients": trained, "optimizer": 2 * trained}
+    saved = 3 * trained
+    if rl.kl_coef > 0 and (rl.kl_reference or not adapter):
+        state["reference model"] = weights
+    if in_windows(ft):  # the state at the window's start, outer momentum and streamed fragments
+        extra = (ft.semi_sync_method == "diloco" and ft.outer_momentum > 0) + (ft.num_fragments > 1)
+        state["semi-sync"] = saved + extra * trained
+    copies = {}
+    if job.get("checkpoint.enable") and job.get("checkpoint.async_mode") != "disabled":
+        copies["copy for saving"] = saved
+    if rl.updates_per_batch > 1:
+        copies["copy for undoing updates"] = saved
+    step = _step(job, model, on_gpu)
+    if not on_gpu:
+        return Memory(host={"process": CPU_TRAINER_PROCESS} | state | step | copies)
+    if job.get("training.enable_cpu_offload"):
+        copies, state = copies | state, {}
+    elif rollout.placement == "colocated":
+        copies["offloaded state"] = sum(state.values()) - state["gradients"]
+    tensors = state | step
+    runtime = GPU_CONTEXT + GPU_WORKSPACE + int(FRAGMENTATION * sum(tensors.values()))
+    return Memory(tensors | {"runtime": runtime}, {"process": GPU_PROCESS} | copies)
+
+
+def _step(job: Resolved, model: ModelSize, on_gpu: bool) -> dict[str, int]:
+    """What exists only during the forward and backward passes."""
+    precision = "training.mixed_precision_param"
+    size = item_bytes(job.get(precision)) if on_gpu or job.is_set(precision) else 4
+    tensor = job.get("parallelism.tensor_parallel_degree")
+    tokens = job.get("training.local_batch_size") * job.get("training.seq_len")
+    chunk = min(tokens, GPU_LOSS_CHUNK if on_gpu else CPU_LOSS_CHUNK)
+    logit = LOSS_BYTES_PER_LOGIT + ENTROPY_BYTES_PER_LOGIT * bool(job.sections.rl.entropy_coef)
+    found = {
+        "activations": tokens * _activations(job, model, size) * size // tensor,
+        # Each chunk computes a gradient of the whole output layer, unless that is frozen.
+        "loss": chunk * model.vocab_size * logit + (0 if model.adapter else model.head * size),
+    }
+    if model.adapter:
+        found["unsharded adapter"] = 8 * model.adapter
+    if on_gpu or job.sections.fault_tolerance.ranks_per_group > 1:
+        # FSDP gathers the embedding, the head and two layers, and reduces gradients in float32.
+        experts, degree = model.in_experts // model.layers, job.get(EXPERT_DEGREE)
+        gathered = (model.outside_layers + 2 * (model.per_layer - experts)) // tensor
+        gathered += 2 * experts // (degree if degree > 1 else tensor)
+        found["unsharded layers"] = gathered * (2 * size + (0 if model.adapter else 4))
+    return found
+
+
+def _activations(job: Resolved, model: ModelSize, size: int) -> int:
+    """The values of `size` bytes that one token keeps for the backward pass."""
+    attention = model.q_dim + model.kv_dim
+    recurrent = RECURRENT_ROWS * model.recurrence.activation_bytes(size) // size
+    hidden, routed = model.hidden_dim, 0
+    if model.experts:  # a copy of the token goes to each expert, and returns in float32
+        copies = model.experts.active * (EXPERT_IMBALANCE if job.get(EXPERT_DEGREE) > 1 else 1)
+        hidden, routed = copies * hidden, copies * model.dim * (1 + 4 // size)
+    layer = 6 * model.dim + max(4 * attention, recurrent) + 4 * hidden + routed
+    kept = {
+        "none": layer,
+        "full": model.dim,
+        # The layer's input, the attention's output and every second matrix product.
+        "selective": 2 * model.dim + model.q_dim + max(attention, recurrent // 4) + hidden,
+        "memory_budget": int(layer * job.get("activation_checkpoint.memory_budget")),
+    }[job.get("activation_checkpoint.mode")]
+    return model.layers * kept + 2 * layer  # one layer is recomputed, and has gradients
+
+
+@dataclass(frozen=True)
+class EngineMemory(Memory):
+    """`device` is the least that works: the KV cache holds one sample of the greatest length. An
+    engine enlarges the cache until it and the weights fill `static_fraction` of the GPU."""
+
+    token_bytes: int = 0
+    """The KV cache of one token, on each GPU."""
+
+    static_fraction: float = STATIC_FRACTION
+    state_ratio: float = 0.0
+    """The room for the states of recurrent layers, relative to the KV cache."""
+
+    def cache_tokens(self, gpu_bytes: int) -> int:
+        room = self.static_fraction * (gpu_bytes - GPU_CONTEXT) - self.device["weights"]
+        return max(0, int(room / (1 + self.state_ratio)) // self.token_bytes)
+
+
+def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool) -> EngineMemory:
+    """One engine with all its processes."""
+    rollout = job.sections.rollout
+    arguments = _engine_arguments(job, group, on_gpu)
+    size = item_bytes(option(arguments, ("--dtype",)))
+    ranks = engine_ranks(arguments)
+    shards = engine_ranks([*arguments, "--dp-size=1"])
+    weights = model.published * size // shards
+    token = 2 * max(1, model.layers - model.recurrence.layers) * model.kv_dim * size // shards
+    state = model.recurrence.state_bytes // shards
+    if not on_gpu:
+        cache = token * _number(arguments, "--max-total-tokens", 0)
+        cache += state * _number(arguments, "--max-mamba-cache-size", CPU_STATES)
+        each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)}
+        return EngineMemory(host={name: ranks * n for name, n in each.items()})
+    cache = token * rollout.longest_sample + state
+    host = {"processes": (1 + ranks) * GPU_PROCESS}
+    if rollout.placement == "colocated" and group.role == "frozen":
+        host["offloaded weights"] = ranks * weights
+    return EngineMemory(
+        {"weights": weights, "KV cache": cache, "runtime": GPU_CONTEXT + GPU_WORKSPACE},
+        host,
+        token,
+        _number(arguments, "--mem-fraction-static", STATIC_FRACTION),
+        max(0, _number(arguments, "--mamba-full-memory-ratio", STATE_RATIO)) if state else 0.0,
+    )
+
+
+def _engine_arguments(job: Resolved, group: EngineGroup, on_gpu: bool) -> list[str]:
+    own = engine_arguments(job.sections.rollout, group)
+    return own if on_gpu else [*sglang_cpu.ARGUMENTS, *own]
+
+
+def _number(arguments: list[str], name: str, default: float) -> float:
+    try:
+        return float(option(arguments, (name,)) or default)
+    except ValueError:  # SGLang reports it
+        return default
+
+
+def item_bytes(dtype: str | None) -> int:
+    return 4 if dtype in ("float32", "float") else 2

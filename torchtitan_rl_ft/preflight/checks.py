@@ -1,0 +1,119 @@
+"""Runs the rules in `rules/` on a job. They do not import torch; `deep_checks.py` does."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.preflight.rules import (
+    cluster,
+    data,
+    engine_packages,
+    engines,
+    environment,
+    evaluation,
+    groups,
+    journaling,
+    learning,
+    lora,
+    model,
+    observing,
+    recovery,
+    replica_groups,
+    sizes,
+    suspicious,
+    unused_keys,
+    weights,
+)
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
+
+INPUT_RULES = (
+    learning.plug_ins,
+    model.model_directory,
+    data.data_section,
+    evaluation.problems,
+    environment.problems,
+)
+
+RULES = (
+    CheckedJob.declared_ranges,
+    replica_groups.torchft_installed,
+    replica_groups.replica_groups,
+    replica_groups.timeouts,
+    replica_groups.semi_sync,
+    sizes.parallelism,
+    sizes.expert_parallelism,
+    sizes.batch,
+    sizes.lengths,
+    learning.algorithm,
+    learning.optimizer,
+    *INPUT_RULES,
+    model.context,
+    lora.problems,
+    engines.serving,
+    engines.secrets,
+    engines.router,
+    engines.external_engines,
+    engine_packages.memory_saver,
+    engine_packages.transfer_backend,
+    groups.engine_group_tables,
+    groups.min_engines,
+    groups.engine_gpus,
+    groups.placement,
+    cluster.on_ray,
+    journaling.resumable,
+    journaling.saved_optimizer,
+    journaling.dump_files,
+    journaling.debug_modes,
+    recovery.early_exits,
+    recovery.standby_trainers,
+    recovery.phase_timeouts,
+    recovery.numeric_guards,
+    recovery.chaos,
+    weights.transport,
+    weights.holders,
+    observing.otel,
+    observing.metric_sinks,
+    observing.profiles,
+    unused_keys.problems,
+)
+
+
+@dataclass(frozen=True)
+class CheckReport:
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def check_weights(resolved: Resolved) -> list[str]:
+    """The problems in [weights], for `torchtitan doctor`."""
+    job = CheckedJob(resolved, Machine())
+    return [*job.declared_ranges("weights"), *weights.holders(job)]
+
+
+def check_trainer_host(resolved: Resolved) -> list[str]:
+    """The problems of starting the job's trainers on this machine, or on its nodes."""
+    return list(replica_groups.nccl_devices(CheckedJob(resolved, Machine())))
+
+
+def check_inputs(resolved: Resolved) -> CheckReport:
+    """Checks the model, the data, the environment and the plug-ins, for `torchtitan preview`."""
+    job = CheckedJob(resolved, Machine())
+    ranges = job.declared_ranges("data", "rl", "environment")
+    problems = [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
+    warnings = [w for rules in (environment, evaluation, model) for w in rules.warnings(job)]
+    return CheckReport(problems, warnings)
+
+
+def check(
+    resolved: Resolved, machine: Machine | None = None, *, starting: bool = False
+) -> CheckReport:
+    """All problems and warnings. With `starting`, the job's input files must exist."""
+    job = CheckedJob(resolved, machine or Machine(), starting)
+    problems = [problem for rule in RULES for problem in rule(job)]
+    warnings = [
+        w
+        for rules in (suspicious, unused_keys, evaluation, cluster, environment, model, lora)
+        for w in rules.warnings(job)
+    ]
+    return CheckReport(problems, warnings)

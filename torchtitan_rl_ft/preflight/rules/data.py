@@ -1,0 +1,60 @@
+"""Rules of the `[data]` section that do not read the files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from torchtitan_rl_ft.config.sections.data import DataSection, paths_of
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob
+
+# What TOML makes of "data\train.csv", "\boxed{}" and "\frac".
+_LOST_BACKSLASH = {
+    "path": r"[\0-\x1f]",
+    "eval_path": r"[\0-\x1f]",
+    **dict.fromkeys(
+        ("system_prompt", "prompt_template"), r"[\x08\x1b\f\r][a-z]|\t(imes|heta|ext\w*\{)"
+    ),
+}
+_QUOTES = "a backslash in double quotes became a control character; use 'single quotes'"
+_CHAT_KEYS = ("system_prompt", "chat_template_kwargs", "apply_chat_template")
+"""They apply to every episode, wherever its row comes from."""
+
+
+def data_section(job: CheckedJob) -> Iterator[str]:
+    data = job.resolved.sections.data
+    if data.prompt_key not in ("", "none") and data.prompt_key == data.answer_key:
+        yield job.broken(
+            "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"
+        )
+    if data.prompt_key and data.prompt_template:
+        yield job.broken(
+            "the template names the prompt's columns; unset data.prompt_key",
+            "data.prompt_key",
+            "data.prompt_template",
+        )
+    try:
+        "a".encode(data.encoding or "utf-8")
+    except (LookupError, ValueError):
+        yield job.broken('unknown text encoding (examples: "cp1251", "gbk")', "data.encoding")
+    if data.eval_subset and not (data.eval_path or data.eval_split):
+        yield job.broken("set data.eval_path or data.eval_split too", "data.eval_subset")
+    for key, pattern in _LOST_BACKSLASH.items():
+        if re.search(pattern, "".join(getattr(data, key))):
+            yield job.broken(_QUOTES, f"data.{key}")
+        for i, table in enumerate(data.eval_sets):
+            if re.search(pattern, "".join(getattr(table, key, ""))):
+                origin = job.resolved.origins["data.eval_sets"]
+                yield f"{_QUOTES}: data.eval_sets[{i}].{key} ({origin})"
+    paths = [("path", data.path), ("eval_path", data.eval_path)]
+    for key, value in paths + [("eval_sets", table.path) for table in data.eval_sets]:
+        if value == [] or "" in paths_of(value):
+            yield job.broken("a list of paths needs at least one, and no empty one", f"data.{key}")
+    if data.path == "":
+        if job.resolved.sections.rl.epochs:
+            yield job.broken("only data.path has a known size; use training.steps", "rl.epochs")
+        default = DataSection()
+        used = _CHAT_KEYS if job.resolved.sections.environment.key else ()
+        for key in DataSection.__dataclass_fields__:
+            if key not in used and getattr(data, key) != getattr(default, key):
+                yield job.broken("this key has no effect without data.path", f"data.{key}")

@@ -1,0 +1,67 @@
+"""SGLang arguments that the job's engines cannot run with."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments, option
+from torchtitan_rl_ft.planning.placement import DEVICE_OPTIONS
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob
+
+SHARED = "rollout.engine_args"
+
+
+def problems(job: CheckedJob) -> Iterator[str]:
+    """These messages do not repeat the arguments, which may hold a secret."""
+    rollout, origins = job.resolved.sections.rollout, job.resolved.origins
+    found = []
+    for i, group in enumerate(engine_groups(rollout)):
+        updated = takes_versions(group)
+        shared = list(_problems(rollout.engine_args, updated))
+        for problem in _problems([*rollout.engine_args, *group.engine_args], updated):
+            path = SHARED if problem in shared else f"rollout.groups[{i}].engine_args"
+            found.append(f"{path} {problem} ({origins[path.partition('[')[0]]})")
+    yield from dict.fromkeys(found)
+
+
+def warnings(job: CheckedJob) -> Iterator[str]:
+    rollout = job.resolved.sections.rollout
+    longest = rollout.max_prompt_tokens + rollout.max_response_tokens
+    for group in filter(takes_versions, engine_groups(rollout)):
+        arguments = SGLangArguments.if_readable([*rollout.engine_args, *group.engine_args])
+        context = arguments.context_length() if arguments else None
+        if context is not None and context < longest:
+            yield job.broken(
+                f"group {group.name} rejects the longest prompts, because its --context-length of "
+                f"{context} leaves no room for their responses; raise it to {longest}",
+                "rollout.max_prompt_tokens",
+                "rollout.max_response_tokens",
+            )
+
+
+def _problems(words: Sequence[str], takes_versions: bool) -> Iterator[str]:
+    try:
+        arguments = SGLangArguments(words)
+    except ValueError as e:
+        yield f"is invalid: {e}"
+        return
+    for name in ("--api-key", "--admin-api-key"):
+        if arguments.value(name) is not None:
+            yield (
+                f"contains {name}: secrets do not belong in a configuration; the job sets the "
+                "engines' key"
+            )
+    for name in (*DEVICE_OPTIONS, "--dtype"):  # other processes read these, without the file
+        if arguments.value(name) is not None and option(words, (name,)) is None:
+            yield f"has {name} in its --config file: move it into the list itself"
+    if takes_versions and (found := arguments.quantization()):
+        yield (
+            f"contains {found}: FP8 and other quantized engines cannot load new policy versions; "
+            "remove it, or give it only to a frozen group"
+        )
+    if takes_versions and (found := arguments.draft_model()):
+        yield (
+            f"contains {found}: engines with a draft model cannot load new policy versions; "
+            "remove it, or use --speculative-algorithm NGRAM"
+        )

@@ -1,0 +1,106 @@
+"""The algorithm, its plug-ins and the optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from torchtitan_rl_ft.config.derived.plugin_spec import (
+    BUILT_IN_REWARDS,
+    FORMS,
+    PluginSpec,
+    reward_specs,
+)
+from torchtitan_rl_ft.config.overlay import FLAT_OPTIMIZER
+from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob
+
+
+def algorithm(job: CheckedJob) -> Iterator[str]:
+    rl = job.resolved.sections.rl
+    if rl.mode != "sync" and rl.max_policy_age == 0:
+        yield job.broken(
+            f"{rl.mode} mode trains on samples from earlier policy versions, so max_policy_age "
+            "must be at least 1",
+            "rl.mode",
+            "rl.max_policy_age",
+        )
+    loss = rl.loss_function or rl.loss
+    if rl.ratio_cap < 1 + rl.clip_ratio_high and loss in ("grpo", "gspo"):
+        yield job.broken(
+            "ratio_cap must be at least 1 + clip_ratio_high, or it would replace the upper clip",
+            "rl.ratio_cap",
+            "rl.clip_ratio_high",
+        )
+    if rl.clip_ratio_low == 1 and loss in ("grpo", "gspo", "tis"):
+        yield job.broken("only cispo allows clip_ratio_low = 1", "rl.clip_ratio_low", "rl.loss")
+    if rl.updates_per_batch > 1 and job.resolved.sections.fault_tolerance.semi_sync_method:
+        yield job.broken(
+            "semi-sync training splits a batch itself; set fault_tolerance.sync_steps instead of "
+            "updates_per_batch",
+            "rl.updates_per_batch",
+            "fault_tolerance.semi_sync_method",
+        )
+    elif rl.updates_per_batch > rl.groups_per_step > 0:
+        yield job.broken(
+            "an update trains whole prompt groups, so updates_per_batch must be at most "
+            "groups_per_step",
+            "rl.updates_per_batch",
+            "rl.groups_per_step",
+        )
+    if rl.clip_against == "engine" and not job.resolved.can_clip_against_engine:
+        yield job.broken(
+            'LoRA and several updates per batch need clip_against = "trainer"', "rl.clip_against"
+        )
+    if rl.dynamic_sampling and rl.samples_per_prompt == 1:
+        yield job.broken(
+            "dynamic sampling compares the rewards of a prompt, so it needs at least 2 samples",
+            "rl.dynamic_sampling",
+            "rl.samples_per_prompt",
+        )
+    if rl.overlong_buffer_tokens > job.resolved.sections.rollout.max_response_tokens:
+        yield job.broken(
+            "overlong_buffer_tokens must be at most max_response_tokens",
+            "rl.overlong_buffer_tokens",
+            "rollout.max_response_tokens",
+        )
+
+
+def plug_ins(job: CheckedJob) -> Iterator[str]:
+    rl = job.resolved.sections.rl
+    rewards = reward_specs(rl.reward)
+    if not rewards and not job.resolved.sections.environment.sets_task:
+        rewards = [""]
+    yield from _plug_in(job, "rl.data_source", rl.data_source)
+    for reward in rewards:
+        yield from _plug_in(job, "rl.reward", reward)
+    for path in ("rl.filter", "rl.loss_function", "rl.advantage_function"):
+        if spec := job.resolved.get(path):
+            yield from _plug_in(job, path, spec)
+    if len(rl.reward_weights) not in (0, len(rewards)):
+        yield job.broken("give one weight for each reward", "rl.reward_weights", "rl.reward")
+
+
+def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[str]:
+    spec = PluginSpec.parse(text)
+    if not spec.valid:
+        built_in = f" (built in: {', '.join(BUILT_IN_REWARDS)})" if path == "rl.reward" else ""
+        if built_in and job.resolved.sections.environment.sets_task:
+            built_in += ", or be [] for the environment's reward alone"
+        yield job.broken(f"{path} must be written {FORMS}{built_in}", path)
+    elif spec.is_file and not job.machine.exists(spec.location):
+        yield job.broken(f"the file {spec.location} does not exist", path)
+
+
+def optimizer(job: CheckedJob) -> Iterator[str]:
+    yield from job.positive("optimizer", "lr", "eps")
+    yield from job.within(NOT_NEGATIVE, "optimizer", "weight_decay")
+    yield from job.within(BELOW_ONE, "optimizer", "beta1", "beta2")
+    yield from job.within(NOT_NEGATIVE, "lr_scheduler", "warmup_steps")
+    given = [f"optimizer.{k}" for k in FLAT_OPTIMIZER if job.resolved.given(f"optimizer.{k}")]
+    groups = job.resolved.get("optimizer.param_groups")
+    if given and len(groups) > 1:
+        yield job.broken(
+            "with several parameter groups, set this value in each group",
+            given[0],
+            "optimizer.param_groups",
+        )

@@ -1,0 +1,79 @@
+"""Rules of the `[lora]` section."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
+from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
+from torchtitan_rl_ft.config.derived.model_folder import has_trainers, preview_folder, source_folder
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS, read_metadata
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.peft import read_config
+from torchtitan_rl_ft.preflight.rules.job import CheckedJob
+
+_REFUSED = {
+    "checkpoint.initial_load_path": "name the base in model.hf_assets_path, and an adapter in "
+    + PATH_KEY,
+    "fault_tolerance.module_fqns_per_model_fragment": "use fault_tolerance.num_fragments",
+    "debug.spmd_typechecking": "turn it off",
+}
+
+
+def problems(job: CheckedJob) -> Iterator[str]:
+    resolved, section = job.resolved, job.resolved.sections.lora
+    if not section.enabled:
+        return
+    cause = PATH_KEY if section.adapter_path else "lora.rank"
+    for key, remedy in _REFUSED.items():
+        if resolved.get(key):
+            yield job.broken(f"LoRA does not work with {key}; {remedy}", key, cause)
+    if resolved.get(backend := "parallelism.spmd_backend") != "spmd_types":
+        yield job.broken('LoRA needs the back end "spmd_types"', backend, cause)
+    if has_trainers(resolved):
+        yield from _misfits(job)
+    elif section.adapter_path:
+        rule = "only trainers apply an adapter; name a merged model in model.hf_assets_path"
+        yield job.broken(rule, PATH_KEY, "rollout.debug_mode")
+
+
+def _misfits(job: CheckedJob) -> Iterator[str]:
+    """A hub model is compared with the adapter when it is fetched."""
+    resolved = job.resolved
+    try:
+        if path := resolved.get(PATH_KEY):
+            read_config(Path(path))
+    except (ModelConfigError, OSError) as e:
+        yield f"{resolved.where(PATH_KEY)}: {e}"
+        return
+    # The rules of [model] report its own problems.
+    with tempfile.TemporaryDirectory() as scratch, contextlib.suppress(ModelConfigError):
+        tiny = not resolved.sections.model.hf_assets_path
+        folder = preview_folder(resolved, Path(scratch)) if tiny else source_folder(resolved)
+        try:
+            adapter_tokenizer(resolved)
+            job_lora(resolved, folder)
+        except ConfigError as e:
+            yield str(e)
+
+
+def warnings(job: CheckedJob) -> Iterator[str]:
+    resolved, section = job.resolved, job.resolved.sections.lora
+    for key in () if section.enabled else ("lora.alpha", "lora.targets"):
+        if resolved.get(key):
+            yield f"{resolved.where(key)} has no effect with {resolved.where('lora.rank')}"
+    with contextlib.suppress(ModelConfigError, OSError):  # a problem
+        if section.adapter_path and read_config(Path(section.adapter_path)).get("lora_dropout"):
+            rule = "the adapter's lora_dropout is not applied, since engines sample without it"
+            yield job.broken(rule, PATH_KEY)
+    with contextlib.suppress(ConfigError, ModelConfigError, OSError):  # the resume reports it
+        if section.adapter_path and adapter_tokenizer(resolved) is None:
+            own = read_metadata(Path(section.adapter_path), TOKENIZER_PATTERNS)
+            used = read_metadata(source_folder(resolved), list(own))
+            if names := ", ".join(name for name in own if own[name] != used.get(name)):
+                rule = f"this run began without the adapter's {names}, which only a new run uses"
+                yield job.broken(rule, PATH_KEY)
