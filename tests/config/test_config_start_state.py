@@ -119,9 +119,8 @@ def test_a_living_session_is_seen(tmp_path: Path, folder: Path) -> None:
     assert look(tmp_path, folder) == (False, False, True)
 
 
-def test_the_names_are_the_journals() -> None:
-    names = (start_state.CHECKPOINT_MARKER, start_state.JOURNAL_FILE)
-    assert names == (checkpoints.MARKER, database.FILE_NAME)
+def test_the_marker_is_the_journals() -> None:
+    assert start_state.CHECKPOINT_MARKER == checkpoints.MARKER
 
 
 def test_a_real_journal_is_read(tmp_path: Path, folder: Path) -> None:

@@ -18,7 +18,6 @@ import psutil
 import pytest
 from journal_cases import make_ledger, member, record, seal
 
-from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
@@ -33,6 +32,7 @@ from torchtitan_rl_ft.journal.errors import JournalBusy, JournalError, JournalWr
 from torchtitan_rl_ft.journal.members import process_gone
 from torchtitan_rl_ft.journal.protocol import PUBLISH
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.liveness import epochs
 from torchtitan_rl_ft.run_folder import RunFolder
 
@@ -82,7 +82,7 @@ def test_an_exclusive_journal_is_read_while_it_lives_and_after_a_crash(tmp_path,
     owner.seal()
     owner.process.kill()
     owner.process.wait()
-    assert start_state._has_journal(folder / FILE_NAME)
+    assert StoredRun(folder).was_used()
     assert audit(folder).counts["sealed"] == 6
     for exclusive in (True, False):
         with Journal.open(folder, events=EventList(), exclusive=exclusive) as journal:

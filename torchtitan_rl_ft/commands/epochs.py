@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import sqlite3
-
 from torchtitan_rl_ft.commands.preview import opened
-from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import COMMAND_LINE, Resolved
 from torchtitan_rl_ft.data.records import DataNotFound
+from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.rollout.input_checks import Warn
 
@@ -55,19 +52,8 @@ def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved
 
 def _surplus(job: Resolved, batch: int, warn: Warn) -> int:
     """How many more prompts the run's sealed steps hold than steps of this `batch` would."""
-    path = job.run_folder.journal / start_state.JOURNAL_FILE
-    if not journaling(job.sections.rollout) or not os.path.exists(path):
+    if not journaling(job.sections.rollout):
         return 0
-    try:
-        # Format 2 has only `groups`. A journal whose first writer was killed may have neither.
-        table = start_state.journal_value(
-            path, "SELECT min(name) FROM sqlite_master WHERE name IN ('all_groups', 'groups')"
-        )
-        query = (
-            f"SELECT count(*) - {batch} * (SELECT count(*) FROM plan) FROM {table} "
-            "WHERE state = 'sealed'"
-        )
-        return start_state.journal_value(path, query) if table else 0
-    except sqlite3.Error as e:
-        warn(f"cannot read {path} ({e}), so {EPOCHS} assumes that every step had {batch} prompts")
-        return 0
+    assumed = f"so {EPOCHS} assumes that every step had {batch} prompts"
+    stored = StoredRun(job.run_folder.journal, lambda error: warn(f"{error}, {assumed}"))
+    return stored.surplus_groups(batch)

@@ -10,7 +10,6 @@ from typing import Any
 from torchtitan_rl_ft.config.derived.lora import LoraRecord
 from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
-from torchtitan_rl_ft.config.derived.start_state import JOURNAL_FILE
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.export.adapters import write_adapter
@@ -32,6 +31,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.snapshot import superseded_versions
+from torchtitan_rl_ft.journal.stored_run import FILE_NAME as JOURNAL_FILE
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import has_weights

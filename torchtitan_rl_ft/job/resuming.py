@@ -6,18 +6,14 @@ the stored configuration may belong to a start that failed.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 import pickletools
-import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
-from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.model_folder import KEY as MODEL_KEY
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
@@ -35,6 +31,7 @@ from torchtitan_rl_ft.journal.checkpoints import (
 )
 from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch
+from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.hf_config import config_digest, read_hf_config
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout import plugins, settings
@@ -144,7 +141,9 @@ class Resume:
         self._changed = changed_keys(self.earlier, resolved)
         self._checkpoint = _newest_checkpoint(self.earlier, resolved)
         self._saved_step = self._checkpoint[1].step if self._checkpoint else 0
-        self._sealed_step = self._journal("SELECT max(step) FROM plan") or 0
+        continues = journaling(resolved.sections.rollout)
+        self._journal = StoredRun(resolved.run_folder.journal if continues else None)
+        self._sealed_step = self._journal.last_sealed_step()
         note = ResumeNote.read(resolved)
         self._sampled_with = note.sampled_with if note else SampledWith.of(self.earlier)
         self._tempered = self._sampled_with.temperature != SampledWith.of(resolved).temperature
@@ -161,7 +160,7 @@ class Resume:
 
     def note(self) -> ResumeNote | None:
         """Tells rollout which samples to generate again. None without a journal."""
-        if not self._journal("SELECT 1 FROM groups LIMIT 1"):
+        if not self._journal.has_groups():
             return None
         first = self._outdated[0] if self._outdated else None
         return ResumeNote(self._sampled_with, self._saved_step, first)
@@ -170,7 +169,7 @@ class Resume:
         """The changed keys that do not apply in full."""
         job, saved = self._job, self._saved_step
         batches = max(0, self._sealed_step - saved)
-        groups = self._journal("SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')")
+        groups = self._journal.unsealed_groups()
         if self._outdated or self._tempered:
             batches, groups = self._outdated[0] - 1 - saved if self._outdated else 0, 0
         if (batches or groups) and (keys := [k for k in self._changed if k in _IN_SAMPLES]):
@@ -233,10 +232,9 @@ class Resume:
         return None
 
     def _too_long(self, step: int) -> bool:
-        query = f"SELECT {{}} FROM plan JOIN batches ON id = batch_id WHERE step = {step}"
-        batch_id, digest, inline = (
-            self._journal(query.format(c)) for c in ("id", "digest", "payload")
-        )
+        if (stored := self._journal.batch(step)) is None:
+            return False
+        batch_id, digest, inline = stored
         files = BatchFiles(self._job.run_folder.journal / FOLDER_NAME)
         try:
             data = inline or np.memmap(files.path(BatchRef(batch_id, digest or "")), mode="r").data
@@ -248,7 +246,7 @@ class Resume:
     def _check_data(self) -> None:
         """A plug-in source may be costly to open twice, so it is asked only if its keys changed."""
         sections, model = self._job.sections, model_folder(self._job)
-        cursor = self._journal("SELECT cursor FROM source")
+        cursor = self._journal.cursor()
         if cursor is None or not (
             sections.data.path or self._keys("data.path", "rl.data_source", "rl.seed")
         ):
@@ -274,13 +272,6 @@ class Resume:
 
     def _change(self, key: str) -> str:
         return f"{key} = {self._job.get(key)!r} (was {self.earlier.get(key)!r})"
-
-    def _journal(self, query: str) -> Any:
-        if journaling(self._job.sections.rollout):
-            with contextlib.suppress(sqlite3.Error):  # the rollout role reports damage
-                path = self._job.run_folder.journal / start_state.JOURNAL_FILE
-                return start_state.journal_value(path, query)
-        return None
 
 
 def _newest_checkpoint(*jobs: Resolved) -> tuple[Path, Marker] | None:

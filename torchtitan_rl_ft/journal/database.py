@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.files import fsync_dir
-from torchtitan_rl_ft.journal import readers, schema
+from torchtitan_rl_ft.journal import readers, schema, stored_run
 from torchtitan_rl_ft.journal.errors import (
     JournalCorrupt,
     JournalError,
@@ -18,7 +18,7 @@ from torchtitan_rl_ft.journal.errors import (
     JournalWriteError,
 )
 
-FILE_NAME = "journal.sqlite"
+FILE_NAME = stored_run.FILE_NAME
 BUSY_TIMEOUT_S = 30.0
 """How long a write waits while another program, such as a backup, locks the file. A failed write
 ends the run, so this is long, but shorter than recovery.rank_silence_timeout_s."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 from typing import Any
 
-from torchtitan_rl_ft.config.derived import debug_mode, start_state
+from torchtitan_rl_ft.config.derived import debug_mode
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import paths_of
+from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -43,11 +43,7 @@ def open_source(
 
 
 def _cursor(sections: Sections) -> Any:
-    path = RunFolder(sections.job.dump_folder).journal / start_state.JOURNAL_FILE
-    try:
-        return json.loads(start_state.journal_value(path, "SELECT cursor FROM source") or "null")
-    except sqlite3.Error:  # there is none yet; damage is reported when the journal is opened
-        return None
+    return json.loads(StoredRun(RunFolder(sections.job.dump_folder).journal).cursor() or "null")
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:

@@ -5,24 +5,21 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import sqlite3
-from contextlib import closing
 from dataclasses import dataclass
 from enum import StrEnum
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
 from torchtitan_rl_ft.config.derived.session_identity import identify
+from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
 from torchtitan_rl_ft.session_folder import SessionFolder, SessionUnreadable
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
-# Copies of the journal's constants, which this layer cannot import. A test keeps them equal.
+# A copy of the journal's constant, which this layer cannot import. A test keeps them equal.
 CHECKPOINT_MARKER = "commit.json"
-JOURNAL_FILE = "journal.sqlite"
 
 
 class JobStart(StrEnum):
@@ -137,7 +134,7 @@ def observe(resolved: Resolved) -> FolderState:
     return FolderState(
         path=str(folder.path),
         checkpoint=_has_checkpoint(resolved),
-        journal=_has_journal(folder.journal / JOURNAL_FILE),
+        journal=StoredRun(folder.journal).was_used(),
         session_alive=living_serving(folder) is not None
         or SessionFolder(identify(resolved).id).living(),
     )
@@ -164,34 +161,13 @@ def living_serving(folder: RunFolder) -> RoleAddress | None:
 
 def holds_run(resolved: Resolved) -> bool:
     """Whether the run folder holds a checkpoint or a journal that this job would continue."""
-    options, journal = StartOptions.of(resolved), resolved.run_folder.journal / JOURNAL_FILE
+    options, journal = StartOptions.of(resolved), StoredRun(resolved.run_folder.journal)
     return not options.debugging and (
-        _has_checkpoint(resolved) or (options.journaling and _has_journal(journal))
+        _has_checkpoint(resolved) or (options.journaling and journal.was_used())
     )
-
-
-def journal_value(path: Path, query: str) -> Any:
-    """The first value that `query` selects, or None. Raises sqlite3.Error."""
-    # A closed journal has no write-ahead log, and an ordinary reader would create one.
-    options = "mode=ro" if Path(f"{path}-wal").exists() else "mode=ro&immutable=1"
-    with closing(sqlite3.connect(f"{path.as_uri()}?{options}", uri=True, timeout=5.0)) as db:
-        return (db.execute(query).fetchone() or [None])[0]
 
 
 def _has_checkpoint(resolved: Resolved) -> bool:
     # The marker is written last: a folder without it is an incomplete save.
     folder = resolved.run_folder.path / resolved.get("checkpoint.folder")
     return any(folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
-
-
-def _has_journal(path: Path) -> bool:
-    """True unless the journal is missing or was never written to by a run."""
-    if not path.exists():
-        return False
-    try:
-        return bool(journal_value(path, "SELECT EXISTS (SELECT 1 FROM groups)"))
-    except sqlite3.OperationalError as e:
-        # The writer was killed before it created the tables, or it lives and holds the lock.
-        return "no such table" not in str(e)
-    except sqlite3.DatabaseError:
-        return True  # damaged: opening the journal reports the remedy

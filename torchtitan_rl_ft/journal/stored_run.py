@@ -1,0 +1,95 @@
+"""Reads what a starting job needs to know from the journal of its run, without changing a file.
+
+This module imports nothing else of the package, so that `config/` can use it. To read the journal
+of a running job, use `snapshot.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+FILE_NAME = "journal.sqlite"
+
+
+class StoredBatch(NamedTuple):
+    id: int
+    digest: str | None
+    payload: bytes | None  # None if the batch has a file of its own
+
+
+class StoredRun:
+    """The journal in `folder`, in any released format. Without a folder or a journal, it is empty.
+
+    So is a journal that cannot be read, because rollout reports the damage when it opens it.
+    `on_error` then gets a description.
+    """
+
+    def __init__(self, folder: Path | None, on_error: Callable[[str], None] | None = None) -> None:
+        self._path = None if folder is None else folder / FILE_NAME
+        self._on_error = on_error
+
+    def was_used(self) -> bool:
+        """Whether a run has written to the journal. A damaged or locked journal counts as used."""
+        try:
+            return bool(self._select("SELECT 1 FROM groups LIMIT 1"))
+        except sqlite3.Error as e:
+            # The first writer may have been killed before it created the tables.
+            return "no such table" not in str(e)
+
+    def has_groups(self) -> bool:
+        return bool(self._row("SELECT 1 FROM groups LIMIT 1"))
+
+    def unsealed_groups(self) -> int:
+        query = "SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')"
+        return self._value(query) or 0
+
+    def last_sealed_step(self) -> int:
+        return self._value("SELECT max(step) FROM plan") or 0
+
+    def batch(self, step: int) -> StoredBatch | None:
+        query = "SELECT id, digest, payload FROM plan JOIN batches ON id = batch_id WHERE step = ?"
+        row = self._row(query, step)
+        return StoredBatch(*row) if row else None
+
+    def cursor(self) -> str | None:
+        """The position of the prompt source, as JSON."""
+        return self._value("SELECT cursor FROM source")
+
+    def surplus_groups(self, per_step: int) -> int:
+        """How many more prompt groups the sealed steps hold than `per_step` each."""
+        # Format 2 has only `groups`. A journal whose first writer was killed may have neither.
+        table = self._value(
+            "SELECT min(name) FROM sqlite_master WHERE name IN ('all_groups', 'groups')"
+        )
+        if table is None:
+            return 0
+        query = (
+            f"SELECT count(*) - ? * (SELECT count(*) FROM plan) FROM {table} WHERE state = 'sealed'"
+        )
+        return self._value(query, per_step) or 0
+
+    def _value(self, query: str, *values: Any) -> Any:
+        row = self._row(query, *values)
+        return row[0] if row else None
+
+    def _row(self, query: str, *values: Any) -> tuple[Any, ...] | None:
+        try:
+            return self._select(query, *values)
+        except sqlite3.Error as e:
+            if self._on_error is not None:
+                self._on_error(f"cannot read {self._path} ({e})")
+            return None
+
+    def _select(self, query: str, *values: Any) -> tuple[Any, ...] | None:
+        path = self._path
+        if path is None or not os.path.exists(path):
+            return None
+        # A closed journal has no write-ahead log, and an ordinary reader would create one.
+        options = "mode=ro" if os.path.exists(f"{path}-wal") else "mode=ro&immutable=1"
+        with closing(sqlite3.connect(f"{path.as_uri()}?{options}", uri=True, timeout=5.0)) as db:
+            return db.execute(query, values).fetchone()
