@@ -17,6 +17,7 @@ from torchtitan_rl_ft.chaos.injector import Injector
 from torchtitan_rl_ft.chaos.job_plan import JobPlan, numbered
 from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
+from torchtitan_rl_ft.config.origins import Origin, Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog, EventSink
@@ -107,5 +108,5 @@ def _behind_proxies(resolved: Resolved) -> Resolved:
     script = engine_wrapper.make_interpreter(path, python)
     values = copy.deepcopy(resolved.values)
     values["rollout"]["engine_python"] = str(script)
-    why = "chaos: engines behind proxies, for a black hole"
+    why = Origin(Source.CHAOS, "engines behind proxies, for a black hole")
     return Resolved(values, {**resolved.origins, "rollout.engine_python": why})

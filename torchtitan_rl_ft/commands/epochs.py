@@ -6,7 +6,8 @@ from torchtitan_rl_ft.commands.preview import opened
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.resolve import COMMAND_LINE, Resolved
+from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.records import DataNotFound
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.preflight import checks
@@ -41,7 +42,7 @@ def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved
     if surplus := _surplus(job, batch, warn):
         steps = max(1, (steps * batch - surplus) // batch)
         why += ", after steps of another size"
-    overridden = job.origins[EPOCHS] == COMMAND_LINE != job.origins[STEPS]
+    overridden = job.origins[EPOCHS].source is Source.COMMAND_LINE is not job.origins[STEPS].source
     if job.given(STEPS) and not overridden:
         if job.get(STEPS) != steps:
             warn(f"the shorter of {job.where(STEPS)} and {steps} steps ({why}) applies")

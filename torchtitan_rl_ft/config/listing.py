@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
+from torchtitan_rl_ft.config.resolve import Resolved
 
 
 def show(resolved: Resolved, console: Console | None = None) -> None:
@@ -27,7 +27,7 @@ def show(resolved: Resolved, console: Console | None = None) -> None:
         for column in table.columns:
             column.overflow = "fold"
     for path, value, origin in rows:
-        style = "dim" if origin == DEFAULT else ""
+        style = "dim" if resolved.origins[path].is_default else ""
         table.add_row(Text(path, style), Text(value, style), Text(origin, style))
     console.print(table)
 

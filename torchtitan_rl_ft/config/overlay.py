@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
 # Sections whose field in the trainer config has another name, and those without a field.
@@ -74,7 +74,7 @@ def _set_values(resolved: Resolved) -> dict[str, dict[str, Any]]:
     """The values that are not defaults, by section and key."""
     found: dict[str, dict[str, Any]] = {}
     for path, origin in resolved.origins.items():
-        if origin != DEFAULT:
+        if not origin.is_default:
             section, _, key = path.partition(".")
             # A copy: the config must not share lists with the resolved job.
             found.setdefault(section, {})[key] = copy.deepcopy(resolved.get(path))
@@ -104,7 +104,9 @@ def refusing(build: Callable[[], Any], resolved: Resolved | None = None, section
         if resolved is None:
             raise ConfigError(f"TorchTitan rejects the configuration: {message}") from e
         given = [
-            p for p, o in resolved.origins.items() if p.startswith(f"{section}.") and o != DEFAULT
+            p
+            for p, o in resolved.origins.items()
+            if p.startswith(f"{section}.") and not o.is_default
         ]
         values = "; ".join(resolved.where(p) for p in given)
         raise ConfigError(f"[{section}] is invalid: {message} ({values})") from e

@@ -10,7 +10,7 @@ import functools
 import json
 import os
 import typing
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,6 @@ from torchtitan_rl_ft.config.loading.command_line import Override, split_overrid
 from torchtitan_rl_ft.config.loading.data_defaults import (
     DATA_DEFAULTS,
     EPISODE_LIMITS,
-    MODEL_DEFAULT,
     NEW_RUN_DEFAULTS,
     REAL_SIZE_DEFAULTS,
     ROW_MULTIPLE,
@@ -41,6 +40,7 @@ from torchtitan_rl_ft.config.loading.data_defaults import (
 from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
 from torchtitan_rl_ft.config.loading.toml_file import TomlFile, read_toml
+from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.aliases import spelled
@@ -53,20 +53,8 @@ from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.served_model import context_length
 from torchtitan_rl_ft.run_folder import RunFolder
 
-DEFAULT = "default"
-DATA_DEFAULT = "default with data.path"
-ENVIRONMENT_DEFAULT = "default with an environment"
-COMMAND_LINE = "command line"
-REGISTRY = "registry "
-LOWERED = ", lowered so that the layout can split the batch, from "
-AUTOMATIC = "automatic: "
-CHOSEN = "chosen at the start: "
-"""Decided once for the whole job. Unlike an automatic value, it is never derived again."""
-
 _CLIP_AGAINST = "rl.clip_against"
 _KEPT_LOSS = "the run keeps the loss that it began with"
-_PLAIN = (DEFAULT, f"{REGISTRY}{OWN_MODULE}:{BASE}")
-_SIZED = (DATA_DEFAULT, MODEL_DEFAULT, ENVIRONMENT_DEFAULT)
 
 
 @dataclass(frozen=True)
@@ -76,9 +64,8 @@ class Resolved:
     values: Values
     """section -> key -> value, of every section."""
 
-    origins: dict[str, str]
-    """"section.key" -> "default", "registry module:function", "file:line", "command line",
-    "automatic: why" or "chosen at the start: why"."""
+    origins: dict[str, Origin]
+    """By "section.key". Stored text is accepted, and parsed."""
 
     missing: tuple[str, ...] = ()
     """Keys that a file from another version of this package lacks or has with another type. They
@@ -91,6 +78,11 @@ class Resolved:
     """Sections of other packages as their dataclasses."""
 
     def __post_init__(self) -> None:
+        origins = {
+            path: origin if isinstance(origin, Origin) else Origin.parse(str(origin))
+            for path, origin in self.origins.items()
+        }
+        object.__setattr__(self, "origins", origins)
         schema = load_schema()
         own = {f.name for f in dataclasses.fields(Sections)}
         built = {
@@ -122,7 +114,7 @@ class Resolved:
         return [
             f"{path} = {self.get(path)!r} ({origin})"
             for path, origin in self.origins.items()
-            if origin.startswith((AUTOMATIC, CHOSEN))
+            if origin.source in (Source.AUTOMATIC, Source.CHOSEN)
         ]
 
     @property
@@ -137,14 +129,22 @@ class Resolved:
 
     def given(self, path: str) -> bool:
         """True when the user set the value, in the TOML or on the command line."""
-        origin = self.origins[path]
-        return origin not in (DEFAULT, *_SIZED) and not origin.startswith(
-            (REGISTRY, AUTOMATIC, CHOSEN)
-        )
+        return self.origins[path].source in (Source.FILE, Source.COMMAND_LINE)
 
     def is_set(self, path: str) -> bool:
         """True unless the value is the key's own default, or is derived from other keys."""
-        return self.origins[path] != DEFAULT and not self.origins[path].startswith(AUTOMATIC)
+        origin = self.origins[path]
+        return not origin.is_default and origin.source is not Source.AUTOMATIC
+
+    def is_free(self, path: str) -> bool:
+        """Whether the planner of the layout may choose the value. It may replace a default of any
+        kind, its own choice, and a value that a registry function has from `base`."""
+        origin = self.origins[path]
+        if origin.source is Source.REGISTRY:
+            section, _, key = path.partition(".")
+            base = registry_values(OWN_MODULE, BASE).get(section, {})
+            return key in base and base[key] == self.get(path)
+        return origin.is_conditional_default or origin.source in (Source.DEFAULT, Source.PLANNED)
 
     def where(self, path: str) -> str:
         """`section.key = value (origin)`, for messages."""
@@ -152,32 +152,48 @@ class Resolved:
 
     def with_overrides(self, overrides: Sequence[Override]) -> Resolved:
         """The same job with values from the command line on top."""
-        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
+        draft = self._draft()
         draft.put_overrides(overrides)
+        return draft.finish()
+
+    def with_layout(self, values: Mapping[str, Any]) -> Resolved:
+        """The same job with the planner's `values`, by "section.key", and what follows from them.
+        A batch that was lowered for another layout is fitted again."""
+        draft = self._draft()
+        for path, origin in self.origins.items():
+            if origin.lowered_from is not None:
+                draft.put(path, origin.lowered_from, Origin(origin.source, origin.detail))
+        for path, value in values.items():
+            draft.put(load_schema().find(path).path, value, Origin(Source.PLANNED))
         return draft.finish()
 
     def with_choice(self, path: str, value: Any, why: str) -> Resolved:
         """The same job with a value that was chosen at startup, such as the weight transport."""
-        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
-        draft.put(path, value, f"{CHOSEN}{why}")
+        draft = self._draft()
+        draft.put(path, value, Origin(Source.CHOSEN, why))
         return Resolved(draft.values, draft.origins, self.missing)
 
     def with_dtype_in_use(self) -> Resolved:
         """The same job with the dtype in which its trainers compute on these devices."""
         if self.is_set(PRECISION) or on_gpus(self.values):
             return self
-        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
-        draft.put(PRECISION, CPU_DTYPE, f"{AUTOMATIC}the job runs on the CPU")
+        draft = self._draft()
+        draft.put(PRECISION, CPU_DTYPE, Origin(Source.AUTOMATIC, "the job runs on the CPU"))
         return Resolved(draft.values, draft.origins)
 
     def on_nodes(self, *, with_gpus: bool) -> Resolved:
         """The same job on a cluster whose nodes have GPUs or not, with the values that follow. Its
         roles read the answer from `job.use_gpus`, whatever their own host has."""
-        draft = _Draft(copy.deepcopy(self.values), dict(self.origins))
+        draft = self._draft()
         if not with_gpus:
-            draft.put("job.use_gpus", False, f"{CHOSEN}no GPU is visible on the nodes")
+            draft.put(
+                "job.use_gpus", False, Origin(Source.CHOSEN, "no GPU is visible on the nodes")
+            )
         draft.put_gpu_defaults()
         return draft.finish()
+
+    def _draft(self) -> _Draft:
+        return _Draft(copy.deepcopy(self.values), dict(self.origins))
 
     def write(self, folder: RunFolder | None = None) -> Path:
         """Write `config.resolved.json` into the run folder and return its path."""
@@ -251,11 +267,11 @@ def resolve_overrides(
     module, function = (given.get(f"job.{key}", job[key]) for key in ("module", "config"))
     for section, keys in registry(module, function).items():
         for key, value in keys.items():
-            draft.put(f"{section}.{key}", value, f"{REGISTRY}{module}:{function}")
+            draft.put(f"{section}.{key}", value, Origin(Source.REGISTRY, f"{module}:{function}"))
     for section, keys in from_file.items():
         for key, value in keys.items():
             written = spelled(section, key, file.data[section])
-            draft.put(f"{section}.{key}", value, file.place(section, written))
+            draft.put(f"{section}.{key}", value, Origin(Source.FILE, file.place(section, written)))
     draft.put_overrides(overrides)
     draft.keep_run_folder()
     anchor_paths(draft.values, Path.cwd())
@@ -290,22 +306,22 @@ class _Draft:
     """The values and origins of a job while they are being merged."""
 
     values: Values
-    origins: dict[str, str]
+    origins: dict[str, Origin]
 
-    def put(self, path: str, value: Any, origin: str) -> None:
+    def put(self, path: str, value: Any, origin: Origin) -> None:
         section, _, key = path.partition(".")
         self.values[section][key] = copy.deepcopy(value)
         self.origins[path] = origin
 
     def put_overrides(self, overrides: Sequence[Override]) -> None:
         for override in overrides:
-            self.put(override.path, override.value, COMMAND_LINE)
+            self.put(override.path, override.value, Origin(Source.COMMAND_LINE))
 
     def keep_run_folder(self) -> None:
         """Earlier releases ignored a registry function's `dump_folder`, so its run may be in the
         default folder."""
         path = "job.dump_folder"
-        if not self.origins[path].startswith(REGISTRY):
+        if self.origins[path].source is not Source.REGISTRY:
             return
         default = load_schema().find(path).default
         with contextlib.suppress(ConfigError):  # no run is there
@@ -314,15 +330,17 @@ class _Draft:
                 earlier.values["job"][k] == self.values["job"][k] for k in ("module", "config")
             )
             if same and not earlier.given(path):
-                self.put(path, default, f"{CHOSEN}this registry function has a run there")
+                self.put(
+                    path, default, Origin(Source.CHOSEN, "this registry function has a run there")
+                )
 
     def get(self, path: str) -> Any:
         section, _, key = path.partition(".")
         return self.values[section][key]
 
-    def put_defaults(self, defaults: dict[str, Any], origin: str) -> None:
+    def put_defaults(self, defaults: dict[str, Any], origin: Origin) -> None:
         for path, value in defaults.items():
-            if self.origins[path] in _PLAIN:
+            if _is_plain(self.origins[path]):
                 self.put(path, value, origin)
 
     def put_model_defaults(self) -> None:
@@ -333,14 +351,14 @@ class _Draft:
         with contextlib.suppress(ConfigError):  # no run is there
             earlier = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
             for path in NEW_RUN_DEFAULTS:
-                if earlier.origins[path] in _PLAIN:
+                if _is_plain(earlier.origins[path]):
                     del defaults[path]
-        self.put_defaults(defaults, MODEL_DEFAULT)
+        self.put_defaults(defaults, Origin(Source.MODEL_DEFAULT))
 
     def put_data_defaults(self) -> None:
         limits = {} if self.values["model"]["hf_assets_path"] else TINY_MODEL_LIMITS
-        self.put_defaults(DATA_DEFAULTS | REAL_SIZE_DEFAULTS | limits, DATA_DEFAULT)
-        self.put_seq_len(DATA_DEFAULT)
+        self.put_defaults(DATA_DEFAULTS | REAL_SIZE_DEFAULTS | limits, Origin(Source.DATA_DEFAULT))
+        self.put_seq_len(Origin(Source.DATA_DEFAULT))
 
     def put_environment_defaults(self, environment: EnvironmentSection) -> None:
         defaults = DATA_DEFAULTS | REAL_SIZE_DEFAULTS | self.episode_limits()
@@ -348,15 +366,17 @@ class _Draft:
             defaults |= TASK_DEFAULTS
         elif not self.get("data.path"):
             del defaults["rl.reward"]
-        self.put_defaults(defaults, ENVIRONMENT_DEFAULT)
-        self.put_seq_len(ENVIRONMENT_DEFAULT)
+        self.put_defaults(defaults, Origin(Source.ENVIRONMENT_DEFAULT))
+        self.put_seq_len(Origin(Source.ENVIRONMENT_DEFAULT))
         interval = episode_partial_interval(self.get("rollout.max_response_tokens"))
-        self.put_defaults({"recovery.partial_interval_tokens": interval}, ENVIRONMENT_DEFAULT)
+        self.put_defaults(
+            {"recovery.partial_interval_tokens": interval}, Origin(Source.ENVIRONMENT_DEFAULT)
+        )
 
     def episode_limits(self) -> dict[str, int]:
         """The token limits that are not set. They shrink to fit `longest_row`."""
         limits = EPISODE_LIMITS if self.get("model.hf_assets_path") else TINY_MODEL_EPISODE_LIMITS
-        unset = {path: n for path, n in limits.items() if self.origins[path] in _PLAIN}
+        unset = {path: n for path, n in limits.items() if _is_plain(self.origins[path])}
         wanted = sum(unset.values())
         room = self.longest_row() - sum(map(self.get, limits.keys() - unset.keys()))
         if not 0 < room < wanted:
@@ -365,7 +385,7 @@ class _Draft:
 
     def longest_row(self) -> int:
         """A `training.seq_len` that is set, or else the context of a local model. 0: unknown."""
-        if self.origins["training.seq_len"] not in _PLAIN:
+        if not _is_plain(self.origins["training.seq_len"]):
             return self.get("training.seq_len")
         with contextlib.suppress(ModelConfigError):  # a hub name, or the rules report it
             if model := self.get("model.hf_assets_path"):
@@ -373,7 +393,7 @@ class _Draft:
                 return positions - positions % ROW_MULTIPLE
         return 0
 
-    def put_seq_len(self, origin: str) -> None:
+    def put_seq_len(self, origin: Origin) -> None:
         rollout = self.values["rollout"]
         longest = rollout["max_prompt_tokens"] + rollout["max_response_tokens"]
         seq_len = -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE
@@ -381,34 +401,43 @@ class _Draft:
 
     def fit_limits(self) -> None:
         """Among the timeouts of collectives, TorchTitan's own defaults stay as they are."""
-        sized = {p for p, origin in self.origins.items() if origin in _SIZED}
-        unset = sized | {p for p, origin in self.origins.items() if origin in _PLAIN}
+        sized = {p for p, origin in self.origins.items() if origin.is_conditional_default}
+        unset = sized | {p for p, origin in self.origins.items() if _is_plain(origin)}
         collectives = list(limit_order.collective_orders(self.get))
         hangs = limit_order.hang_orders(self.get, limit_order.SILENCE not in unset)
         for order in (*collectives, *hangs):
             free = sized & {order.first} if order in collectives else unset
             if fitted := limit_order.fit(order, self.get, free):
                 path, value, why = fitted
-                self.put(path, value, CHOSEN + why)
+                self.put(path, value, Origin(Source.CHOSEN, why))
 
     def put_gpu_defaults(self) -> None:
         path = "activation_checkpoint.mode"
-        unset = self.origins[path].startswith(f"{REGISTRY}{OWN_MODULE}:")
+        origin = self.origins[path]
+        unset = origin.source is Source.REGISTRY and origin.detail.partition(":")[0] == OWN_MODULE
         if unset and self.values["model"]["hf_assets_path"] and on_gpus(self.values):
-            self.put(path, "full", f"{CHOSEN}to save GPU memory")
+            self.put(path, "full", Origin(Source.CHOSEN, "to save GPU memory"))
 
     def finish(self) -> Resolved:
         """Derive the automatic values, replacing any that were derived earlier."""
         for path, origin in self.origins.items():
-            if origin.startswith(AUTOMATIC):
+            if origin.source is Source.AUTOMATIC:
                 self.put(path, load_schema().find(path).default, DEFAULT)
         for path, (value, why) in automatic_values(self.values, self.origins).items():
-            self.put(path, value, AUTOMATIC + why)
+            self.put(path, value, Origin(Source.AUTOMATIC, why))
         self.fit_limits()
         if (groups := splittable_groups(self.values)) is not None:
-            path, before = "rl.groups_per_step", self.values["rl"]["groups_per_step"]
-            self.put(path, groups, f"{self.origins[path]}{LOWERED}{before}")
+            path = "rl.groups_per_step"
+            origin = self.origins[path]
+            asked = origin.lowered_from or self.get(path)
+            self.put(path, groups, Origin(origin.source, origin.detail, asked))
         return Resolved(self.values, self.origins)
+
+
+def _is_plain(origin: Origin) -> bool:
+    """Whether the value is one that every job starts with."""
+    from_base = origin.source is Source.REGISTRY and origin.detail == f"{OWN_MODULE}:{BASE}"
+    return origin.is_default or from_base
 
 
 _type_hints = functools.cache(typing.get_type_hints)

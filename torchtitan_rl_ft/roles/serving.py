@@ -20,7 +20,7 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, trained_dtype
 from torchtitan_rl_ft.config.derived.session_identity import identify
-from torchtitan_rl_ft.config.resolve import DEFAULT, Resolved
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.engines.launch import (
     SGLangCommands,
@@ -343,7 +343,7 @@ def with_scaled_limits(resolved: Resolved) -> Resolved:
     identify a session, which compares these keys between jobs."""
     largest = stored_parameters(model_folder(resolved)) * ITEM_BYTES[trained_dtype(resolved)]
     for key in KEYS:
-        if resolved.origins[key] == DEFAULT:
+        if resolved.origins[key].is_default:
             limit_s = scaled_s(resolved.get(key), largest)
             resolved = resolved.with_choice(key, limit_s, "for the size of the model")
     return resolved

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.loading.automatic import PRECISION
-from torchtitan_rl_ft.config.loading.data_defaults import MODEL_DEFAULT
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.schema.added_keys import was_added
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
@@ -185,7 +185,7 @@ def frozen(job: Resolved) -> dict[str, Any]:
             path = f"{section}.{key}"
             if path == PRECISION and not job.is_set(path):  # the same before and after it is stored
                 value = load_schema().find(path).default
-            if job.origins[path] == MODEL_DEFAULT:  # as in a session of an earlier release
+            if job.origins[path].source is Source.MODEL_DEFAULT:  # as in an earlier release
                 value = load_schema().find(path).default
             unused = was_added(path) and value == load_schema().find(path).default
             if path not in MUTABLE_KEYS and not unused:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from torchtitan_rl_ft.config.derived.debug_mode import DEFAULT_DUMPS, DebugMode
+from torchtitan_rl_ft.config.origins import Origin, Source
 from torchtitan_rl_ft.config.schema.no_effect import NO_EFFECT
 from torchtitan_rl_ft.host.gpus import expects_gpus
 
@@ -16,7 +17,7 @@ CPU_DTYPE: Final = "float32"
 
 
 def automatic_values(
-    values: dict[str, dict[str, Any]], origins: dict[str, str]
+    values: dict[str, dict[str, Any]], origins: dict[str, Origin]
 ) -> dict[str, tuple[Any, str]]:
     """Maps "section.key" to its value and the key that it was derived from."""
     ft = values["fault_tolerance"]
@@ -25,16 +26,16 @@ def automatic_values(
         for path, entry in NO_EFFECT.items():
             if entry.equals and ft[path.partition(".")[2]] == 0:
                 found[path] = (ft[entry.equals.partition(".")[2]], entry.equals)
-        if origins["training.disable_cuda_graphs"] == "default":
+        if origins["training.disable_cuda_graphs"].is_default:
             found["training.disable_cuda_graphs"] = (True, "fault_tolerance.enable")
         offloaded = values["training"]["enable_cpu_offload"]  # gradients are then on the host
-        chosen = origins["fault_tolerance.process_group"] != "default"
+        chosen = not origins["fault_tolerance.process_group"].is_default
         if not chosen and not offloaded and on_gpus(values):
             found["fault_tolerance.process_group"] = ("nccl", "the visible GPUs")
-    elif origins["fault_tolerance.replica_groups"] == "default":
+    elif origins["fault_tolerance.replica_groups"].is_default:
         found["fault_tolerance.replica_groups"] = (1, "fault_tolerance.enable = false")
     rollout = values["rollout"]
-    if rollout["groups"] and origins["rollout.engines"].startswith(("default", "registry ")):
+    if rollout["groups"] and origins["rollout.engines"].source in (Source.DEFAULT, Source.REGISTRY):
         engines = sum(g.get("engines", 1) for g in rollout["groups"] if g.get("role") != "frozen")
         found["rollout.engines"] = (engines, "rollout.groups, without frozen groups")
     return found | _debug_values(rollout, origins)
@@ -69,7 +70,9 @@ def data_parallel_parts(
     return replica_groups * max(1, ranks_per_group // max(1, model_parallel))
 
 
-def _debug_values(rollout: dict[str, Any], origins: dict[str, str]) -> dict[str, tuple[Any, str]]:
+def _debug_values(
+    rollout: dict[str, Any], origins: dict[str, Origin]
+) -> dict[str, tuple[Any, str]]:
     """Dumps to load imply train_only, and a debug mode implies a default path for its dumps."""
     mode, load = rollout["debug_mode"], rollout["load_debug_rollout_data"]
     if load and mode == DebugMode.NONE:
@@ -78,6 +81,6 @@ def _debug_values(rollout: dict[str, Any], origins: dict[str, str]) -> dict[str,
         (DebugMode.ROLLOUT_ONLY, "rollout.save_debug_rollout_data"),
         (DebugMode.TRAIN_ONLY, "rollout.load_debug_rollout_data"),
     ):
-        if mode == wanted and origins[path] == "default":
+        if mode == wanted and origins[path].is_default:
             return {path: (DEFAULT_DUMPS, f"rollout.debug_mode = {mode}")}
     return {}

@@ -5,9 +5,6 @@ from __future__ import annotations
 
 from typing import Any
 
-MODEL_DEFAULT = "default with a pretrained model"
-"""The origin of `REAL_SIZE_DEFAULTS` in a job without `data.path`."""
-
 ROW_MULTIPLE = 128
 """training.seq_len is the longest prompt plus response, rounded up to a multiple of this."""
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 _SECTIONS = frozenset({"cluster", "data", "environment", "export", "lora"})
 _KEYS = frozenset(
     {
+        "job.layout",
         "job.use_gpus",
         "model.revision",
         "observability.event_detail_mb",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 
 @dataclass(kw_only=True, slots=True)
@@ -22,6 +23,9 @@ class JobSection:
 
     use_gpus: bool = True
     """Use the visible GPUs, if there are any. False: run on the CPU."""
+
+    layout: Literal["manual", "auto"] = "manual"
+    """With "auto", the keys of the layout that are not set are chosen to fit the GPUs."""
 
     description: str = ""
     """Free text, stored in config.resolved.json."""

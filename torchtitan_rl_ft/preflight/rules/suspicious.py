@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, journaling
-from torchtitan_rl_ft.config.resolve import LOWERED
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.preflight.rules import engine_arguments
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
@@ -21,7 +21,7 @@ def warnings(job: CheckedJob) -> Iterator[str]:
 
 def _inputs(job: CheckedJob) -> Iterator[str]:
     file = job.resolved.sections.job.config_file
-    if file and not any(f"{file}:" in origin for origin in job.resolved.origins.values()):
+    if file and not any(origin.source is Source.FILE for origin in job.resolved.origins.values()):
         yield f"{file} sets nothing: it is empty, or the command line overrides all of it"
     path = job.resolved.sections.model.hf_assets_path
     if path and not (job.starting or job.machine.exists(path) or is_hub_name(path)):
@@ -36,7 +36,7 @@ def _inputs(job: CheckedJob) -> Iterator[str]:
 
 def _learning(job: CheckedJob) -> Iterator[str]:
     sections = job.resolved.sections
-    if LOWERED in job.resolved.origins["rl.groups_per_step"]:
+    if job.resolved.origins["rl.groups_per_step"].lowered_from:
         yield job.broken("the batch is smaller than requested", "rl.groups_per_step")
     if not sections.recovery.check_for_nan_in_loss_and_grad:
         yield job.broken(

@@ -1,0 +1,85 @@
+"""Where a job's values come from."""
+
+from __future__ import annotations
+
+import enum
+import re
+
+
+class Source(enum.Enum):
+    """The kinds of origin. Each value is the text that users read, with `{}` for the detail."""
+
+    DEFAULT = "default"
+    DATA_DEFAULT = "default with data.path"
+    MODEL_DEFAULT = "default with a pretrained model"
+    ENVIRONMENT_DEFAULT = "default with an environment"
+    REGISTRY = "registry {}"
+    COMMAND_LINE = "command line"
+
+    AUTOMATIC = "automatic: {}"
+    """Follows from other keys, and is derived again whenever they change."""
+
+    CHOSEN = "chosen at the start: {}"
+    """Decided once for the whole job."""
+
+    PLANNED = "chosen by job.layout"
+    CHAOS = "chaos: {}"
+
+    FILE = "{}"
+    """Last, because any text matches it."""
+
+
+_CONDITIONAL = (Source.DATA_DEFAULT, Source.MODEL_DEFAULT, Source.ENVIRONMENT_DEFAULT)
+_LOWERED = ", lowered so that the layout can split the batch, from "
+_PATTERNS = {
+    source: re.compile(
+        re.escape(source.value).replace(r"\{\}", "(?P<detail>.*?)")
+        + rf"(?:{_LOWERED}(?P<lowered_from>\d+))?",
+        re.DOTALL,
+    )
+    for source in Source
+}
+
+
+class Origin(str):
+    """The origin of one value. As a string it is the text that is printed and stored. Code reads
+    its attributes instead."""
+
+    source: Source
+    detail: str
+    """`FILE:LINE`, `MODULE:FUNCTION`, or the reason for a derived value."""
+
+    lowered_from: int | None
+    """The value that `source` gave, if it was lowered so that the batch can be split."""
+
+    def __new__(cls, source: Source, detail: str = "", lowered_from: int | None = None) -> Origin:
+        lowered = "" if lowered_from is None else f"{_LOWERED}{lowered_from}"
+        self = super().__new__(cls, source.value.format(detail) + lowered)
+        self.source, self.detail, self.lowered_from = source, detail, lowered_from
+        return self
+
+    def __reduce__(self) -> tuple[type[Origin], tuple[Source, str, int | None]]:
+        return Origin, (self.source, self.detail, self.lowered_from)
+
+    @classmethod
+    def parse(cls, text: str) -> Origin:
+        """The origin that `config.resolved.json` stores as `text`."""
+        source, parts = next(
+            (source, match.groupdict())
+            for source, pattern in _PATTERNS.items()
+            if (match := pattern.fullmatch(text))
+        )
+        before = parts["lowered_from"]
+        return cls(source, parts.get("detail", ""), int(before) if before else None)
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the value is the key's own default."""
+        return self.source is Source.DEFAULT and self.lowered_from is None
+
+    @property
+    def is_conditional_default(self) -> bool:
+        return self.source in _CONDITIONAL
+
+
+DEFAULT = Origin(Source.DEFAULT)
