@@ -30,7 +30,8 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.preflight.plan import plan
+from torchtitan_rl_ft.planning.estimates import loads
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.roles import fork_server
 from torchtitan_rl_ft.run_folder import REPLICA_ENV
 
@@ -101,7 +102,8 @@ def measure(arguments: list[str], folder: Path, shared: Path) -> collections.Cou
 
 def estimate(run: Path) -> dict[str, int]:
     job = Resolved.read(run)
-    roles = plan(job, (), ModelSize.of(read_architecture(model_folder(job))))
+    model = ModelSize.of(read_architecture(model_folder(job)))
+    ((_, roles),) = loads(job, JobPlan.of(job.sections).on_host(()), model)
     found = {role.name: role.memory.host_bytes for role in roles if role.memory}
     return found | {"shared": sum(role.shared_bytes for role in roles)}
 

@@ -13,8 +13,11 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.planning import memory
 from torchtitan_rl_ft.planning.disk import disk_uses
+from torchtitan_rl_ft.planning.estimates import role_memory, shared_bytes
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.model_sizes import policy_size, size_of
 from torchtitan_rl_ft.planning.step_time import step_time
-from torchtitan_rl_ft.preflight import deep_checks, plan
+from torchtitan_rl_ft.preflight import deep_checks
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
@@ -31,7 +34,7 @@ def elsewhere(tmp_path, monkeypatch):
 def sized(folder, *keys):
     """`check` and `run` must agree."""
     job = resolve(["--job.config_file=rl_ft.toml", f"--model.hf_assets_path={folder}", *keys])
-    assert (size := deep_checks.run(job)[1]) == plan.policy_size(job)
+    assert (size := deep_checks.run(job)[1]) == policy_size(job)
     return job, size
 
 
@@ -111,17 +114,18 @@ def test_carried_tensors_count_for_engines_and_exports_only(tmp_path, variant, c
     stored = sum(math.prod(t.shape) for t in checkpoint_manifest(folder).tensors.values())
     with torch.device("meta"):
         trained = count(build_model_spec("qwen3", "hf", str(folder)).model.build())
-    roles = plan.estimates(job, size, on_gpu=True)
+    sets = JobPlan.of(job.sections).with_devices
+    roles = {each.names[0]: role_memory(job, each, size, on_gpu=True) for each in sets}
     assert roles["trainer-0"].device["parameters"] == 4 * trained
     assert roles["engine-0"].device["weights"] == 2 * stored
     assert roles["engine-0"].token_bytes == 4 * cached * size.kv_dim
-    assert disk(job, size)["export"] == plan.shared_bytes(job, size, on_gpu=True) == 4 * stored
+    assert disk(job, size)["export"] == shared_bytes(job, size, on_gpu=True) == 4 * stored
 
 
 @pytest.mark.parametrize("width", [16, 128])
 def test_the_estimate_for_linear_attention_is_near_what_autograd_keeps(tmp_path, width):
     text = QWEN | {"linear_key_head_dim": width, "linear_value_head_dim": width}
-    size = plan.size_of(folder := make_wrapped(tmp_path / "model", "qwen3_5", text_config=text))
+    size = size_of(folder := make_wrapped(tmp_path / "model", "qwen3_5", text_config=text))
     layer = released_class(folder).model.language_model.layers[0].linear_attn
     kept = saved_bytes_per_token(layer, size.dim)
     assert size.recurrence.activation_bytes(4) == pytest.approx(kept, rel=0.2)

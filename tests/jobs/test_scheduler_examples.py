@@ -12,11 +12,12 @@ import pytest
 import yaml
 from waiting import wait_for
 
-from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.planning.cluster_placement import Host, single_points_of_failure, spread
+from torchtitan_rl_ft.planning.cluster_placement import single_points_of_failure, spread
+from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.planning.placement import devices_needed
+from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 
@@ -38,9 +39,9 @@ def checked(arguments):
 def assert_survives_any_node(job, gpus):
     """`gpus` are those of each node, the head's first."""
     hosts = [Host(f"node{n}", free, head=n == 0) for n, free in enumerate(gpus)]
-    found = spread(job.sections, hosts, {})
-    assert found.left_out == [] and not list(single_points_of_failure(job.sections, found.nodes))
-    assert spread(job.sections, hosts[:-1], {}).left_out == []
+    found = spread(JobPlan.of(job.sections), hosts, {})
+    assert found.left_out == [] and not list(single_points_of_failure(found))
+    assert spread(JobPlan.of(job.sections), hosts[:-1], {}).left_out == []
 
 
 # Slurm ----------------------------------------------------------------------------------

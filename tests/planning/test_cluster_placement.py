@@ -9,12 +9,9 @@ import pytest
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.planning.cluster_placement import (
-    Host,
-    shortage,
-    single_points_of_failure,
-    spread,
-)
+from torchtitan_rl_ft.planning import cluster_placement
+from torchtitan_rl_ft.planning.cluster_placement import shortage, single_points_of_failure
+from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
 
 BASE = resolve(["--job.config_file", "rl_ft.toml"]).sections
 
@@ -35,8 +32,12 @@ def hosts(head, *workers):
     return [Host("head", head, True), *(Host(f"n{i}", n) for i, n in enumerate(workers, 1))]
 
 
-def warnings(sections, found):
-    return list(single_points_of_failure(sections, found.nodes))
+def spread(sections, cluster, kept):
+    return cluster_placement.spread(JobPlan.of(sections), cluster, kept)
+
+
+def warnings(found):
+    return list(single_points_of_failure(found))
 
 
 def cost(sections, cluster, nodes, devices):
@@ -100,10 +101,11 @@ def test_no_assignment_on_a_small_cluster_is_better():
             seen["too small"] += 1
             continue
         span = min(best, key=lambda span: sum(best[span][:2]))
-        assert found.nodes_per_group == span, (sections, cluster)
+        assert found.trainers.nodes == span, (sections, cluster)
         assert all(len(set(own)) == len(own) for own in found.nodes.values())
-        assert cost(sections, cluster, found.nodes, found.devices) == best[span], cluster
-        assert len(warnings(sections, found)) == best[span][2]
+        devices = {name: s.ranks_per_node for s in found.sets for name in s.names}
+        assert cost(sections, cluster, found.nodes, devices) == best[span], cluster
+        assert len(warnings(found)) == best[span][2]
         seen.update({"spans": span > 1, "partly": bool(found.left_out), "safe": not best[span][2]})
     assert all(seen[case] for case in ("too small", "spans", "partly", "safe")), seen
 
@@ -114,7 +116,7 @@ def test_the_8b_job_survives_any_of_four_hosts_and_leaves_the_head_alone():
         [*recipe, "--fault_tolerance.replica_groups=2", "--rollout.engines=8"]
     ).sections
     found = spread(sections, hosts(8, 8, 8, 8), {})
-    assert (found.nodes_per_group, found.left_out, warnings(sections, found)) == (1, [], [])
+    assert (found.trainers.nodes, found.left_out, warnings(found)) == (1, [], [])
     assert {node for (node,) in found.nodes.values()} == {"n1", "n2", "n3"}
     assert spread(resolve(recipe).sections, hosts(8), {}).left_out == []
 
@@ -123,21 +125,21 @@ def test_small_roles_leave_room_for_large_ones():
     sections = job(trainers=2, ranks=4, engines=4)
     found = spread(sections, hosts(0, 4, 4, 2, 2), {})
     assert {found.nodes["trainer-0"][0], found.nodes["trainer-1"][0]} == {"n1", "n2"}
-    assert (found.left_out, warnings(sections, found)) == ([], [])
+    assert (found.left_out, warnings(found)) == ([], [])
 
 
 def test_a_large_job_is_placed_whole_and_evenly():
     found = spread(job(trainers=64, ranks=3, spares=4, engines=256), hosts(*[8] * 64), {})
-    assert (found.nodes_per_group, found.left_out) == (1, [])
+    assert (found.trainers.nodes, found.left_out) == (1, [])
     groups = Counter(own[0] for role, own in found.nodes.items() if role.startswith("trainer"))
     assert max(groups.values()) == 2
 
 
 def test_a_group_spans_nodes_only_if_it_must_or_is_told_to():
-    assert spread(job(ranks=8), hosts(0, 8, 8, 1, 1), {}).nodes_per_group == 1
-    assert spread(job(ranks=8), hosts(0, 4, 4, 4, 4, 2), {}).nodes_per_group == 2
+    assert spread(job(ranks=8), hosts(0, 8, 8, 1, 1), {}).trainers.nodes == 1
+    assert spread(job(ranks=8), hosts(0, 4, 4, 4, 4, 2), {}).trainers.nodes == 2
     told = spread(job(ranks=8, span=4), hosts(0, 8, 8, 8, 8), {})
-    assert (len(set(told.nodes["trainer-1"])), told.devices["trainer-1"]) == (4, 2)
+    assert (len(set(told.nodes["trainer-1"])), told.trainers.ranks_per_node) == (4, 2)
 
 
 def test_kept_engines_stay_and_need_no_free_devices():
@@ -145,7 +147,7 @@ def test_kept_engines_stay_and_need_no_free_devices():
     found = spread(job(), hosts(0, 0, 1, 1), kept)
     assert found.nodes["engine-0"] == found.nodes["engine-1"] == ["n1"]
     assert found.left_out == []
-    assert warnings(job(), found) == [
+    assert warnings(found) == [
         "losing node n1 would leave 0 of 2 engines, and the job needs 1; add a node with room for "
         "one of them"
     ]
@@ -168,7 +170,7 @@ def test_every_group_of_engines_keeps_one():
     found = spread(sections, hosts(0, 4, 3), {})
     assert found.nodes["engine-0"] != found.nodes["engine-1"]
     assert found.nodes["engine-2"] != found.nodes["engine-3"]
-    (warning,) = warnings(sections, found)
+    (warning,) = warnings(found)
     assert f"node {found.nodes['engine-4'][0]} would leave 0 of 1 engines of group judge" in warning
     assert warning.endswith("raise engines in rollout.groups")
 
@@ -177,7 +179,7 @@ def test_a_standby_engine_avoids_the_others_and_external_engines_count():
     sections = job(engines=1, standby_engines=1, external_urls=["http://other:1"])
     found = spread(sections, hosts(0, 4, 4), {})
     assert found.nodes["engine-0"] != found.nodes["engine-1"]
-    assert warnings(sections, found) == []
+    assert warnings(found) == []
 
 
 @pytest.mark.parametrize(("mode", "kind"), [("train_only", "trainer"), ("rollout_only", "engine")])
@@ -189,7 +191,7 @@ def test_a_debug_mode_places_half_of_the_job(mode, kind):
 
 
 def test_a_shortage_names_the_needs_and_each_node():
-    assert shortage(job(ranks=3), hosts(0, 2, 2), {}, "GPU") == (
+    assert shortage(JobPlan.of(job(ranks=3)), hosts(0, 2, 2), {}, "GPU") == (
         "the job needs 8 GPUs (2 x 3, 2 x 1), and the cluster has 4 free (0 on head, 2 on n1 and "
         "2 on n2)"
     )

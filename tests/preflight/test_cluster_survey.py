@@ -142,7 +142,7 @@ async def test_a_start_waits_for_a_node_that_joins_late(gpus, arguments, reason)
 
         found = await ray.survey(job(*arguments), 50, join)
         assert len(said) == 1 and reason in said[0] and "waiting up to 50 s" in said[0]
-        assert ["b"] in found.require().spread.nodes.values() and found.warnings == []
+        assert ["b"] in found.require().plan.nodes.values() and found.warnings == []
 
 
 async def test_a_shrunken_cluster_resumes_a_run_but_starts_none():
@@ -151,7 +151,7 @@ async def test_a_shrunken_cluster_resumes_a_run_but_starts_none():
             (await ray.survey(job())).require()
         resolved = started_before(job())
         found = await ray.survey(resolved)
-        assert found.require().spread.left_out == ["trainer-1", "engine-1"]
+        assert found.require().plan.left_out == ["trainer-1", "engine-1"]
         assert found.warnings[0].endswith("trainer-1 and engine-1 will start when a node joins")
         ray.drain("b")
         assert "has 1 free" in (await ray.survey(resolved)).problems["room"]
@@ -162,7 +162,7 @@ async def test_the_devices_of_kept_engines_count_as_the_jobs():
         serving = ray.launcher("session", keep_s=60)
         for role in ("engine-0", "engine-1"):
             await serving.reserve(Needs(role, devices=1, on="b"))
-        nodes = (await ray.survey(job())).require().spread.nodes
+        nodes = (await ray.survey(job())).require().plan.nodes
         assert nodes == {
             f"{r}-{n}": [h] for r, h in (("trainer", "a"), ("engine", "b")) for n in "01"
         }

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.planning.cluster_demand import bundles
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.preflight.rules.job import Machine
 from torchtitan_rl_ft.supervisor import autoscaling
@@ -55,12 +56,20 @@ async def requesting(gpus, *arguments):
 def test_each_place_standby_and_spare_node_is_a_bundle():
     sections = job(2, 4, 2, spare_nodes=1)
     sections.recovery.standby, sections.rollout.standby_engines = "spare", 1
-    assert bundles(sections, 1, 8, {}) == [8, 4, 4, 4, 2, 2, 2]
-    assert bundles(sections, 1, 8, {"replica_groups": 1, "engines": 3}) == [8, 4, 4, 2, 2, 2, 2]
+    assert bundles(JobPlan.of(sections), 8, {}) == [8, 4, 4, 4, 2, 2, 2]
+    assert bundles(JobPlan.of(sections), 8, {"replica_groups": 1, "engines": 3}) == [
+        8,
+        4,
+        4,
+        2,
+        2,
+        2,
+        2,
+    ]
 
 
 def test_a_group_that_must_span_nodes_asks_for_more_than_one_can_hold():
-    assert bundles(job(1, 4, 1), 2, 8, {}) == [2, 2, 2, 1, 1, 1]
+    assert bundles(JobPlan.of(job(1, 4, 1)).spanning(2), 8, {}) == [2, 2, 2, 1, 1, 1]
 
 
 async def test_a_start_from_zero_learns_the_size_of_a_node():

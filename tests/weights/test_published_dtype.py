@@ -9,14 +9,11 @@ import safetensors.torch
 import torch
 from publishing_rank import Rank
 
-from torchtitan_rl_ft.config.derived.published import (
-    Precision,
-    published_dtype,
-    shared_memory_bytes,
-)
+from torchtitan_rl_ft.config.derived.published import Precision
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.engines.launch import SGLangCommands
+from torchtitan_rl_ft.planning.shared_memory import published_dtype, shared_memory_bytes
 from torchtitan_rl_ft.roles import serving
 from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.version import Version

@@ -7,16 +7,20 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+import psutil
+
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus, visible_gpus
 from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import disk_uses
+from torchtitan_rl_ft.planning.fit import UNKNOWN_MEMORY, shortfalls
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.planning.memory import GIB
-from torchtitan_rl_ft.planning.placement import devices_needed
 from torchtitan_rl_ft.planning.step_time import FILL, step_time
-from torchtitan_rl_ft.preflight import host_check, plan
+from torchtitan_rl_ft.planning.text import itemized, render
+from torchtitan_rl_ft.preflight import host_check
 from torchtitan_rl_ft.preflight.checks import check_trainer_host
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
@@ -44,8 +48,9 @@ def show_plan(
     job: Resolved, model: ModelSize | None, say: Callable[[str], None], *, this_host: bool
 ) -> None:
     """Without `model`, show only the GPUs. Raises ConfigError if there are too few."""
-    gpus, needed = visible_gpus(), devices_needed(job.sections)
-    roles = plan.plan(job, gpus, model)
+    gpus, host_bytes = visible_gpus(), psutil.virtual_memory().total if this_host else None
+    plan = JobPlan.of(job.sections).on_host(gpus, host_bytes)
+    needed = plan.devices_needed
     if gpus:
         title = f"the job uses {needed} of {len(gpus)} GPUs"
     elif not job.sections.job.use_gpus:
@@ -54,12 +59,12 @@ def show_plan(
         title = f"no GPU is visible, so the job runs on the CPU; --gpus {needed} plans it for GPUs"
     if model is not None:
         title += "; estimated peak memory:"
-    say("\n    ".join([title, *(plan.render(roles) if gpus or model else [])]))
-    warnings = list((plan.local_shortfalls if this_host else plan.shortfalls)(job, roles))
+    say("\n    ".join([title, *(render(job, plan, model) if gpus or model else [])]))
+    warnings = list(shortfalls(job, plan, model))
     if this_host and model is not None and (small := small_memory_warning(job, model.published)):
         warnings.append(small)
     if model is not None and not all(gpu.memory_bytes for gpu in gpus):
-        warnings.append(plan.UNKNOWN_MEMORY)
+        warnings.append(UNKNOWN_MEMORY)
     for warning in warnings:
         say(f"warning: {warning}")
     for line in costs(job, model, gpus) if model else ():
@@ -69,7 +74,7 @@ def show_plan(
 def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu]) -> Iterator[str]:
     """Lines about the job's disk space, and about the time of a step on such `gpus`."""
     if sizes := {use.name: use.most for use in disk_uses(job, model) if use.most}:
-        yield f"disk: up to {plan.itemized(sizes)}"
+        yield f"disk: up to {itemized(sizes)}"
     gpu_bytes = min((gpu.memory_bytes or 0 for gpu in gpus), default=0)
     if not (job.sections.job.use_gpus and gpu_bytes and (time := step_time(job, model, gpu_bytes))):
         return

@@ -11,12 +11,13 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.size import ModelSize
-from torchtitan_rl_ft.planning.placement import devices_needed
-from torchtitan_rl_ft.preflight import checks, cluster, plan
+from torchtitan_rl_ft.planning.fit import UNKNOWN_MEMORY, shortfalls
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.text import render
+from torchtitan_rl_ft.preflight import checks, cluster
 from torchtitan_rl_ft.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
-from torchtitan_rl_ft.preflight.plan import RolePlan
 from torchtitan_rl_ft.preflight.survey import Survey
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
@@ -55,7 +56,7 @@ def _described(job: Resolved, count: int) -> Survey:
         raise ConfigError(f"--nodes must be from 1 to {MAX_NODES}, not {count}")
     require_extra("scipy")
     gpus = visible_gpus()
-    devices = {"GPU": len(gpus), "CPU": devices_needed(job.sections)}
+    devices = {"GPU": len(gpus), "CPU": JobPlan.of(job.sections).devices_needed}
     names = ["head", *(f"node{n}" for n in range(1, count))]
     members = [SurveyedNode(Node(name, name, "", devices, devices), gpus) for name in names]
     layout = ClusterLayout.of(job, members, kept={})
@@ -67,18 +68,10 @@ def _described(job: Resolved, count: int) -> Survey:
 def show_plan(found: Survey, model: ModelSize | None, say: Callable[[str], None]) -> None:
     """Without `model`, show only the devices."""
     layout = found.require()
-    job, spread = layout.resolved, layout.spread
-    assert spread is not None
-    estimates = plan.estimates(job, model, on_gpu=job.sections.job.use_gpus)
-    rows: list[tuple[str, ...]] = [("node", "role", f"{layout.resource}s", *plan.SIZES)]
-    warnings = list(plan.cluster_shortfalls(layout, model))
-    for member in layout.members:
-        name, roles = member.node.name, plan.roles_on(member, layout, estimates, model)
-        for role in roles or [RolePlan("-")]:
-            rows.append(
-                (name, role.name, str(spread.devices.get(role.name, "-")), *plan.sizes(role))
-            )
-    used = sum(spread.devices[role] * len(nodes) for role, nodes in spread.nodes.items())
+    job, plan = layout.resolved, layout.plan
+    assert plan is not None
+    warnings = list(shortfalls(job, plan, model))
+    used = sum(roles.ranks for roles in plan.sets for name in roles.names if name in plan.nodes)
     total = sum(int(member.node.total.get(layout.resource, 0)) for member in layout.members)
     title = f"the job uses {used} of {total} {layout.resource}s on {_nodes(layout)}"
     if not job.sections.job.use_gpus:
@@ -87,8 +80,8 @@ def show_plan(found: Survey, model: ModelSize | None, say: Callable[[str], None]
     if model is not None:
         title += "; estimated peak memory:"
         if job.sections.job.use_gpus and not all(gpu.memory_bytes for gpu in gpus):
-            warnings.append(plan.UNKNOWN_MEMORY)
-    say("\n    ".join([title, *plan.table(rows if model else [row[:3] for row in rows])]))
+            warnings.append(UNKNOWN_MEMORY)
+    say("\n    ".join([title, *render(job, plan, model, layout.resource)]))
     for warning in dict.fromkeys([*found.warnings, *warnings, *checks.check_trainer_host(job)]):
         say(f"warning: {warning}")
     for line in costs(job, model, gpus) if model else ():

@@ -24,8 +24,8 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.job.setup import trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
-from torchtitan_rl_ft.planning.cluster_needs import shape_of
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.rpc.client import (
     Answer,
@@ -230,11 +230,12 @@ class Scaler:
 def without_room(job: Resolved, nodes: Iterable[Node], added: Mapping[str, int]) -> dict[str, int]:
     """The keys are "engines" and "replica_groups". Room is given in the order of `added`."""
     plan = ClusterPlan.read(job.run_folder)
+    roles = JobPlan.of(job.sections).spanning(plan.nodes_per_group)
     free = [node.free.get(plan.resource, 0) for node in nodes if not node.draining]
     waiting: dict[str, int] = {}
     for what, count in added.items():
         for _ in range(count):
-            span, needed = shape_of(job.sections, plan.nodes_per_group, what)
+            span, needed = roles.scaled_by(what).shape
             free.sort(reverse=True)
             if len(free) >= span and free[span - 1] >= needed:
                 free[:span] = [devices - needed for devices in free[:span]]

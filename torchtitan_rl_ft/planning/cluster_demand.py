@@ -8,38 +8,31 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines
-from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.planning import cluster_needs
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 
 
-def likely_span(sections: Sections, node_size: int) -> int:
+def likely_span(plan: JobPlan, node_size: int) -> int:
     """The nodes of one replica group, before the job is planned. While there is no node, each rank
     counts alone, because a bundle that no node can hold would bring none."""
-    spans, ranks = cluster_needs.group_spans(sections), sections.fault_tolerance.ranks_per_group
+    spans, ranks = plan.group_spans, plan.trainers.ranks
     return next((span for span in spans if ranks // span <= node_size), spans[-1])
 
 
 def bundles(
-    sections: Sections,
-    nodes_per_group: int,
-    node_size: int,
-    scaled: Mapping[str, int],
-    gaps: Sequence[int] = (),
+    plan: JobPlan, node_size: int, scaled: Mapping[str, int], gaps: Sequence[int] = ()
 ) -> list[int]:
     """The devices of each bundle: one per place, one per spare node, and one per gap.
 
     `node_size` is 0 while it is unknown. `scaled` holds the counts that `torchtitan scale` has set.
     `gaps` are free devices that are too few for a waiting role, and so must not count as room.
     """
-    pools = cluster_needs.pools(sections, nodes_per_group)
-    shapes = [(pool.nodes, pool.devices) for pool in pools for _ in pool.roles]
+    shapes = [roles.shape for roles in plan.with_devices for _ in roles.numbers]
     configured = {
-        "replica_groups": sections.fault_tolerance.replica_groups,
-        "engines": policy_engines(engine_groups(sections.rollout)),
+        "replica_groups": plan.trainers.count,
+        "engines": sum(roles.count for roles in plan.policy_engines),
     }
     for what, count in scaled.items():
-        shape = cluster_needs.shape_of(sections, nodes_per_group, what)
+        shape = plan.scaled_by(what).shape
         shapes += [shape] * (count - configured[what])
         for _ in range(configured[what] - count):
             shapes.remove(shape)
@@ -47,5 +40,5 @@ def bundles(
     if node_size:
         widest = max((nodes for nodes, _ in shapes), default=0)
         found += [1] * ((widest - 1) * node_size + 1 - sum(found))  # too much for fewer nodes
-        found += [node_size] * sections.cluster.spare_nodes
+        found += [node_size] * plan.sections.cluster.spare_nodes
     return sorted(found, reverse=True)

@@ -10,67 +10,40 @@ The goals, in order of priority:
 6. Put as few roles of one kind on a node as possible, and then as few roles of any kind.
 
 This is bin packing, in which a greedy choice can leave gaps that no role fits. So it is solved as
-an integer program, whose variables count the roles of each pool on each node.
+an integer program, whose variables count the roles of each set on each node.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.config.errors import listed
-from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.planning import cluster_needs
-from torchtitan_rl_ft.planning.cluster_needs import MinimumNeeds, Pool
 from torchtitan_rl_ft.planning.integer_program import IntegerProgram, Terms
+from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes, RoleMinimum, RoleSet
 
 FIT_LIMIT_S = 10.0
 GOAL_LIMIT_S = 2.0
 """The solver's time for each later goal, after which its best answer so far is used."""
 
-Nodes = Mapping[str, Sequence[str]]
-"""The names of each role's nodes."""
 
-
-@dataclass(frozen=True)
-class Host:
-    name: str
-    free: int
-    """Devices that nothing holds, not even the engines of a kept serving session."""
-
-    head: bool = False
-
-
-@dataclass(frozen=True)
-class Spread:
-    nodes_per_group: int
-    nodes: dict[str, list[str]]
-    devices: dict[str, int]
-    """What each role of the job takes on each of its nodes."""
-
-    @property
-    def left_out(self) -> list[str]:
-        """The roles for which there is no room."""
-        return [role for role in self.devices if role not in self.nodes]
-
-
-def spread(sections: Sections, hosts: Sequence[Host], kept: Nodes) -> Spread | None:
-    """None if not even the job's minimums fit. The engines in `kept` stay where they are."""
+def spread(plan: JobPlan, hosts: Sequence[Host], kept: Nodes) -> JobPlan | None:
+    """Place a job on `hosts`. The engines in `kept` stay. None if not even the minimums fit."""
     found = []
-    for span in cluster_needs.group_spans(sections):
-        pools = cluster_needs.pools(sections, span)
-        nodes = _Problem(pools, cluster_needs.minimums(sections), hosts, kept).solve()
-        if nodes is not None:
-            found.append(Spread(span, nodes, {r: p.devices for p in pools for r in p.roles}))
+    for span in plan.group_spans:
+        candidate = replace(plan.spanning(span), on_cluster=True, hosts=tuple(hosts))
+        if (nodes := _Problem(candidate, kept).solve()) is not None:
+            found.append(replace(candidate, nodes=nodes))
             if not found[-1].left_out:
                 break
     return min(found, key=lambda each: len(each.left_out), default=None)
 
 
-def single_points_of_failure(sections: Sections, nodes: Nodes) -> Iterator[str]:
+def single_points_of_failure(plan: JobPlan) -> Iterator[str]:
     """One message for each minimum that the loss of one node would break."""
-    for minimum in cluster_needs.minimums(sections):
+    nodes = plan.nodes
+    for minimum in plan.minimums:
         placed = [set(nodes[role]) for role in minimum.roles if role in nodes]
         load = Counter(node for own in placed for node in own)
         if fatal := sorted(node for node, n in load.items() if len(placed) - n < minimum.count):
@@ -83,11 +56,11 @@ def single_points_of_failure(sections: Sections, nodes: Nodes) -> Iterator[str]:
             )
 
 
-def shortage(sections: Sections, hosts: Sequence[Host], kept: Nodes, resource: str) -> str:
+def shortage(plan: JobPlan, hosts: Sequence[Host], kept: Nodes, resource: str) -> str:
     """What the job needs and what the cluster has, for a job that does not fit."""
     wanted: Counter[tuple[int, int]] = Counter()
-    for pool in cluster_needs.pools(sections, cluster_needs.group_spans(sections)[0]):
-        wanted[pool.nodes, pool.devices] += sum(role not in kept for role in pool.roles)
+    for roles in plan.spanning(plan.group_spans[0]).with_devices:
+        wanted[roles.shape] += sum(name not in kept for name in roles.names)
     total = sum(nodes * devices * count for (nodes, devices), count in wanted.items())
     shapes = [
         f"{count} x {nodes * devices}" + (f" over {nodes} nodes" if nodes > 1 else "")
@@ -103,42 +76,39 @@ def shortage(sections: Sections, hosts: Sequence[Host], kept: Nodes, resource: s
 
 @dataclass(frozen=True)
 class _Counts:
-    """The variables of one pool: how many of its roles are placed, and how many on each host."""
+    """The variables of some roles of one set: how many are placed, and how many on each host."""
 
-    pool: Pool
+    roles: RoleSet
+    names: Sequence[str]
+    devices: int
+    """What each takes of a host's free devices."""
+
     placed: int
     on: list[int]
 
 
 class _Problem:
-    def __init__(
-        self,
-        pools: Sequence[Pool],
-        minimums: Sequence[MinimumNeeds],
-        hosts: Sequence[Host],
-        kept: Nodes,
-    ) -> None:
+    def __init__(self, plan: JobPlan, kept: Nodes) -> None:
+        sets, hosts, minimums = plan.with_devices, plan.hosts, plan.minimums
         self._program, self._hosts, self._minimums = IntegerProgram(), hosts, minimums
-        self._roles = [role for pool in pools for role in pool.roles]
+        self._plan, self._roles = plan, [name for roles in sets for name in roles.names]
         self._index = {host.name: n for n, host in enumerate(hosts)}
         self._kept: dict[str, list[str]] = {}
         self._counts: list[_Counts] = []
         free = [host.free for host in hosts]
-        for pool in pools:
-            for role in pool.roles:
+        for roles in sets:
+            for role in roles.names:
                 parts = [node for node in kept.get(role, ()) if node in self._index]
-                if len(parts) == pool.nodes:
+                if len(parts) == roles.nodes:
                     self._kept[role] = parts
                     continue
                 for node in parts:  # what is left of an engine is released
-                    free[self._index[node]] += pool.devices
-        for pool in pools:
-            self._add_kept(replace(pool, roles=tuple(r for r in pool.roles if r in self._kept)))
-            self._add(
-                replace(pool, roles=tuple(r for r in pool.roles if r not in self._kept)), free
-            )
+                    free[self._index[node]] += roles.ranks_per_node
+        for roles in sets:
+            self._add_kept(roles, [name for name in roles.names if name in self._kept])
+            self._add(roles, [name for name in roles.names if name not in self._kept], free)
         for n, room in enumerate(free):
-            self._program.require({c.on[n]: c.pool.devices for c in self._counts}, upper=room)
+            self._program.require({c.on[n]: c.devices for c in self._counts}, upper=room)
         for minimum in minimums:
             self._program.require(self._placed(minimum.roles), lower=minimum.count)
 
@@ -149,11 +119,11 @@ class _Problem:
         goals: list[Terms] = [
             {self._broken(minimum): 1 for minimum in self._minimums},
             {shared: 1 for counts in self._counts for shared in self._shared_hosts(counts)},
-            {c.on[n]: c.pool.devices for c in self._counts for n in heads},
+            {c.on[n]: c.devices for c in self._counts for n in heads},
             {self._peak(minimum.roles): 1 for minimum in self._minimums},
             {self._peak(self._roles): 1},
         ]
-        most = {c.placed: -1 if c.pool.replaces else -len(self._roles) for c in self._counts}
+        most = {c.placed: -1 if c.roles.standby else -len(self._roles) for c in self._counts}
         program.minimize(most, FIT_LIMIT_S)
         if program.solution is None:
             return None
@@ -162,33 +132,33 @@ class _Problem:
         nodes = self._kept | dict(self._assigned(program.solution))
         return {role: nodes[role] for role in self._roles if role in nodes}
 
-    def _add(self, pool: Pool, free: Sequence[int]) -> None:
-        if not pool.roles:
+    def _add(self, roles: RoleSet, names: Sequence[str], free: Sequence[int]) -> None:
+        if not names:
             return
         program = self._program
-        placed = program.variable(len(pool.roles))
-        on = [program.variable(min(len(pool.roles), room // pool.devices)) for room in free]
-        program.require(dict.fromkeys(on, 1) | {placed: -pool.nodes}, 0, 0)
-        if pool.nodes > 1:  # a host takes at most one part of each role
+        placed = program.variable(len(names))
+        on = [program.variable(min(len(names), room // roles.ranks_per_node)) for room in free]
+        program.require(dict.fromkeys(on, 1) | {placed: -roles.nodes}, 0, 0)
+        if roles.nodes > 1:  # a host takes at most one part of each role
             for here in on:
                 program.require({here: 1, placed: -1}, upper=0)
-        self._counts.append(_Counts(pool, placed, on))
+        self._counts.append(_Counts(roles, names, roles.ranks_per_node, placed, on))
 
-    def _add_kept(self, pool: Pool) -> None:
-        if not pool.roles:
+    def _add_kept(self, roles: RoleSet, names: Sequence[str]) -> None:
+        if not names:
             return
-        load = Counter(self._index[node] for role in pool.roles for node in self._kept[role])
-        fixed = [len(pool.roles), *(load[n] for n in range(len(self._hosts)))]
+        load = Counter(self._index[node] for role in names for node in self._kept[role])
+        fixed = [len(names), *(load[n] for n in range(len(self._hosts)))]
         placed, *on = (self._program.variable(value, value) for value in fixed)
-        self._counts.append(_Counts(replace(pool, devices=0), placed, on))
+        self._counts.append(_Counts(roles, names, 0, placed, on))
 
     def _placed(self, roles: Collection[str]) -> dict[int, int]:
-        return {c.placed: 1 for c in self._counts if c.pool.roles[0] in roles}
+        return {c.placed: 1 for c in self._counts if c.names[0] in roles}
 
     def _on(self, host: int, roles: Collection[str], factor: int = 1) -> dict[int, int]:
-        return {c.on[host]: factor for c in self._counts if c.pool.roles[0] in roles}
+        return {c.on[host]: factor for c in self._counts if c.names[0] in roles}
 
-    def _broken(self, minimum: MinimumNeeds) -> int:
+    def _broken(self, minimum: RoleMinimum) -> int:
         """A variable that is 1 if the loss of some host breaks `minimum`."""
         broken, placed = self._program.variable(1), self._placed(minimum.roles)
         for n in range(len(self._hosts)):
@@ -198,11 +168,13 @@ class _Problem:
 
     def _shared_hosts(self, standbys: _Counts) -> Iterator[int]:
         """For each host, a variable that is 1 if it has a standby and a role that it replaces."""
-        program, pool = self._program, standbys.pool
-        active, spare = len(pool.replaces), len(pool.roles)
-        for n, here in enumerate(standbys.on if pool.replaces else ()):
+        if not standbys.roles.standby:
+            return
+        program, replaced = self._program, self._plan.replaced_by(standbys.roles).names
+        active, spare = len(replaced), len(standbys.names)
+        for n, here in enumerate(standbys.on):
             has_active, shared = program.variable(1), program.variable(1)
-            program.require(self._on(n, pool.replaces) | {has_active: -active}, upper=0)
+            program.require(self._on(n, replaced) | {has_active: -active}, upper=0)
             program.require({here: 1, has_active: spare, shared: -spare}, upper=spare)
             yield shared
 
@@ -214,11 +186,11 @@ class _Problem:
         return peak
 
     def _assigned(self, solution: Sequence[int]) -> Iterator[tuple[str, list[str]]]:
-        """Deal out each pool's places like cards, so that no role gets one host twice."""
+        """Deal out each set's places like cards, so that no role gets one host twice."""
         for counts in self._counts:
             hosts = zip(self._hosts, counts.on, strict=True)
             places = [host.name for host, here in hosts for _ in range(solution[here])]
             placed = solution[counts.placed]
-            for n, role in enumerate(counts.pool.roles[:placed]):
+            for n, role in enumerate(counts.names[:placed]):
                 if role not in self._kept:
                     yield role, places[n::placed]

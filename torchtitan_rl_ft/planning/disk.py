@@ -6,18 +6,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.published import (
-    ITEM_BYTES,
-    VERSIONS_HELD,
-    Precision,
-    published_dtype,
-)
+from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, Precision
 from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.shared_memory import VERSIONS_HELD, published_dtype
 
 BATCH_BYTES_PER_TOKEN = 17
 
@@ -34,12 +30,12 @@ class DiskUse:
 
 
 def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
-    run, rollout, export = job.run_folder, job.sections.rollout, job.sections.export
-    mode, precision = debug_mode(rollout), Precision.of(job)
+    run, export = job.run_folder, job.sections.export
+    plan, precision = JobPlan.of(job.sections), Precision.of(job)
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
-    if saves and mode is not DebugMode.ROLLOUT_ONLY:
+    if saves and plan.trains:
         yield _checkpoints(job, model)
-    if mode is not DebugMode.NONE:
+    if not plan.publishes:
         return
     exported = model.published * ITEM_BYTES[precision.exported] + 4 * model.adapter
     if export.final:
@@ -47,10 +43,10 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     if export.best:  # the next is written before the last is removed
         yield DiskUse("best export", run.export_best, 2 * exported)
     published = published_dtype(job, on_cpu=not on_gpus(job.values))
-    on_disk = rollout.weight_transport == "disk" or rollout.external_urls
+    on_disk = not plan.publishes_to_memory
     dtypes = [published] * VERSIONS_HELD if on_disk else []
     exact = precision.last_step is not None and precision.loses(published)
-    if exact and (on_disk or not job.sections.cluster.on_ray):
+    if exact and (on_disk or not plan.on_cluster):
         dtypes.append(precision.trained)
     yield DiskUse("versions", run.weights, model.published * sum(ITEM_BYTES[d] for d in dtypes))
     if model.adapter:

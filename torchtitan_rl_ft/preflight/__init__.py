@@ -2,7 +2,6 @@
 
 host_check.py     a host's GPUs, disk and limits
 devices.py        the GPUs of a job, and of a role that is started by hand
-plan.py           each role's GPUs and estimated memory
 cluster.py        plans a job on its cluster, with the following
 connection.py     joins the cluster, or says why that is impossible
 survey.py         waits for nodes, and runs the parts below

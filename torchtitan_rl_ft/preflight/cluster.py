@@ -13,7 +13,9 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
-from torchtitan_rl_ft.preflight import checks, plan
+from torchtitan_rl_ft.planning.fit import shortfalls
+from torchtitan_rl_ft.planning.model_sizes import policy_size
+from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.connection import connect, require_extra
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.supervisor import autoscaling
@@ -40,15 +42,15 @@ def prepare(resolved: Resolved, session: Session, warnings: StartWarnings) -> Re
         raise ConfigError(problems)
     for line in layout.resolved.notes:
         _say(line)
-    model = plan.policy_size(resolved)
-    warnings.add(*found.warnings, *plan.cluster_shortfalls(layout, model))
-    assert layout.spread is not None
+    plan = layout.plan
+    assert plan is not None
+    warnings.add(*found.warnings, *shortfalls(layout.resolved, plan, policy_size(resolved)))
     ClusterPlan(
         head_address=layout.members[0].node.address,
         resource=layout.resource,
-        nodes_per_group=layout.spread.nodes_per_group,
-        nodes=layout.spread.nodes,
-        left_out=layout.spread.left_out,
+        nodes_per_group=plan.trainers.nodes,
+        nodes={role: list(nodes) for role, nodes in plan.nodes.items()},
+        left_out=plan.left_out,
         node_ids=[member.node.id for member in layout.members],
     ).write(resolved.run_folder)
     return layout.resolved

@@ -22,7 +22,8 @@ from torchtitan_rl_ft.host import open_files, process
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.planning.disk import DiskUse, disk_uses
-from torchtitan_rl_ft.preflight import plan
+from torchtitan_rl_ft.planning.model_sizes import policy_size
+from torchtitan_rl_ft.planning.text import amount, itemized
 from torchtitan_rl_ft.preflight.checks import CheckReport
 from torchtitan_rl_ft.preflight.devices import settle_device
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
@@ -47,7 +48,7 @@ def require(report: CheckReport, warnings: StartWarnings) -> None:
 def admit(job: Resolved, warnings: StartWarnings) -> None:
     """For a job that has its model and, on Ray, its nodes. Raises ConfigError."""
     settle_device(job)
-    require(capacity_report(job, plan.policy_size(job)), warnings)
+    require(capacity_report(job, policy_size(job)), warnings)
 
 
 def gpu_report(rollout: RolloutSection) -> CheckReport:
@@ -102,14 +103,14 @@ def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
         if not total:  # some network file systems report no size
             continue
         held = sum(map(_stored_bytes, {use.folder for use in uses}))
-        room = f"{folder} has {plan.amount(free)} free"
-        room += f", besides the {plan.amount(held)} that these already take" * bool(held)
+        room = f"{folder} has {amount(free)} free"
+        room += f", besides the {amount(held)} that these already take" * bool(held)
         remedy = "free some space, move job.dump_folder, or lower checkpoint.keep_latest_k"
         if sum(use.least for use in uses) > free + held:
-            needs = plan.itemized({use.name: use.least for use in uses})
+            needs = itemized({use.name: use.least for use in uses})
             report.problems.append(f"the disk must hold at least {needs}, but {room}: {remedy}")
         elif sum(use.most for use in uses) > free + held:
-            needs = plan.itemized({use.name: use.most for use in uses})
+            needs = itemized({use.name: use.most for use in uses})
             report.warnings.append(
                 f"the disk may have to hold {needs}, but {room}: {remedy}; a shorter "
                 "checkpoint.interval keeps fewer batches"

@@ -10,8 +10,8 @@ import msgspec
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.planning import cluster_placement
-from torchtitan_rl_ft.planning.cluster_placement import Host, Nodes, Spread
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import Host, JobPlan, Nodes
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.preflight.rules.cluster import spanning_problem
 
@@ -32,7 +32,9 @@ class ClusterLayout:
     members: list[SurveyedNode]
     """The head comes first."""
 
-    spread: Spread | None
+    plan: JobPlan | None
+    """None if not even the job's minimums fit."""
+
     shortage: str | None
     """Set if some role has no room."""
 
@@ -47,30 +49,36 @@ class ClusterLayout:
             resolved = resolved.on_nodes(with_gpus=real)
         members = [members[0], *(m for m in members[1:] if m.node.total.get(resource))]
         hosts = [
-            Host(m.node.name, 0 if m.node.draining else int(m.node.free.get(resource, 0)), n == 0)
+            Host(
+                m.node.name,
+                0 if m.node.draining else int(m.node.free.get(resource, 0)),
+                head=n == 0,
+                gpus=m.gpus if resolved.sections.job.use_gpus else (),
+                memory_bytes=m.memory_bytes,
+            )
             for n, m in enumerate(members)
         ]
-        spread, shortage = cluster_placement.spread(resolved.sections, hosts, kept), None
-        if spread is None or spread.left_out:
-            shortage = cluster_placement.shortage(resolved.sections, hosts, kept, resource)
+        roles = JobPlan.of(resolved.sections)
+        plan, shortage = cluster_placement.spread(roles, hosts, kept), None
+        if plan is None or plan.left_out:
+            shortage = cluster_placement.shortage(roles, hosts, kept, resource)
             total = sum(member.node.total.get(resource, 0) for member in members)
             if not kept and total > sum(host.free for host in hosts):
                 shortage += "; the rest is draining, or held by other jobs or sessions"
-        return cls(resolved, resource, members, spread, shortage)
+        return cls(resolved, resource, members, plan, shortage)
 
     def room_problem(self, *, resuming: bool = False) -> str | None:
         """A run that has started before resumes with fewer roles, down to its minimums."""
-        if self.spread is None or (self.shortage and not resuming):
+        if self.plan is None or (self.shortage and not resuming):
             return f"{self.shortage}: {MORE_ROOM}"
-        return spanning_problem(self.resolved, self.spread.nodes_per_group)
+        return spanning_problem(self.resolved, self.plan.trainers.nodes)
 
     def warnings(self) -> Iterator[str]:
-        if self.spread is None:
+        if self.plan is None:
             return
         if self.shortage is not None:
-            yield f"{self.shortage}: {listed(self.spread.left_out)} will start when a node joins"
-        sections = self.resolved.sections
-        yield from cluster_placement.single_points_of_failure(sections, self.spread.nodes)
+            yield f"{self.shortage}: {listed(self.plan.left_out)} will start when a node joins"
+        yield from cluster_placement.single_points_of_failure(self.plan)
 
 
 def _needs_gpus(resolved: Resolved) -> bool:

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.environment import host_problem
-from torchtitan_rl_ft.planning.cluster_placement import Nodes
+from torchtitan_rl_ft.planning.job_plan import Nodes
 from torchtitan_rl_ft.preflight import host_check, node_facts, reachability, storage
 from torchtitan_rl_ft.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.preflight.node_facts import SurveyedNode

@@ -15,6 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
+
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -31,8 +33,11 @@ from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job import transport
 from torchtitan_rl_ft.job.scaling import Scaler
 from torchtitan_rl_ft.job.session import Session
+from torchtitan_rl_ft.planning.fit import shortfalls
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.model_sizes import policy_size
 from torchtitan_rl_ft.planning.placement import slot_ranks, spare_groups
-from torchtitan_rl_ft.preflight import cluster, host_check, plan
+from torchtitan_rl_ft.preflight import cluster, host_check
 from torchtitan_rl_ft.preflight.start_warnings import StartWarnings
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR as NAME
 from torchtitan_rl_ft.reports.otel import export_events
@@ -80,8 +85,9 @@ def main(resolved: Resolved, warnings: StartWarnings | None = None) -> int:
                 stack.enter_context(cluster.request_scope(resolved))
                 resolved = cluster.prepare(resolved, session, warnings)
             else:
-                roles = plan.plan(resolved, visible_gpus(), plan.policy_size(resolved))
-                warnings.add(*plan.local_shortfalls(resolved, roles))
+                host = visible_gpus(), psutil.virtual_memory().total
+                plan = JobPlan.of(resolved.sections).on_host(*host)
+                warnings.add(*shortfalls(resolved, plan, policy_size(resolved)))
             resolved = _with_transport(resolved, session, warnings)
             host_check.admit(resolved, warnings)
             start = job.prepare(resolved, session, warnings)

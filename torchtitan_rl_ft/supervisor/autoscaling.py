@@ -13,6 +13,7 @@ from typing import NoReturn, Protocol
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.planning import cluster_demand
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
 logger = logging.getLogger(__name__)
@@ -38,15 +39,16 @@ async def keep_requested(
     """Runs until it is cancelled, and leaves the request in place. `plan` is None while the start
     waits for nodes. `scaled` returns the counts that `torchtitan scale` has set."""
     resource = plan.resource if plan else "GPU" if sections.job.use_gpus else "CPU"
-    node_size, sent = 0, None
+    job, node_size, sent = JobPlan.of(sections), 0, None
     while True:
         nodes = await asyncio.to_thread(ray.nodes)
         node_size = max([node_size, *(int(node.total.get(resource, 0)) for node in nodes)])
-        span = plan.nodes_per_group if plan else cluster_demand.likely_span(sections, node_size)
-        wanted = sections.fault_tolerance.ranks_per_group // span if group_waits() else 0
+        span = plan.nodes_per_group if plan else cluster_demand.likely_span(job, node_size)
+        job = job.spanning(span)
+        wanted = job.trainers.ranks_per_node if group_waits() else 0
         free = (int(node.free.get(resource, 0)) for node in nodes if not node.draining)
         gaps = [devices for devices in free if 0 < devices < wanted]
-        bundles = cluster_demand.bundles(sections, span, node_size, scaled(), gaps)
+        bundles = cluster_demand.bundles(job, node_size, scaled(), gaps)
         if bundles != sent:
             try:
                 await asyncio.to_thread(ray.request_resources, [{resource: n} for n in bundles])

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.process import describe
+from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.supervisor.escalation import RoleFault, Rung, fault_of_exit, retry_at
 from torchtitan_rl_ft.supervisor.restarts import RestartPolicy
 
@@ -14,22 +15,8 @@ COMPLETE = (ExitCode.DONE, ExitCode.REQUEUE)
 """Exit codes of a role that has done its part, or has saved in order to be requeued."""
 
 
-class RoleKind(StrEnum):
-    """Determines what a role's exit with code 0 means to the run."""
-
-    DRIVER = "driver"  # the run is done
-    WORKER = "worker"  # this trainer group is done
-    SERVICE = "service"  # a fault: it must serve until it is stopped
-    HELPER = "helper"  # a fault, but the run continues without it
-    STANDBY = "standby"  # like HELPER, and it can replace a lost worker
-
-    @property
-    def optional(self) -> bool:
-        return self in (RoleKind.HELPER, RoleKind.STANDBY)
-
-    @property
-    def rung(self) -> Rung:
-        return Rung.GROUP if self is RoleKind.WORKER else Rung.ROLE
+def rung_of(kind: RoleKind) -> Rung:
+    return Rung.GROUP if kind is RoleKind.WORKER else Rung.ROLE
 
 
 class Action(StrEnum):
@@ -72,7 +59,7 @@ def after_exit(
     if returncode == ExitCode.REQUEUE and kind is RoleKind.WORKER:
         return ExitVerdict(Action.FINISHED, "it has left at a step boundary")
     fault = fault_of_exit(returncode)
-    retry = retry_at(kind.rung, fault, policy, now_s)
+    retry = retry_at(rung_of(kind), fault, policy, now_s)
     if not retry.parked:
         reason = "it exited before the end of the run" if returncode == 0 else describe(returncode)
         return ExitVerdict(Action.RESTART, reason, retry.delay_s)

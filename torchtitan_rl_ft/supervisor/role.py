@@ -38,6 +38,7 @@ from torchtitan_rl_ft.supervisor.lifecycle import (
     ExitVerdict,
     RoleKind,
     after_exit,
+    rung_of,
 )
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.supervisor.process import SupervisedProcess
@@ -175,7 +176,9 @@ class Role(SupervisedProcess):
             await self.back_off(Retry(delay_s, parked=True, reason=verdict.reason))
             delay_s = 0.0
         if self.wanted:
-            await self.back_off(Retry(delay_s), phase=self.kind.rung, attempt=self.start_number + 1)
+            await self.back_off(
+                Retry(delay_s), phase=rung_of(self.kind), attempt=self.start_number + 1
+            )
         return self.wanted
 
     async def _promote_standby(self) -> bool:

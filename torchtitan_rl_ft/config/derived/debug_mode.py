@@ -18,6 +18,14 @@ class DebugMode(StrEnum):
     ROLLOUT_ONLY = "rollout_only"  # no trainer, no lighthouse: samples are dumped
     TRAIN_ONLY = "train_only"  # no serving, no engine: batches come from dumps
 
+    @property
+    def trains(self) -> bool:
+        return self is not DebugMode.ROLLOUT_ONLY
+
+    @property
+    def generates(self) -> bool:
+        return self is not DebugMode.TRAIN_ONLY
+
 
 def debug_mode(rollout: RolloutSection) -> DebugMode:
     """The mode of a job; dumps to load imply train_only."""

@@ -1,4 +1,4 @@
-"""The dtype in which a job's versions are published, and the shared memory that they need."""
+"""The dtype in which a job's versions are published."""
 
 from __future__ import annotations
 
@@ -6,14 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.derived.sglang_arguments import option
-
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
-
-VERSIONS_HELD = 2
-"""A weight server holds the version that is served and the one that is being written."""
 
 ITEM_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
 
@@ -35,29 +29,6 @@ def narrowed(trained: str, engines: str | None) -> str:
 def trained_dtype(resolved: Resolved) -> str:
     """Of the trainer's unrounded weights. A LoRA adapter is merged in float32."""
     return "float32" if resolved.sections.lora.enabled else resolved.get("training.dtype")
-
-
-def published_dtype(resolved: Resolved, on_cpu: bool) -> str:
-    """What trainers and serving will agree on, for planning before either of them runs."""
-    rollout = resolved.sections.rollout
-    default = "float32" if on_cpu else "bfloat16"
-    dtypes = (
-        option([*rollout.engine_args, *group.engine_args], ("--dtype",)) or default
-        for group in engine_groups(rollout)
-        if takes_versions(group)
-    )
-    engines = common_dtype(dtypes, external=bool(rollout.external_urls))
-    return narrowed(trained_dtype(resolved), engines)
-
-
-def shared_memory_bytes(resolved: Resolved, parameters: int, on_cpu: bool) -> int:
-    """What the weight servers of one host need for a model with so many parameters."""
-    precision, dtype = Precision.of(resolved), published_dtype(resolved, on_cpu)
-    dtypes = [dtype] * VERSIONS_HELD
-    if resolved.sections.cluster.on_ray and precision.loses(dtype):  # no detour over the disk
-        exact = VERSIONS_HELD if precision.interval else int(precision.last_step is not None)
-        dtypes[:exact] = [precision.trained] * exact
-    return resolved.sections.weights.holders * parameters * sum(ITEM_BYTES[d] for d in dtypes)
 
 
 @dataclass(frozen=True)

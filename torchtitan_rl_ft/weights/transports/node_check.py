@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchtitan_rl_ft.config.derived.published import shared_memory_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.weights.server.launch import for_node
 from torchtitan_rl_ft.weights.server.leftovers import remove_leftovers, user_memory
 from torchtitan_rl_ft.weights.server.memory import free_bytes, stored_bytes

@@ -1,0 +1,76 @@
+"""Whether the roles of a plan fit their GPUs and hosts, and what to change if they do not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.models.size import ModelSize
+from torchtitan_rl_ft.planning.estimates import Load, loads
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.memory import GIB, GPU_CONTEXT, EngineMemory, Memory
+from torchtitan_rl_ft.planning.text import gib
+
+UNKNOWN_MEMORY = "the GPUs' memory is unknown: add --gpu-memory-gb to see if the job fits"
+TRAINER_REMEDY = (
+    'lower training.local_batch_size, set activation_checkpoint.mode = "full", or raise '
+    "fault_tolerance.ranks_per_group"
+)
+
+
+class Misfit(NamedTuple):
+    limit: Literal["gpu", "static fraction"]
+    """What is too small: the GPU, or the part of it that an engine may fill."""
+
+    needed: int
+    """The bytes that the role needs on each GPU."""
+
+
+def misfit(needs: Memory, gpu_bytes: int, *, colocated: bool) -> Misfit | None:
+    """Why a role does not fit on GPUs of this size, or None if it does."""
+    # A colocated role finds the other's CUDA context on its GPU.
+    needed = needs.device_bytes + GPU_CONTEXT * colocated
+    if needed > gpu_bytes:
+        return Misfit("gpu", needed)
+    if (
+        isinstance(needs, EngineMemory)
+        and needs.cache_tokens(gpu_bytes) * needs.token_bytes < needs.device["KV cache"]
+    ):
+        return Misfit("static fraction", needed)
+    return None
+
+
+def shortfalls(job: Resolved, plan: JobPlan, model: ModelSize | None) -> Iterator[str]:
+    """One message for each role and host of a placed `plan` that is estimated to lack memory."""
+    colocated = job.sections.rollout.placement == "colocated"
+    for host, own in loads(job, plan, model):
+        yield from filter(None, (_gpu_shortfall(load, colocated) for load in own))
+        needed = sum(load.host_bytes + load.shared_bytes for load in own)
+        if host.memory_bytes and needed > host.memory_bytes:
+            where = f"node {host.name}" if plan.on_cluster else "this host"
+            yield (
+                f"the job does not fit: it needs about {gib(needed)} of host memory, shared memory "
+                f"included, and {where} has {gib(host.memory_bytes)}; use fewer replica groups or "
+                "engines"
+            )
+
+
+def _gpu_shortfall(load: Load, colocated: bool) -> str | None:
+    needs, size = load.memory, load.gpu_bytes
+    if not (needs and size and (found := misfit(needs, size, colocated=colocated))):
+        return None
+    remedy = TRAINER_REMEDY
+    if isinstance(needs, EngineMemory):
+        remedy = "raise --tp-size in rollout.engine_args"
+        if found.limit == "static fraction":
+            return (
+                f"{load.name} does not fit: {needs.static_fraction:.0%} of {gib(size)} cannot "
+                "hold the weights and the KV cache of one sample; raise --mem-fraction-static or "
+                "--tp-size in rollout.engine_args"
+            )
+    parts = ", ".join(f"{name} {n / GIB:.1f}" for name, n in needs.device.items())
+    return (
+        f"{load.name} does not fit: it needs about {gib(found.needed)} on each GPU ({parts}) "
+        f"and has {gib(size)}; {remedy}"
+    )

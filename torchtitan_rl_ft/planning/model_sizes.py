@@ -1,0 +1,29 @@
+"""The sizes of a job's models, from which every estimate starts."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+from torchtitan_rl_ft.config.derived.lora import job_lora
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.models.families import read_architecture
+from torchtitan_rl_ft.models.files import carried_parameters
+from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.models.size import ModelSize
+
+
+def size_of(folder: Path) -> ModelSize | None:
+    with contextlib.suppress(ModelConfigError, OSError):  # SGLang serves more families
+        return ModelSize.of(read_architecture(folder), carried=carried_parameters(folder))
+    return None
+
+
+def policy_size(job: Resolved) -> ModelSize | None:
+    """For a job that has its model. Raises ConfigError."""
+    size = size_of(folder := model_folder(job))
+    if size is None or (lora := job_lora(job, folder)) is None:
+        return size
+    return replace(size, adapter=lora.parameters)
