@@ -13,7 +13,7 @@ from run_events import read_jsonl
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.chaos import job_plan
-from torchtitan_rl_ft.chaos.job_plan import JobPlan
+from torchtitan_rl_ft.chaos.job_plan import JobFaults
 from torchtitan_rl_ft.chaos.plan import parse_action
 from torchtitan_rl_ft.chaos.schedule import Planned, Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import Recorded, load, record
@@ -124,7 +124,7 @@ def test_a_trace_is_recorded_and_replayed(tmp_path: Path, capsys: Any) -> None:
     first = {"deed": "kill serving", "after_s": None, "start_s": 3.5, "step": 0, "step_s": 3.5}
     assert json.loads(trace.read_text())["faults"][0] == first  # the stored format
     for file, by in itertools.product((trace, path), ("time", "step")):
-        plan = JobPlan.of(ChaosSection(replay=str(file), replay_by=by))
+        plan = JobFaults.of(ChaosSection(replay=str(file), replay_by=by))
         assert plan.faults == [f.fault(by) for f in FAULTS]
         assert plan.needs_failing_all_reduce() and not plan.needs_engine_proxies()
 

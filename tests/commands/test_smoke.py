@@ -17,7 +17,7 @@ from torchtitan_rl_ft.config.resolve import resolve_overrides
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.planning.placement import devices_needed
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.checks import check
 
 
@@ -71,7 +71,7 @@ def test_the_job_is_valid_and_fits_any_number_of_gpus(tmp_path, count):
     with assume_gpus([Gpu(str(i)) for i in range(count)]):
         job = resolve_overrides([Override(*item) for item in keys.items()])
         assert check(job, starting=True).problems == []
-    assert count == 0 or devices_needed(job.sections) == min(count, 6)
+    assert count == 0 or JobPlan.of(job.sections).devices_needed == min(count, 6)
 
 
 def test_a_job_without_gpus_gets_the_cpu_layout_on_a_host_with_gpus(tmp_path, monkeypatch):

@@ -10,8 +10,8 @@ from config_jobs import GOOD, job
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
-from torchtitan_rl_ft.planning.placement import engine_devices
+from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection, Sections
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.preflight.rules.groups import placement
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
@@ -171,7 +171,7 @@ def test_devices_follow_the_parallel_degrees_of_each_group() -> None:
             EngineGroup(name="b", engines=1, engine_args=["--tp=4", "--pp-size=2"]),
         ],
     )
-    assert engine_devices(rollout) == 2 * 2 + 4 * 2
+    assert JobPlan.of(Sections(rollout=rollout)).active_ranks["engine"] == 2 * 2 + 4 * 2
 
 
 def test_external_engines_are_not_colocated(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_the_examples_of_the_page_are_jobs(tmp_path: Path) -> None:
     for example in examples:
         made = resolved(tmp_path, text=rest + example)
         assert check(made, MACHINE).problems == []
-        devices.append(engine_devices(made.sections.rollout))
+        devices.append(JobPlan.of(made.sections).active_ranks["engine"])
     assert devices == [3, 6]
 
 

@@ -16,7 +16,6 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.planning.cluster_placement import single_points_of_failure, spread
 from torchtitan_rl_ft.planning.job_plan import Host, JobPlan
-from torchtitan_rl_ft.planning.placement import devices_needed
 from torchtitan_rl_ft.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
@@ -145,7 +144,10 @@ def test_what_slurm_starts_is_a_job(slurm, script, tmp_path):
 def test_slurm_asks_for_the_gpus_and_the_time_that_its_recipe_needs():
     text = SBATCH.read_text()
     job = resolve(["--job.config_file", re.search(r"train.sbatch (\S+\.toml)", text)[1]]).sections
-    assert f"#SBATCH --gres=gpu:{devices_needed(job)}\n" in text and "#SBATCH --mem=0\n" in text
+    assert (
+        f"#SBATCH --gres=gpu:{JobPlan.of(job).devices_needed}\n" in text
+        and "#SBATCH --mem=0\n" in text
+    )
     assert int(re.search(r"TERM@(\d+)", text)[1]) <= job.recovery.batch_wait_timeout_s
 
 
@@ -219,7 +221,7 @@ def test_kubernetes_asks_for_the_gpus_and_shared_memory_that_its_recipe_needs(na
     pod = kubernetes_job(name)["template"]["spec"]
     containers = [*pod.get("initContainers", []), *pod["containers"]]
     job = checked(containers[-1]["args"])
-    assert sum(map(gpus, containers)) == devices_needed(job.sections)
+    assert sum(map(gpus, containers)) == JobPlan.of(job.sections).devices_needed
     (shm,) = (volume["emptyDir"] for volume in pod["volumes"] if volume["name"] == "shm")
     parameters = float(job.sections.model.flavor.removesuffix("B")) * 1.3e9  # names round down
     assert shm["medium"] == "Memory"

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.chaos import disk
 from torchtitan_rl_ft.chaos.plan import (
+    NUMBERED,
     SOURCE_OF,
     Fault,
     FaultInvalid,
@@ -19,27 +20,22 @@ from torchtitan_rl_ft.chaos.plan import (
 )
 from torchtitan_rl_ft.chaos.schedule import Schedule, drawn, keyed
 from torchtitan_rl_ft.chaos.trace import TraceInvalid, load
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import ChaosSection
-from torchtitan_rl_ft.planning.placement import spare_groups
-
-LEFT_OUT = {
-    DebugMode.TRAIN_ONLY: ("engine", "serving", "gateway", "relay", "source", "environment"),
-    DebugMode.ROLLOUT_ONLY: ("trainer", "standby", "lighthouse", "source"),
-}
-"""The kinds of process that each debug mode does not start."""
+from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 
 
 @dataclass(frozen=True)
-class JobPlan:
+class JobFaults:
     """`faults` have a moment. `drawn_from` are the actions that `chaos.mtbf_s` draws at random."""
 
     faults: list[Fault]
     drawn_from: list[Fault]
 
     @classmethod
-    def of(cls, section: ChaosSection) -> JobPlan:
+    def of(cls, section: ChaosSection) -> JobFaults:
         """Raises FaultInvalid, TraceInvalid."""
         faults = [parse(line) for line in section.faults]
         if section.replay:
@@ -87,7 +83,9 @@ def _trace_problems(resolved: Resolved) -> Iterator[str]:
         yield f"{where}: a run cannot replay its own faults: record them outside the run folder"
         return
     try:
-        faults = JobPlan.of(ChaosSection(replay=section.replay, replay_by=section.replay_by)).faults
+        faults = JobFaults.of(
+            ChaosSection(replay=section.replay, replay_by=section.replay_by)
+        ).faults
     except TraceInvalid as e:
         yield f"{where}: {e}"
         return
@@ -100,11 +98,13 @@ def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
     """Why this fault can never be injected into the job, or None."""
     kind, steps = kind_of(fault.target), resolved.get("training.steps")
     mode = debug_mode(resolved.sections.rollout)
-    if kind in LEFT_OUT.get(mode, ()):
+    plan = JobPlan.of(resolved.sections)
+    involved = plan.sets_of("trainer", "relay") if kind == "source" else plan.sets_of(kind)
+    if not all(roles.type.runs_in(mode) for roles in involved):
         return f"rollout.debug_mode {mode} runs no {fault.target}"
-    if resolved.sections.cluster.on_ray and (what := _needs_wrapper(fault)) is not None:
+    if plan.on_cluster and (what := _needs_wrapper(fault)) is not None:
         return f'{what} works only on one host, not with cluster.launcher = "ray"'
-    if (problem := _absent(kind, fault.target, resolved)) is not None:
+    if (problem := _absent(kind, fault.target, plan)) is not None:
         return problem
     if fault.moment.when in (When.STEP, When.ROLLOUT) and fault.moment.number > steps:
         return f"training.steps = {steps}, so {fault.moment.when} {fault.moment.number} never comes"
@@ -123,56 +123,35 @@ def _needs_wrapper(fault: Fault) -> str | None:
 
 def numbered(resolved: Resolved) -> list[str]:
     """The names of the job's numbered processes, without standby and external engines."""
-    rollout = resolved.sections.rollout
-    sizes = _sizes(resolved)
-    sizes["engine"] = sum(g.engines for g in rollout.groups) or rollout.engines
-    return [f"{kind}-{i}" for kind, size in sizes.items() for i in range(size)]
+    plan = JobPlan.of(resolved.sections)
+    sets = [*plan.engines, *plan.sets_of(*(kind for kind in _sizes(plan) if kind != "engine"))]
+    return [name for roles in sets for name in roles.names]
 
 
-def _sizes(resolved: Resolved) -> dict[str, int]:
-    sections = resolved.sections
-    rollout, recovery = sections.rollout, sections.recovery
-    engines = sum(g.engines for g in rollout.groups) or rollout.engines
-    sizes = {
-        "engine": engines + rollout.standby_engines + len(rollout.external_urls),
-        "trainer": sections.fault_tolerance.replica_groups,
-        "standby": {"none": 0, "spare": recovery.standby_groups}.get(recovery.standby, 1),
-        "relay": 0 if rollout.weight_transport == "disk" else sections.weights.holders,
-    }
-    if sections.cluster.on_ray:  # each node that needs one gets the next number
+def _sizes(plan: JobPlan) -> dict[str, int]:
+    """How many numbers each kind of process can have."""
+    sizes = {kind: plan.count(kind) for kind in NUMBERED}
+    sizes["engine"] += len(plan.sections.rollout.external_urls)
+    if plan.on_cluster:  # each node that needs one gets the next number
         del sizes["relay"]
-        sizes["standby"] = spare_groups(sections)
     return sizes
 
 
-def _absent(kind: str, target: str, resolved: Resolved) -> str | None:
+def _absent(kind: str, target: str, plan: JobPlan) -> str | None:
     """Why the job has no such process, or None."""
-    rollout, recovery = resolved.sections.rollout, resolved.sections.recovery
-    sizes = _sizes(resolved)
-    if kind in ("relay", "source") and rollout.weight_transport == "disk":
-        return f'this job has no {kind} (rollout.weight_transport = "disk")'
+    role = "relay" if kind == "source" else kind
+    if role in ROLE_TYPES and not plan.count(role) and (why := plan.why_absent(role)):
+        return f"this job has no {'standby trainer' if kind == 'standby' else kind} ({why})"
     if kind == "source":
-        return _no_rank(target, resolved) or _absent(
-            "trainer", target.removeprefix(SOURCE_OF), resolved
-        )
-    number = target.partition(".")[0].partition("-")[2]
-    if kind == "standby" and not sizes[kind]:
-        return f'this job has no standby trainer (recovery.standby = "{recovery.standby}")'
+        return _no_rank(target, plan) or _absent("trainer", target.removeprefix(SOURCE_OF), plan)
+    number, sizes = target.partition(".")[0].partition("-")[2], _sizes(plan)
     if number and kind in sizes and int(number) >= sizes[kind]:
         return f"there is no {kind}-{number} in this job, which has {sizes[kind]} (from {kind}-0)"
-    if kind == "lighthouse" and not resolved.sections.fault_tolerance.enable:
-        return "this job has no lighthouse (fault_tolerance.enable = false)"
-    if kind == "gateway" and rollout.router != "smg":
-        return f'this job has no gateway (rollout.router = "{rollout.router}")'
-    if kind == "environment" and not resolved.sections.environment.key:
-        return "this job has no environment (environment.tools, factory and agent are empty)"
-    if kind == "inspector" and not recovery.run_workload_inspector_server:
-        return "this job has no inspector (recovery.run_workload_inspector_server = false)"
     return None
 
 
-def _no_rank(source: str, resolved: Resolved) -> str | None:
-    rank, ranks = source.partition(".")[2], resolved.sections.fault_tolerance.ranks_per_group
+def _no_rank(source: str, plan: JobPlan) -> str | None:
+    rank, ranks = source.partition(".")[2], plan.trainers.ranks
     if rank and int(rank) >= ranks:
         return f"each replica group has {ranks} ranks (from rank 0), so there is no {source}"
     return None

@@ -27,10 +27,12 @@ from enum import StrEnum
 from typing import Literal
 
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.planning.role_types import ROLE_TYPES
 
 EXAMPLE = "kill engine-1 at step 2"
-ROLES = ("supervisor", "lighthouse", "serving", "gateway", "rollout", "inspector", "environment")
-NUMBERED = ("engine", "trainer", "standby", "relay")
+_TARGETS = [role for role in ROLE_TYPES.values() if role.name != "chaos"]
+ROLES = ("supervisor", *(role.name for role in _TARGETS if not role.numbered))
+NUMBERED = tuple(role.name for role in _TARGETS if role.numbered)
 SOURCE_OF = "source of "
 ANY = tuple(f"any {kind}" for kind in NUMBERED)
 PARTS = ("server", "scheduler", "detokenizer")

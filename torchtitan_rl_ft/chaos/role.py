@@ -14,7 +14,7 @@ from torchtitan_rl_ft.chaos import disk, engine_wrapper, failing_reduce
 from torchtitan_rl_ft.chaos.holds import Holds
 from torchtitan_rl_ft.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.chaos.injector import Injector
-from torchtitan_rl_ft.chaos.job_plan import JobPlan, numbered
+from torchtitan_rl_ft.chaos.job_plan import JobFaults, numbered
 from torchtitan_rl_ft.chaos.schedule import Schedule
 from torchtitan_rl_ft.chaos.targets import Targets
 from torchtitan_rl_ft.config.origins import Origin, Source
@@ -25,6 +25,7 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.ports import HOST
 from torchtitan_rl_ft.host.stop_signal import stop_event
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import STATUS_ROUTE
@@ -44,7 +45,7 @@ def main(resolved: Resolved) -> int:
     )
     export_events(events, resolved.sections.otel, folder.secret())
     try:
-        plan = JobPlan.of(chaos)
+        plan = JobFaults.of(chaos)
         schedule = plan.schedule(chaos, time.monotonic())
         with job_injector(resolved, schedule, InjectionLog(folder), events, chaos.seed) as injector:
             ev.emit(events, ev.Ready, faults=len(plan.faults))
@@ -75,9 +76,9 @@ def job_injector(
         except (RoleUnreachable, RoleRefused):  # serving may be a victim itself
             return None
 
-    ranks = resolved.sections.fault_tolerance.ranks_per_group
-    targets = Targets(folder, numbered(resolved), status, seed, nodes, ranks)
-    address = ClusterPlan.read(folder).head_address if cluster.on_ray else HOST
+    roles = JobPlan.of(resolved.sections)
+    targets = Targets(folder, numbered(resolved), status, seed, nodes, roles.trainers.ranks)
+    address = ClusterPlan.read(folder).head_address if roles.on_cluster else HOST
     holds = Holds(folder, lambda name: disk.of(name, resolved), nodes, address)
     try:
         yield Injector(folder, schedule, targets, log, events, holds)
@@ -94,7 +95,7 @@ def made_ready(resolved: Resolved) -> Resolved:
     """
     if not resolved.sections.chaos.enable:
         return resolved
-    plan = JobPlan.of(resolved.sections.chaos)
+    plan = JobFaults.of(resolved.sections.chaos)
     if plan.needs_failing_all_reduce():
         failing_reduce.install(os.environ)
     return _behind_proxies(resolved) if plan.needs_engine_proxies() else resolved

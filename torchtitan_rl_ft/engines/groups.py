@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from torchtitan_rl_ft.config.derived.groups import (
     POLICY,
     engine_groups,
-    slot_groups,
     takes_versions,
 )
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.engines.roles import EngineRole
+from torchtitan_rl_ft.planning.job_plan import engine_sets
 from torchtitan_rl_ft.planning.placement import engine_positions
 
 
@@ -44,12 +44,13 @@ def slot_plans(rollout: RolloutSection) -> list[SlotPlan]:
     stays within one unit, and the exit of a member retires the whole unit.
     """
     groups = engine_groups(rollout)
-    active = sum(g.engines for g in groups)
     found: list[SlotPlan] = []
-    for slot, group in enumerate(slot_groups(rollout)):
-        role = EngineRole.ACTIVE if slot < active else EngineRole.STANDBY
-        devices, unit = engine_positions(rollout, slot), _unit(slot, group, groups)
-        found.append(SlotPlan(slot, group, unit, len(devices), devices.start, role))
+    for engines in sorted(engine_sets(rollout), key=lambda engines: engines.first):
+        group, role = engines.group, EngineRole.STANDBY if engines.standby else EngineRole.ACTIVE
+        assert group is not None
+        for slot in engines.numbers:
+            first, unit = engine_positions(rollout, slot).start, _unit(slot, group, groups)
+            found.append(SlotPlan(slot, group, unit, engines.ranks, first, role))
     regular = next((g for g in groups if g.role == "regular"), None)
     return found + _external_plans(rollout, regular, len(found))
 

@@ -18,7 +18,6 @@ import psutil
 from torchtitan_rl_ft.config.derived.groups import (
     engine_groups,
     policy_engines,
-    slot_groups,
     takes_versions,
 )
 from torchtitan_rl_ft.engines.groups import scaled_plans
@@ -29,6 +28,7 @@ from torchtitan_rl_ft.engines.slot import Slot
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.host.gpus import visible_gpus
+from torchtitan_rl_ft.planning.job_plan import engine_sets
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.supervisor.launchers.local import LocalLauncher
 
@@ -86,7 +86,7 @@ class Scaling:
             return
         self._job_id = job_id
         if self._scaled:
-            configured = range(len(slot_groups(self._shared.rollout)))
+            configured = range(sum(each.count for each in engine_sets(self._shared.rollout)))
             slots = {s.index: s for s in self._pool.slots}
             self._apply(
                 [index for index in configured if index not in slots],

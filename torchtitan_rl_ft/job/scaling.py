@@ -15,8 +15,6 @@ import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
-from torchtitan_rl_ft.config.derived.model_folder import has_trainers
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.engines.scaling import DRAIN_WAIT_S
@@ -52,10 +50,10 @@ ASK_AGAIN_S = 0.5
 
 def why_refused(job: Resolved, groups: int) -> str | None:
     """Why `job` cannot run with this number of replica groups, or None if it can."""
-    ft, rl = job.sections.fault_tolerance, job.sections.rl
+    plan, ft, rl = JobPlan.of(job.sections), job.sections.fault_tolerance, job.sections.rl
     samples = rl.groups_per_step * rl.samples_per_prompt
-    most = samples // data_parallel_parts(1, ft.ranks_per_group, job.values["parallelism"])
-    if not has_trainers(job):
+    most = samples // data_parallel_parts(1, plan.trainers.ranks, job.values["parallelism"])
+    if not plan.trains:
         return "this job has no trainers (rollout.debug_mode)"
     if not ft.enable and groups != 1:
         return "this job was started without fault_tolerance.enable"
@@ -76,7 +74,7 @@ class Scale(msgspec.Struct):
 class Scaler:
     def __init__(self, job: Resolved, supervisor: JobSupervisor, secret: str) -> None:
         self._job, self._supervisor, self._secret = job, supervisor, secret
-        self._devices = supervisor.job.devices
+        self._plan, self._devices = JobPlan.of(job.sections), supervisor.job.devices
         self._one_at_a_time = asyncio.Lock()  # two requests must not take the same GPUs
         self._scaled: dict[str, int] = {}
 
@@ -139,7 +137,7 @@ class Scaler:
 
     async def _nodes(self) -> list[Node] | None:
         """None if the job runs on this host."""
-        if not self._job.sections.cluster.on_ray:
+        if not self._plan.on_cluster:
             return None
         from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
@@ -152,8 +150,7 @@ class Scaler:
 
     def _engine_gpus(self, more_groups: int) -> list[int] | None:
         """None if engines and trainers do not compete for GPUs."""
-        rollout = self._job.sections.rollout
-        apart = rollout.placement != "colocated" and debug_mode(rollout) is DebugMode.NONE
+        apart = self._plan.publishes and not self._plan.colocated
         return self._devices.left_to_engines(more_groups) if apart and self._devices.gpus else None
 
     async def _scale_engines(self, count: int | None, gpus: list[int] | None) -> int:

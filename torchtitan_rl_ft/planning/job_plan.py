@@ -119,9 +119,8 @@ class JobPlan:
         This is cheap and never fails, so the rules that refuse a job can ask too.
         """
         mode = mode or debug_mode(sections.rollout)
-        runs = {None: True, "training": mode.trains, "generation": mode.generates}
         sets = tuple(
-            roles if runs[role_type.stage] else replace(roles, count=0)
+            roles if role_type.runs_in(mode) else replace(roles, count=0)
             for role_type in ROLE_TYPES.values()
             for roles in _sets_of(role_type, sections)
         )
@@ -135,6 +134,10 @@ class JobPlan:
     def count(self, role_type: str) -> int:
         """How many roles of this type the job starts. Engines include their standbys."""
         return sum(roles.count for roles in self.sets_of(role_type))
+
+    def why_absent(self, role_type: str) -> str:
+        """The setting that turns off a type of role, for messages."""
+        return ROLE_TYPES[role_type].absent.format(s=self.sections)
 
     @property
     def trainers(self) -> RoleSet:
@@ -194,7 +197,8 @@ class JobPlan:
 
     @property
     def with_devices(self) -> list[RoleSet]:
-        return [roles for roles in self.sets if roles.total_ranks]
+        """The sets that must be placed: trainers, and then engines."""
+        return sorted((s for s in self.sets if s.total_ranks), key=lambda s: s.group is not None)
 
     @property
     def active_ranks(self) -> dict[str, int]:
@@ -203,8 +207,17 @@ class JobPlan:
         return {"trainer": self.trainers.total_ranks, "engine": engines}
 
     @property
+    def ettr_ranks(self) -> dict[str, int]:
+        """The weight in ETTR of a replica group and of an engine. The event log has one for all
+        engines, so a group's own arguments do not count."""
+        engine = engine_ranks(self.sections.rollout.engine_args)
+        return {"trainer": self.trainers.ranks, "engine": engine}
+
+    @property
     def standby_ranks(self) -> int:
-        return sum(roles.total_ranks for roles in self.sets if roles.standby)
+        """What all standbys hold, in the same weights."""
+        engine = self.ettr_ranks["engine"]
+        return sum(s.count * (engine if s.group else s.ranks) for s in self.sets if s.standby)
 
     @property
     def colocated(self) -> bool:
@@ -291,15 +304,16 @@ class JobPlan:
 
 def _sets_of(role_type: RoleType, sections: Sections) -> Iterator[RoleSet]:
     if role_type.name == "engine":
-        yield from _engine_sets(role_type, sections.rollout)
+        yield from engine_sets(sections.rollout)
     else:
         count, ranks = int(role_type.count(sections)), role_type.ranks(sections)
         yield RoleSet(role_type, count, ranks, standby=role_type.name == "standby")
 
 
-def _engine_sets(role_type: RoleType, rollout: RolloutSection) -> Iterator[RoleSet]:
-    """Standby engines belong to the first regular group, and have the last numbers."""
-    groups, first = engine_groups(rollout), 0
+def engine_sets(rollout: RolloutSection) -> Iterator[RoleSet]:
+    """The engines that serving starts. Standbys belong to the first regular group, and have the
+    last numbers."""
+    role_type, groups, first = ROLE_TYPES["engine"], engine_groups(rollout), 0
     regular = next((group for group in groups if group.role == "regular"), None)
     for group in groups:
         try:

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
+    from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
     from torchtitan_rl_ft.config.sections import Sections
 
 
@@ -43,13 +44,16 @@ class RoleType:
 
     count: Callable[[Sections], int | bool] = lambda _: 1
     absent: str = ""
-    """The setting that makes `count` zero, for messages. It is formatted with the sections."""
+    """The setting that makes `count` zero, for messages. It is formatted with the sections, `s`."""
 
     numbered: bool = False
     """The roles are named NAME-0, NAME-1 and so on."""
 
     ranks: Callable[[Sections], int] = lambda _: 0
     """The devices that each role holds."""
+
+    def runs_in(self, mode: DebugMode) -> bool:
+        return {None: True, "training": mode.trains, "generation": mode.generates}[self.stage]
 
 
 def _standbys(sections: Sections) -> int:
@@ -70,6 +74,14 @@ _IN_START_ORDER = (
         absent="fault_tolerance.enable = false",
     ),
     RoleType("serving", RoleKind.SERVICE, "roles.serving", stage="generation"),
+    RoleType(
+        "gateway",
+        stage="generation",
+        count=lambda s: s.rollout.router == "smg",
+        absent='rollout.router = "{s.rollout.router}"',
+    ),
+    # Each engine group has its own count and ranks.
+    RoleType("engine", stage="generation", numbered=True),
     RoleType("rollout", RoleKind.DRIVER, "roles.rollout"),
     RoleType(
         "trainer",
@@ -85,7 +97,7 @@ _IN_START_ORDER = (
         RoleKind.STANDBY,
         stage="training",
         count=_standbys,
-        absent='recovery.standby = "{recovery.standby}"',
+        absent='recovery.standby = "{s.recovery.standby}"',
         numbered=True,
         ranks=lambda s: s.fault_tolerance.ranks_per_group * (s.recovery.standby == "spare"),
     ),
@@ -103,21 +115,13 @@ _IN_START_ORDER = (
         count=lambda s: s.chaos.enable,
         absent="chaos.enable = false",
     ),
-    # Each engine group has its own count and ranks.
-    RoleType("engine", stage="generation", numbered=True),
-    # The weight servers of one host. On a cluster, each node that needs them has as many.
+    # The weight servers of one host. On a cluster, each node that needs one has one.
     RoleType(
         "relay",
         stage="generation",
         count=lambda s: s.weights.holders * (s.rollout.weight_transport != "disk"),
         absent='rollout.weight_transport = "disk"',
         numbered=True,
-    ),
-    RoleType(
-        "gateway",
-        stage="generation",
-        count=lambda s: s.rollout.router == "smg",
-        absent='rollout.router = "{rollout.router}"',
     ),
     RoleType(
         "environment",

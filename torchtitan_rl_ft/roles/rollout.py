@@ -35,6 +35,7 @@ from torchtitan_rl_ft.journal.exits import REQUEUE
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness.loop_beats import beating
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
@@ -123,12 +124,12 @@ async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog
 
 async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     sections = resolved.sections
-    mode = debug_mode(sections.rollout)
+    plan = JobPlan.of(sections)
     codec = load_codec(resolved, model_folder(resolved))
     secret = folder.secret()
     async with contextlib.AsyncExitStack() as stack:
         plugged = None
-        if mode is not DebugMode.TRAIN_ONLY:
+        if plan.generates:
             plugged = await _load_plugins(
                 resolved, codec, events, stack, step=lambda: journal.tip.step
             )
@@ -164,7 +165,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         stack.callback(folder.unregister, NAME)
         ev.emit(events, ev.Ready, url=url)
         await stack.enter_async_context(beating(folder.phases, NAME))
-        if mode is DebugMode.ROLLOUT_ONLY:
+        if not plan.trains:
             await announce_initial_policy(
                 client, model_folder(resolved), folder.weights, serving_timeout_s(sections)
             )
@@ -183,7 +184,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
             step = ledger.journal.tip.step
             cause = f"step {step} has no checkpoint; the job will resume from an earlier step"
             ev.emit(events, ev.Warn, cause=cause)
-    if mode is not DebugMode.NONE and code == ExitCode.DONE:
+    if debug_mode(sections.rollout) is not DebugMode.NONE and code == ExitCode.DONE:
         folder.remove_scratch()
     return code
 
@@ -204,7 +205,7 @@ async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFo
 def _journal(resolved: Resolved, events: EventLog) -> Journal:
     """The run's journal. A debug mode uses a scratch journal that ends with the job."""
     rollout, folder = resolved.sections.rollout, resolved.run_folder
-    shared = resolved.sections.cluster.on_ray or mount_of(folder.path).on_network
+    shared = JobPlan.of(resolved.sections).on_cluster or mount_of(folder.path).on_network
     if debug_mode(rollout) is DebugMode.NONE:
         return Journal.open(
             folder.journal, events=events, durable=rollout.journal, exclusive=shared
@@ -218,6 +219,7 @@ def _ledger(
     resolved: Resolved, journal: Journal, evaluations: EvaluationLog, events: EventLog
 ) -> Ledger:
     sections, folder = resolved.sections, resolved.run_folder
+    plan = JobPlan.of(sections)
     return Ledger(
         journal,
         events=events,
@@ -227,8 +229,8 @@ def _ledger(
         keep_checkpoints=int(resolved.get("checkpoint.keep_latest_k")),
         last_step=int(resolved.get("training.steps")),
         max_numeric_refusals=sections.recovery.max_numeric_refusals,
-        publishes=debug_mode(sections.rollout) is not DebugMode.TRAIN_ONLY,
-        copies=sections.cluster.on_ray and sections.rollout.weight_transport != "disk",
+        publishes=plan.generates,
+        copies=plan.on_cluster and plan.publishes_to_memory,
         exits=exits_of(resolved),
         join_timeout_s=sections.fault_tolerance.join_timeout_ms / 1000,
         of_run=EttrMetrics.of(resolved),
@@ -274,7 +276,7 @@ def _evaluations(
     if not (plugged and plugged.held_out):
         return EvaluationLog(folder, journal, 0, steps)
     prompts = [prompt for each in plugged.held_out for prompt in each.prompts]
-    interval = sections.rl.eval_interval if debug_mode(sections.rollout) is DebugMode.NONE else 0
+    interval = sections.rl.eval_interval if JobPlan.of(sections).publishes else 0
     log = EvaluationLog(folder, journal, interval, steps, series_of(resolved, prompts))
     if log.series_changed:
         cause = (

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.host.network import own_address
 from torchtitan_rl_ft.job.session import claim_of, kept_after
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.preflight.devices import record_gpus
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc import server
@@ -90,7 +91,7 @@ def main(resolved: Resolved) -> int:
     """Serve until /v1/shutdown, SIGTERM, SIGINT or the session's expiry. Returns the exit code."""
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
-    on_gpus = sections.job.use_gpus if sections.cluster.on_ray else has_accelerator()
+    on_gpus = sections.job.use_gpus if JobPlan.of(sections).on_cluster else has_accelerator()
     commands = SGLangCommands(
         sections.rollout,
         model_path,
@@ -137,7 +138,7 @@ def _problem(sections: Sections, commands: SGLangCommands) -> str | None:
     for group in engine_groups(rollout):
         if (problem := check_model_folder(commands.model_path(group))) is not None:
             return f"group {group.name}: {problem}" if rollout.groups else problem
-    return None if sections.cluster.on_ray else interpreter_problem(rollout, os.environ)
+    return None if JobPlan.of(sections).on_cluster else interpreter_problem(rollout, os.environ)
 
 
 async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog) -> int:

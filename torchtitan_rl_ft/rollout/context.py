@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
@@ -26,7 +26,7 @@ class RolloutContext:
     ) -> None:
         self.config, self.ledger, self.journal = config, ledger, ledger.journal
         self.serving, self.codec, self.events = serving, codec, events
-        self.trains = debug_mode(config.rollout) is not DebugMode.ROLLOUT_ONLY
+        self.trains = JobPlan.of(config).trains
         """If False, the policy never changes, and the run ends once every batch is dumped."""
         self.background = Background()
         self.policy = PolicyWatch(serving, self._served)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.model_folder import model_errors, model_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.models.tokenizer import stored_tokenizer
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity
 from torchtitan_rl_ft.rollout.replay import DumpSource
@@ -47,7 +47,7 @@ def dump_settings(resolved: Resolved) -> DumpSettings | None:
         run_folder=resolved.run_folder.path,
         model=model_identity(resolved),
         run_seed=resolved.sections.rl.seed,
-        required=debug_mode(rollout) is DebugMode.ROLLOUT_ONLY,
+        required=not JobPlan.of(resolved.sections).trains,
     )
 
 

@@ -41,8 +41,7 @@ def journaling(rollout: RolloutSection) -> bool:
 
 def roles_of_trainers(rollout: RolloutSection) -> tuple[str, ...]:
     """The roles that a trainer talks to, besides the lighthouse."""
-    alone = debug_mode(rollout) is DebugMode.TRAIN_ONLY
-    return ("rollout",) if alone else ("rollout", "serving")
+    return ("rollout", "serving") if debug_mode(rollout).generates else ("rollout",)
 
 
 def dump_path(template: str, run_folder: Path, rollout_id: int) -> Path:

@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
+from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
 from torchtitan_rl_ft.config.derived.experts import check_experts
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.architecture import Architecture
@@ -157,7 +157,7 @@ def unused_adapters(resolved: Resolved, folder: Path) -> Iterator[str]:
 
 def has_trainers(resolved: Resolved) -> bool:
     """A job without trainers can use any model that SGLang serves."""
-    return debug_mode(resolved.sections.rollout) is not DebugMode.ROLLOUT_ONLY
+    return debug_mode(resolved.sections.rollout).trains
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.derived.groups import engine_groups, slot_groups
+from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
@@ -54,7 +54,7 @@ def on_ray(job: CheckedJob) -> Iterator[str]:
     if rollout.placement == "colocated":
         rule = 'colocation is not supported on Ray; use "separate"'
         yield job.broken(rule, "rollout.placement", LAUNCHER)
-    if rollout.router == "smg" and rollout.external_urls and slot_groups(rollout):
+    if rollout.router == "smg" and rollout.external_urls and job.whole_plan.count("engine"):
         rule = "on Ray the gateway would send the key of the job's engines to the external ones"
         yield job.broken(f'{rule}; use "own"', "rollout.router", "rollout.external_urls")
     for rule in dict.fromkeys(_engine_arguments(rollout)):

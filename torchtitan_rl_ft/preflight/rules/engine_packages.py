@@ -6,7 +6,6 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import (
     BACKEND_OPTION,
     engine_groups,
@@ -71,7 +70,7 @@ def _is_missing(job: CheckedJob, module: str) -> bool:
     """Whether the job's engines would not find `module`. An interpreter that does not run is the
     subject of another rule."""
     rollout = job.resolved.sections.rollout
-    if debug_mode(rollout) is DebugMode.TRAIN_ONLY:
+    if not job.plan.generates:
         return False
     if not rollout.engine_python:
         return not job.machine.has_module(module)

@@ -7,7 +7,6 @@ import os
 import re
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.preflight.rules.engines import NO_SECRETS
@@ -56,9 +55,7 @@ def warnings(job: CheckedJob) -> Iterator[str]:
 
 def _plays(job: CheckedJob) -> bool:
     """A job that trains on dumps takes only its defaults from the environment."""
-    sections = job.resolved.sections
-    on_dumps = debug_mode(sections.rollout) is DebugMode.TRAIN_ONLY
-    return bool(sections.environment.key) and not on_dumps
+    return job.plan.count("environment") > 0
 
 
 def _secrets(job: CheckedJob) -> Iterator[str]:

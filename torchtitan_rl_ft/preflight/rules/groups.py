@@ -10,7 +10,6 @@ from torchtitan_rl_ft.config.derived.groups import (
     POLICY,
     engine_groups,
     policy_engines,
-    slot_groups,
     takes_versions,
 )
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
@@ -19,8 +18,6 @@ from torchtitan_rl_ft.planning.placement import (
     BASE_GPU,
     GPU_STEP,
     engine_arguments,
-    engine_devices,
-    engine_positions,
     engine_ranks,
 )
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
@@ -125,12 +122,12 @@ def engine_gpus(job: CheckedJob) -> Iterator[str]:
             return
     if not any(option(engine_arguments(rollout, g), BASE_GPU) for g in engine_groups(rollout)):
         return
-    owners: dict[int, int] = {}
-    for slot in range(len(slot_groups(rollout))):
-        for gpu in engine_positions(rollout, slot):
-            if owners.setdefault(gpu, slot) != slot:
+    owners: dict[int, str] = {}
+    for engine, positions in job.whole_plan.engine_positions.items():
+        for gpu in positions:
+            if owners.setdefault(gpu, engine) != engine:
                 yield job.broken(
-                    f"--base-gpu-id puts engine-{owners[gpu]} and engine-{slot} on GPU {gpu}; "
+                    f"--base-gpu-id puts {owners[gpu]} and {engine} on GPU {gpu}; "
                     "remove it, and select GPUs with CUDA_VISIBLE_DEVICES",
                     "rollout.engine_args",
                     TABLE if rollout.groups else "rollout.engines",
@@ -167,12 +164,10 @@ def placement(job: CheckedJob) -> Iterator[str]:
         if conflict:
             rule = f"colocated trainers and engines take turns on the same devices, but {what}"
             yield job.broken(rule, "rollout.placement", path)
-    ft = job.resolved.sections.fault_tolerance
-    try:
-        available = engine_devices(rollout)
-    except ValueError:  # `engine_gpus` reports it
+    plan = job.whole_plan
+    if not all(engines.ranks for engines in plan.engines):  # `engine_gpus` reports it
         return
-    if (needed := ft.replica_groups * ft.ranks_per_group) > available:
+    if (needed := plan.active_ranks["trainer"]) > (available := plan.active_ranks["engine"]):
         yield job.broken(
             f"colocated trainers need {needed} devices, but the engines have {available}; use "
             'fewer ranks, or placement = "separate"',

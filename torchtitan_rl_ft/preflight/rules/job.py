@@ -7,11 +7,14 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from urllib.parse import urlsplit
 
+from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.ranges import POSITIVE, Range
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 
 
 def is_url(text: str, schemes: tuple[str, ...] = ("http", "https")) -> bool:
@@ -44,6 +47,15 @@ class CheckedJob:
     machine: Machine
     starting: bool = False
     """The job is about to start, so its input files must exist."""
+
+    @cached_property
+    def plan(self) -> JobPlan:
+        return JobPlan.of(self.resolved.sections)
+
+    @cached_property
+    def whole_plan(self) -> JobPlan:
+        """With the roles that a debug mode leaves out, whose keys must be valid too."""
+        return JobPlan.of(self.resolved.sections, DebugMode.NONE)
 
     def broken(self, rule: str, *paths: str) -> str:
         """`rule: key = value (origin), key = value (origin)`."""

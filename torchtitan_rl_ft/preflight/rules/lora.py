@@ -9,7 +9,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
-from torchtitan_rl_ft.config.derived.model_folder import has_trainers, preview_folder, source_folder
+from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS, read_metadata
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -34,7 +34,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
             yield job.broken(f"LoRA does not work with {key}; {remedy}", key, cause)
     if resolved.get(backend := "parallelism.spmd_backend") != "spmd_types":
         yield job.broken('LoRA needs the back end "spmd_types"', backend, cause)
-    if has_trainers(resolved):
+    if job.plan.trains:
         yield from _misfits(job)
     elif section.adapter_path:
         rule = "only trainers apply an adapter; name a merged model in model.hf_assets_path"

@@ -33,10 +33,10 @@ def early_exits(job: CheckedJob) -> Iterator[str]:
 
 def standby_trainers(job: CheckedJob) -> Iterator[str]:
     standby, rollout = job.resolved.sections.recovery.standby, job.resolved.sections.rollout
-    key, mode = "recovery.standby", debug_mode(rollout)
+    key = "recovery.standby"
     if standby == "none":
         return
-    if mode is DebugMode.ROLLOUT_ONLY:
+    if not job.plan.trains:
         yield job.broken("rollout_only runs no trainers, so it cannot have a standby", key)
     if rollout.placement == "colocated":
         yield job.broken(
@@ -46,7 +46,7 @@ def standby_trainers(job: CheckedJob) -> Iterator[str]:
         )
     if standby != "from_rollout":
         return
-    if mode is DebugMode.TRAIN_ONLY:
+    if not job.plan.generates:
         yield job.broken("train_only runs no engines to borrow devices from", key)
     elif policy_engines(engine_groups(rollout)) + rollout.standby_engines <= rollout.min_engines:
         yield job.broken(

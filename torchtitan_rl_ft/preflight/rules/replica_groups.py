@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.derived.debug_mode import DebugMode
 from torchtitan_rl_ft.config.errors import near_miss
 from torchtitan_rl_ft.config.loading import limit_order
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
@@ -61,8 +60,7 @@ def _process_group(job: CheckedJob) -> Iterator[str]:
 
 def nccl_devices(job: CheckedJob) -> Iterator[str]:
     """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
-    sections = job.resolved.sections
-    ft, trains = sections.fault_tolerance, sections.rollout.debug_mode != DebugMode.ROLLOUT_ONLY
+    ft, trains = job.resolved.sections.fault_tolerance, job.plan.trains
     if trains and ft.enable and ft.process_group == "nccl" and not on_gpus(job.resolved.values):
         rule = 'nccl needs GPUs, and none is visible; set process_group to "gloo"'
         yield job.broken(rule, f"{FT}.process_group")

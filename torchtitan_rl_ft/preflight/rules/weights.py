@@ -19,7 +19,7 @@ _NAMES = re.compile(r"[A-Za-z0-9_.:@-]+(,[A-Za-z0-9_.:@-]+)*")
 
 def transport(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
-    if job.resolved.sections.cluster.on_ray:
+    if job.plan.on_cluster:
         yield from _on_cluster(job)
         return
     if rollout.weight_transport != "nixl":

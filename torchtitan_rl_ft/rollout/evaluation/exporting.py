@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from torchtitan_rl_ft.config.derived.model_folder import has_trainers, model_folder
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import configured_dtype
 from torchtitan_rl_ft.export.writer import ExportError, Weights, write_export
 from torchtitan_rl_ft.host import parent_bound
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, pause
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.rpc.serving import WEIGHTS_ROUTE
@@ -53,7 +54,7 @@ class PolicyExporter:
             model_folder(resolved),
             configured_dtype(resolved),
             resolved.sections.rollout.install_timeout_s,
-            resolved.sections.lora.enabled and has_trainers(resolved),
+            resolved.sections.lora.enabled and JobPlan.of(resolved.sections).trains,
         )
 
     async def export(

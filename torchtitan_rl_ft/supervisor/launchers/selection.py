@@ -9,6 +9,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventLog
 from torchtitan_rl_ft.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.supervisor.borrowing import EngineDevices
@@ -27,7 +28,7 @@ SERVING_RESTART_S = 60.0
 
 def head_env(resolved: Resolved) -> dict[str, str]:
     """Makes the roles on this host listen where the other nodes reach them."""
-    if not resolved.sections.cluster.on_ray:
+    if not JobPlan.of(resolved.sections).on_cluster:
         return {}
     return {ADDRESS_ENV: ClusterPlan.read(resolved.run_folder).head_address}
 
@@ -37,22 +38,21 @@ def trainer_cluster(
 ) -> Cluster | None:
     """None if the trainers run on this host. `lender` is serving, if it gives up devices."""
     sections, folder = resolved.sections, resolved.run_folder
-    if not sections.cluster.on_ray:
+    if not (plan := JobPlan.of(sections)).on_cluster:
         return None
-    nodes = ClusterPlan.read(folder).nodes_per_group
-    ranks = sections.fault_tolerance.ranks_per_group
+    nodes, devices = plan.spanning(ClusterPlan.read(folder).nodes_per_group).trainers.shape
     launcher = _ray_launcher(resolved, job_id, mirror=RunMirror(folder, events))
     engines = EngineDevices(lender, job_id, launcher.free_devices, events) if lender else None
     preload = (
         Preload(FORK_SERVER, library_env.of_fork_server) if sections.recovery.fork_server else None
     )
-    return Cluster(launcher, Needs(nodes=nodes, devices=ranks // nodes), engines, preload)
+    return Cluster(launcher, Needs(nodes=nodes, devices=devices), engines, preload)
 
 
 def serving_launcher(resolved: Resolved, session_id: str, events: EventLog) -> ProcessLauncher:
     """For engines and weight servers. Their places outlive the serving role."""
     sections = resolved.sections
-    if not sections.cluster.on_ray:
+    if not JobPlan.of(sections).on_cluster:
         return LocalLauncher(
             warn=lambda problem: ev.emit(
                 events, ev.Warn, cause=f"the engines' fork server {problem}"

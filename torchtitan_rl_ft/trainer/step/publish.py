@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.client import CommitAnswer
 from torchtitan_rl_ft.journal.protocol import COPY, PUBLISH
+from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -86,7 +87,7 @@ def build_transport(
         replica_id=replica_id,
         sync=sync,
         precision=Precision.of(resolved),
-        on_cluster=resolved.sections.cluster.on_ray,
+        on_cluster=JobPlan.of(resolved.sections).on_cluster,
     )
     serving = role_client(run, "serving", fail_with_job=True)
     return PolicyPublisher(settings, LiveWeights(model_parts, adapter), serving, link, run, lora)
